@@ -2,7 +2,8 @@
 
     torchrun --standalone --nproc-per-node 2 .ci/readme_loop.py
 
-`.ci/run` does so where `pip install lasgd` has been given no extra. So this imports only torch and lasgd.
+`.ci/run` does so where `pip install lasgd` has been given no extra. So this imports only torch and
+lasgd.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ README = Path(__file__).parent.parent / "README.md"
 
 
 def main() -> None:
-    """Trains a copy of a tiny model on this rank. Raises AssertionError where the ranks end with different ones."""
+    """Trains a copy of a tiny model on this rank.
+
+    Raises AssertionError where the ranks end with different ones.
+    """
     [diff] = re.findall(r"```diff\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
     loop = "".join(line[1:] for line in diff.splitlines(keepends=True) if not line.startswith("-"))
     torch.manual_seed(0)  # on every rank, as scripts do
@@ -36,7 +40,8 @@ def main() -> None:
         "DataLoader": torch.utils.data.DataLoader,
         "dataset": data,
     }
-    exec(re.sub(r"samples=[\d_]+", "samples=100_000", loop), names)  # seconds, where README's budget takes a minute
+    # seconds, where README's budget takes a minute
+    exec(re.sub(r"samples=[\d_]+", "samples=100_000", loop), names)
 
     replica = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
     dist.init_process_group("gloo")
@@ -44,9 +49,15 @@ def main() -> None:
     dist.all_gather(replicas, replica)
     dist.destroy_process_group()
     assert all(torch.equal(other, replica) for other in replicas), replicas
-    assert (replica - torch.tensor([1.0, 1, 1, 1, 0])).abs().max() < 1e-3, f"has not learnt the sum: {replica}"
+    assert (replica - torch.tensor([1.0, 1, 1, 1, 0])).abs().max() < 1e-3, (
+        f"has not learnt the sum: {replica}"
+    )
     steps = names["averaging"].counters.local_steps
-    print(f"rank {os.environ['RANK']} of {len(replicas)}: {steps:,} local steps, replicas are identical", flush=True)
+    print(
+        f"rank {os.environ['RANK']} of {len(replicas)}: {steps:,} local steps, replicas are "
+        "identical",
+        flush=True,
+    )
 
 
 if __name__ == "__main__":

@@ -35,12 +35,17 @@ LINE_STYLES: dict[str, dict[str, Any]] = {
 
 
 def accuracy_data(results: Mapping[str, Result]) -> dict[str, Any]:
-    """Returns the target, and (seconds, top-1 in percent) of each method with its fastest settings and first seed."""
+    """Returns the target, and (seconds, top-1 in percent) of each method with its fastest settings
+    and first seed.
+    """
     entries, target = entries_and_target(results)
     curves = {}
     for name in LINE_STYLES:
         if (entry := fastest(entries, [name], target, is_balanced=True)) is not None:
-            points = [[point["seconds"], point["top1"]] for point in entry.curve(entry.runs[0], is_balanced=True)]
+            points = [
+                [point["seconds"], point["top1"]]
+                for point in entry.curve(entry.runs[0], is_balanced=True)
+            ]
             curves[name] = {"title": entry.title, "points": points}
     return {"target": target, "curves": curves}
 
@@ -52,25 +57,49 @@ def draw_accuracy(data: Mapping[str, Any]) -> None:
         seconds, top1 = zip(*curve["points"], strict=True)
         label = f"{curve['title']}: {top1[-1]:.1f} %"
         axes.plot(seconds, top1, label=label, marker="o", markevery=[-1], **LINE_STYLES[name])
-    axes.axhline(data["target"], color=GREY, linewidth=1, linestyle=":", label="one point below synchronous SGD")
-    axes.set(xscale="log", xlim=(30, None), ylim=(55, 86), xlabel="virtual seconds", ylabel="test accuracy, %")
+    axes.axhline(
+        data["target"],
+        color=GREY,
+        linewidth=1,
+        linestyle=":",
+        label="one point below synchronous SGD",
+    )
+    axes.set(
+        xscale="log",
+        xlim=(30, None),
+        ylim=(55, 86),
+        xlabel="virtual seconds",
+        ylabel="test accuracy, %",
+    )
     axes.set_xticks(ticks := [30, 100, 300, 1000], [f"{tick:,}" for tick in ticks])
-    axes.set_title("ResNet-8 on CIFAR-10: eight ranks, 20 Mbit/s links, one straggler", loc="left", size=12)
+    axes.set_title(
+        "ResNet-8 on CIFAR-10: eight ranks, 20 Mbit/s links, one straggler", loc="left", size=12
+    )
     figure.legend(loc="outside right center", frameon=False, labelcolor="linecolor")
     save(figure, ACCURACY, data)
 
 
 # Accuracy against seconds with more and more ranks, for docs/results/many_ranks.md
 
-NAMES = {"lasgd": "lasgd", "sync_sgd": "plain synchronous SGD", "local_sgd": "local SGD", "osgp": "gossip (OSGP)"}
+NAMES = {
+    "lasgd": "lasgd",
+    "sync_sgd": "plain synchronous SGD",
+    "local_sgd": "local SGD",
+    "osgp": "gossip (OSGP)",
+}
 COLOURS = dict(zip(NAMES, (ORANGE, GREY, BLUE, GREEN), strict=True))
 
 
 def many_ranks_data(results: Mapping[str, Result]) -> dict[str, dict[str, list[list[float]]]]:
     """Returns (seconds, top-1 in percent) of each run, by cluster and algorithm, sorted by time."""
     panels: dict[str, dict[str, list[list[float]]]] = {}
-    records = [*results["many_ranks"]["figures"]["records"], *results["straggler"]["figures"]["records"]]
-    for run in sorted(records, key=lambda run: (run.get("slowest", 1), run["ranks"], run["seconds"])):
+    records = [
+        *results["many_ranks"]["figures"]["records"],
+        *results["straggler"]["figures"]["records"],
+    ]
+    for run in sorted(
+        records, key=lambda run: (run.get("slowest", 1), run["ranks"], run["seconds"])
+    ):
         if run["delay"] == many_ranks.REFERENCE_DELAY:
             slow = f", one {run['slowest']:g} times slower" if run.get("slowest", 1) > 1 else ""
             curves = panels.setdefault(f"{run['ranks']} ranks{slow}", {name: [] for name in NAMES})
@@ -120,7 +149,9 @@ def draw_language_model(results: Mapping[str, Result]) -> None:
     for entry, curve in curves.items():
         label = f"{LANGUAGE_MODEL_ENTRIES[entry]}: {curve[-1][1]:.3f}"
         axes.plot(*zip(*curve, strict=True), "o-", color=colors[entry], label=label)
-    axes.set_title("Fine-tuning distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps", loc="left")
+    axes.set_title(
+        "Fine-tuning distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps", loc="left"
+    )
     axes.set(xlabel="seconds, including the start and the end", ylabel="held-out loss")
     axes.grid(True)
     axes.legend(frameon=False, labelcolor="linecolor")
@@ -142,7 +173,9 @@ FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
 def main(argv: Sequence[str] | None = None) -> int:
     """Draws the requested figures and returns the exit code."""
     parser = argparse.ArgumentParser(
-        prog="benchmarks/figures.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="benchmarks/figures.py",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(FIGURES))
     names = parser.parse_args(argv).names or list(FIGURES)

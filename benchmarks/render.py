@@ -1,4 +1,5 @@
-"""Regenerates the marked blocks of the documentation: tables of stored results and diffs of the examples.
+"""Regenerates the marked blocks of the documentation: tables of stored results and diffs of the
+examples.
 
 python benchmarks/render.py            update the pages
 python benchmarks/render.py --check    exit with code 1 if a page is out of date
@@ -15,7 +16,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lasgd.lab.compare.results import is_at_edge
-from shared.comparison_runs import EntryRuns, baseline_labels, fastest_label, group_runs, target_accuracy
+from shared.comparison_runs import (
+    EntryRuns,
+    baseline_labels,
+    fastest_label,
+    group_runs,
+    target_accuracy,
+)
 from shared.examples import diff
 from shared.reporting import FOLDER, Result, format_value, read_results
 from shared.tables import TABLES
@@ -39,13 +46,28 @@ def _block(name: str, results: Mapping[str, Result]) -> str:
     if name == "crossover":
         return _crossover(results["clusters"]["figures"]["crossover"])
     result = results.get(name)
-    if name == "gpu_check" and (result is None or result["card"]["settings"].get("device") != "cuda"):
-        return "**Not run on a GPU yet.** Statements about CUDA are based on code inspection and on tests on a CPU.\n"
+    if name == "gpu_check" and (
+        result is None or result["card"]["settings"].get("device") != "cuda"
+    ):
+        return (
+            "**Not run on a GPU yet.** Statements about CUDA are based on code inspection and on "
+            "tests on a CPU.\n"
+        )
     if name.startswith("comparison_") and result is not None:
         return "\n".join(["", *_comparison(result)])
     if result is None:
         return f"Not measured yet: there is no `benchmarks/results/{name}.json`.\n"
-    return "\n".join([*_verdict(result), "", *_table(result["bars"]), "", *_notes(result), _card(result["card"]), ""])
+    return "\n".join(
+        [
+            *_verdict(result),
+            "",
+            *_table(result["bars"]),
+            "",
+            *_notes(result),
+            _card(result["card"]),
+            "",
+        ]
+    )
 
 
 def _verdict(result: Result) -> list[str]:
@@ -53,7 +75,9 @@ def _verdict(result: Result) -> list[str]:
     unknown = sum(bar["holds"] is None for bar in result["bars"])
     summary = f"**{missed} of {len(result['bars'])} bars missed.**" if missed else "All bars hold."
     if unknown:
-        summary = (summary + " " if missed else "") + f"{unknown} of {len(result['bars'])} bars are not measured yet."
+        summary = (
+            summary + " " if missed else ""
+        ) + f"{unknown} of {len(result['bars'])} bars are not measured yet."
     if result["card"]["settings"].get("quick"):
         summary += " This was a `--quick` run: its measurements are not meaningful."
     return [summary]
@@ -71,19 +95,28 @@ def _table(bars: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _comparison(result: Result) -> list[str]:
-    """Returns the lines for a comparison: one table per condition and budget, the bars and the run card."""
+    """Returns the lines for a comparison: one table per condition and budget, the bars and the run
+    card.
+    """
     runs, lines = result["figures"]["runs"], []
     for (condition, budget), entries in group_runs(runs).items():
         target = target_accuracy(entries)
         summary = "no target" if target is None else f"target {target:.1%}"
         lines += [f"**`{condition}`**, {budget}, {summary}", ""]
-        lines += ["| | lr | seconds to target | speedup over baseline | samples to target | final top-1 | waiting |"]
+        lines += [
+            "| | lr | seconds to target | speedup over baseline | samples to target | final top-1 "
+            "| waiting |"
+        ]
         lines += ["|---|---|---|---|---|---|---|"]
         edges = _at_edge(result["figures"]["grid"], condition, budget)
         rows = {
-            label: _comparison_row(entry, entries, target, edges.get(label, "")) for label, entry in entries.items()
+            label: _comparison_row(entry, entries, target, edges.get(label, ""))
+            for label, entry in entries.items()
         }
-        lines += [rows[label] for label in sorted(rows, key=lambda label: _sort_key(entries[label], target))]
+        lines += [
+            rows[label]
+            for label in sorted(rows, key=lambda label: _sort_key(entries[label], target))
+        ]
         lines += ["", f"These runs were made on {_provenance(entries)}.", ""]
     if result["bars"]:
         lines += [*_verdict(result), "", *_table(result["bars"]), ""]
@@ -119,14 +152,22 @@ def _at_edge(grid: Sequence[Mapping[str, Any]], condition: str, budget: str) -> 
     return remarks
 
 
-def _comparison_row(entry: EntryRuns, entries: Mapping[str, EntryRuns], target: float | None, edge: str) -> str:
+def _comparison_row(
+    entry: EntryRuns, entries: Mapping[str, EntryRuns], target: float | None, edge: str
+) -> str:
     label = entry.runs[0]["algorithm"]
-    seconds = [None if target is None else EntryRuns([run]).seconds_to(target) for run in entry.runs]
-    samples = [None if target is None else EntryRuns([run]).samples_to(target) for run in entry.runs]
+    seconds = [
+        None if target is None else EntryRuns([run]).seconds_to(target) for run in entry.runs
+    ]
+    samples = [
+        None if target is None else EntryRuns([run]).samples_to(target) for run in entry.runs
+    ]
     reached = [value for value in seconds if value is not None]
     reference = mean_s = None
     if target is not None:
-        reference = entries[fastest_label(entries, baseline_labels(entries), target)].seconds_to(target)
+        reference = entries[fastest_label(entries, baseline_labels(entries), target)].seconds_to(
+            target
+        )
         mean_s = entry.seconds_to(target)
     if len(reached) == len(entry.runs):
         time_to_target = _range(reached)
@@ -158,9 +199,14 @@ def _range(values: Sequence[float]) -> str:
 def _crossover(points: Sequence[Mapping[str, Any]]) -> str:
     """Tabulates the crossover by step time variation (rows) and world size (columns)."""
     ranks = list(dict.fromkeys(point["ranks"] for point in points))
-    lines = ["| sigma | " + " | ".join(f"{n:,} ranks" for n in ranks) + " |", "|---" * (len(ranks) + 1) + "|"]
+    lines = [
+        "| sigma | " + " | ".join(f"{n:,} ranks" for n in ranks) + " |",
+        "|---" * (len(ranks) + 1) + "|",
+    ]
     for sigma in dict.fromkeys(point["sigma"] for point in points):
-        longest = {point["ranks"]: point["round_steps"] for point in points if point["sigma"] == sigma}
+        longest = {
+            point["ranks"]: point["round_steps"] for point in points if point["sigma"] == sigma
+        }
         cells = ["never" if longest[n] is None else f"{longest[n]:.2f}" for n in ranks]
         lines.append(f"| {sigma:g} | " + " | ".join(cells) + " |")
     return "\n".join([*lines, ""])
@@ -173,14 +219,17 @@ def _notes(result: Result) -> list[str]:
 def _card(card: Mapping[str, Any]) -> str:
     """Formats a run card, which holds the information needed to reproduce a measurement."""
     settings = ", ".join(
-        f"{key} {_plain(value)}" for key, value in card["settings"].items() if key != "quick" and value is not None
+        f"{key} {_plain(value)}"
+        for key, value in card["settings"].items()
+        if key != "quick" and value is not None
     )
     seeds = f" Seeds: {', '.join(map(str, card['seeds']))}." if card["seeds"] else ""
     device = f", {card['device']}" if card.get("device") else ""
     return (
-        f"**Run card.** Command: `{card['command']}`, on {card['date']}. Settings: {settings}.{seeds} "
-        f"Versions: lasgd {card['lasgd']} (commit {card['commit'] or 'unknown'}), torch {card['torch']}, "
-        f"Python {card['python']}. Machine: {card['cpu_count']} cores, {card['cpu']}{device}."
+        f"**Run card.** Command: `{card['command']}`, on {card['date']}. Settings: "
+        f"{settings}.{seeds} Versions: lasgd {card['lasgd']} (commit "
+        f"{card['commit'] or 'unknown'}), torch {card['torch']}, Python {card['python']}. Machine: "
+        f"{card['cpu_count']} cores, {card['cpu']}{device}."
     )
 
 
@@ -191,7 +240,9 @@ def _plain(value: Any) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     """Writes or checks the pages; returns the exit code."""
     parser = argparse.ArgumentParser(
-        prog="benchmarks/render.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="benchmarks/render.py",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--check", action="store_true", help="change nothing")
     arguments = parser.parse_args(argv)

@@ -15,14 +15,18 @@ import lasgd
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
-parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch")
+parser.add_argument(
+    "--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch"
+)
 args = parser.parse_args()
 
 digits = load_digits()
 images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
 data = TensorDataset(images, torch.tensor(digits.target))
 train_data, test_data = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
-train_loader = DataLoader(train_data, batch_size=32, sampler=lasgd.ElasticSampler(train_data), drop_last=True)
+train_loader = DataLoader(
+    train_data, batch_size=32, sampler=lasgd.ElasticSampler(train_data), drop_last=True
+)
 test_loader = DataLoader(test_data, batch_size=256)
 
 model = nn.Sequential(
@@ -61,4 +65,6 @@ for epoch in averaging.epochs(args.epochs):
         optimizer.step()
     scheduler.step()
     print(f"epoch {epoch + 1}: {accuracy(averaging.mean_model()):.1%} test accuracy")
-    torch.save({name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")
+    torch.save(
+        {name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt"
+    )

@@ -1,4 +1,5 @@
-"""Fine-tunes SmolLM2-135M-Instruct with LoRA and TRL to describe the functions of Python's standard library.
+"""Fine-tunes SmolLM2-135M-Instruct with LoRA and TRL to describe the functions of Python's standard
+library.
 
 It is an ordinary single-process program, which `lasgd run` starts on several machines:
 
@@ -19,14 +20,19 @@ from transformers.trainer_utils import get_last_checkpoint
 from trl import SFTConfig, SFTTrainer
 
 MODULES = (
-    "ast calendar codecs difflib heapq inspect itertools math operator os os.path random re shutil statistics time"
+    "ast calendar codecs difflib heapq inspect itertools math operator os os.path random re shutil "
+    "statistics time"
 )
 
 
 def conversations():
-    """Yields a question about each documented function, and the first line of its docstring as the answer."""
+    """Yields a question about each documented function, and the first line of its docstring as the
+    answer.
+    """
     for module in MODULES.split():
-        for name, function in inspect.getmembers(importlib.import_module(module), inspect.isroutine):
+        for name, function in inspect.getmembers(
+            importlib.import_module(module), inspect.isroutine
+        ):
             if not name.startswith("_") and (docstring := inspect.getdoc(function)):
                 yield {
                     "prompt": [{"role": "user", "content": f"What does {module}.{name} do?"}],
@@ -40,7 +46,8 @@ parser.add_argument("--batch-size", type=int, default=4)
 parser.add_argument("--steps", type=int, default=-1, help="default: two epochs")
 options = parser.parse_args()
 
-data = Dataset.from_list(list(conversations())).train_test_split(test_size=8, seed=0)  # the same on all machines
+# the same on all machines
+data = Dataset.from_list(list(conversations())).train_test_split(test_size=8, seed=0)
 trainer = SFTTrainer(
     model=options.model,
     peft_config=LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"),
@@ -63,5 +70,6 @@ trainer = SFTTrainer(
     train_dataset=data["train"],
     eval_dataset=data["test"],
 )
-trainer.train(resume_from_checkpoint=get_last_checkpoint(trainer.args.output_dir))  # None on the first start
+# None on the first start
+trainer.train(resume_from_checkpoint=get_last_checkpoint(trainer.args.output_dir))
 trainer.save_model()

@@ -89,7 +89,9 @@ def sample(model, length=200):
 
 model = GPT()
 optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.1)
-averaging = lasgd.attach(model, optimizer, samples=args.steps * args.batch_size, batch_size=args.batch_size)
+averaging = lasgd.attach(
+    model, optimizer, samples=args.steps * args.batch_size, batch_size=args.batch_size
+)
 
 for step in averaging.batches(range(args.steps)):
     if step % 200 == 0:

@@ -24,7 +24,11 @@ class Images(Dataset):
 
     def __init__(self, folder, transform):
         classes = sorted(path.name for path in folder.iterdir() if path.is_dir())
-        self.files = [(file, label) for label, name in enumerate(classes) for file in sorted((folder / name).iterdir())]
+        self.files = [
+            (file, label)
+            for label, name in enumerate(classes)
+            for file in sorted((folder / name).iterdir())
+        ]
         self.classes, self.transform = classes, transform
 
     def __len__(self):
@@ -51,15 +55,24 @@ class Block(nn.Module):
         )
         self.shortcut = nn.Identity()
         if before != width:
-            self.shortcut = nn.Sequential(nn.Conv2d(before, width, 1, stride, bias=False), nn.BatchNorm2d(width))
+            self.shortcut = nn.Sequential(
+                nn.Conv2d(before, width, 1, stride, bias=False), nn.BatchNorm2d(width)
+            )
 
     def forward(self, x):
         return torch.relu(self.shortcut(x) + self.change(x))
 
 
 def resnet18(classes, width):
-    """Returns a ResNet-18. Source: He et al., "Deep Residual Learning for Image Recognition" (2016)."""
-    layers = [nn.Conv2d(3, width, 7, stride=2, padding=3, bias=False), nn.BatchNorm2d(width), nn.ReLU()]
+    """Returns a ResNet-18.
+
+    Source: He et al., "Deep Residual Learning for Image Recognition" (2016).
+    """
+    layers = [
+        nn.Conv2d(3, width, 7, stride=2, padding=3, bias=False),
+        nn.BatchNorm2d(width),
+        nn.ReLU(),
+    ]
     layers += [nn.MaxPool2d(3, stride=2, padding=1), Block(width, width, 1), Block(width, width, 1)]
     for _ in range(3):
         layers += [Block(width, 2 * width, 2), Block(2 * width, 2 * width, 1)]
@@ -84,32 +97,48 @@ def main():
     parser.add_argument("--size", type=int, default=224, help="image size in pixels")
     parser.add_argument("--width", type=int, default=64, help="channels of the first layer")
     parser.add_argument("--workers", type=int, default=os.cpu_count())
-    parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch")
+    parser.add_argument(
+        "--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch"
+    )
     args = parser.parse_args()
 
     size = (args.size, args.size)
     normalise = augmentation.Normalize(mean=[0.485, 0.456, 0.406], std=[0.229, 0.224, 0.225])
     crop = augmentation.RandomResizedCrop(size, scale=(0.08, 1.0))
-    centre = nn.Sequential(augmentation.Resize(args.size * 8 // 7, side="short"), augmentation.CenterCrop(size))
-    train_data = Images(args.folder / "train", nn.Sequential(crop, augmentation.RandomHorizontalFlip(), normalise))
+    centre = nn.Sequential(
+        augmentation.Resize(args.size * 8 // 7, side="short"), augmentation.CenterCrop(size)
+    )
+    train_data = Images(
+        args.folder / "train", nn.Sequential(crop, augmentation.RandomHorizontalFlip(), normalise)
+    )
     val_data = Images(args.folder / "val", nn.Sequential(centre, normalise))
     sampler = lasgd.ElasticSampler(train_data)
-    train_loader = DataLoader(train_data, args.batch_size, sampler=sampler, num_workers=args.workers, drop_last=True)
+    train_loader = DataLoader(
+        train_data, args.batch_size, sampler=sampler, num_workers=args.workers, drop_last=True
+    )
     val_loader = DataLoader(val_data, args.batch_size, num_workers=args.workers)
 
     device = f"cuda:{os.environ.get('LOCAL_RANK', 0)}" if torch.cuda.is_available() else "cpu"
     model = resnet18(len(train_data.classes), args.width).to(device)
     criterion = nn.CrossEntropyLoss(label_smoothing=0.1)
-    optimizer = torch.optim.SGD(model.parameters(), args.lr, momentum=0.9, weight_decay=1e-4, nesterov=True)
+    optimizer = torch.optim.SGD(
+        model.parameters(), args.lr, momentum=0.9, weight_decay=1e-4, nesterov=True
+    )
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer,
-        lambda epoch: min((epoch + 1) / (args.warmup + 1), (1 + math.cos(math.pi * epoch / args.epochs)) / 2),
+        lambda epoch: min(
+            (epoch + 1) / (args.warmup + 1), (1 + math.cos(math.pi * epoch / args.epochs)) / 2
+        ),
     )
-    averaging = lasgd.attach(model, optimizer, samples=args.epochs * len(train_data), batch_size=args.batch_size)
+    averaging = lasgd.attach(
+        model, optimizer, samples=args.epochs * len(train_data), batch_size=args.batch_size
+    )
     checkpoint = f"imagenet-{averaging.rank}"
     saved = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "averaging": averaging}
     if args.resume:
-        for name, state in torch.load(f"{checkpoint}-{args.resume}.pt", map_location=device).items():
+        for name, state in torch.load(
+            f"{checkpoint}-{args.resume}.pt", map_location=device
+        ).items():
             saved[name].load_state_dict(state)
 
     for epoch in averaging.epochs(args.epochs):
@@ -122,7 +151,9 @@ def main():
         scheduler.step()
         top1 = accuracy(averaging.mean_model(), val_loader, device)
         print(f"epoch {epoch + 1}: {top1:.1%} validation accuracy")
-        torch.save({name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")
+        torch.save(
+            {name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt"
+        )
 
 
 if __name__ == "__main__":

@@ -21,16 +21,23 @@ import lasgd
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
 parser.add_argument(
-    "--per-node", type=int, default=int(os.environ["LOCAL_WORLD_SIZE"]), help="number of ranks per node"
+    "--per-node",
+    type=int,
+    default=int(os.environ["LOCAL_WORLD_SIZE"]),
+    help="number of ranks per node",
 )
 args = parser.parse_args()
 
 device_type = "cuda" if torch.cuda.is_available() else "cpu"
 device = (
-    torch.device(device_type, int(os.environ["LOCAL_RANK"])) if device_type == "cuda" else torch.device(device_type)
+    torch.device(device_type, int(os.environ["LOCAL_RANK"]))
+    if device_type == "cuda"
+    else torch.device(device_type)
 )
 mesh = init_device_mesh(
-    device_type, (int(os.environ["WORLD_SIZE"]) // args.per_node, args.per_node), mesh_dim_names=("node", "rank")
+    device_type,
+    (int(os.environ["WORLD_SIZE"]) // args.per_node, args.per_node),
+    mesh_dim_names=("node", "rank"),
 )
 
 digits = load_digits()
@@ -56,7 +63,9 @@ averaging = lasgd.attach(model, optimizer, samples=args.epochs * len(train_data)
 
 @torch.no_grad()
 def accuracy(model):
-    correct = sum((model(x.to(device)).argmax(1) == y.to(device)).sum().item() for x, y in test_loader)
+    correct = sum(
+        (model(x.to(device)).argmax(1) == y.to(device)).sum().item() for x, y in test_loader
+    )
     return correct / len(test_data)
 
 
@@ -66,7 +75,8 @@ for epoch in averaging.epochs(args.epochs):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-    top1 = accuracy(averaging.mean_model())  # collective within a node, whose first rank holds the mean
+    # collective within a node, whose first rank holds the mean
+    top1 = accuracy(averaging.mean_model())
     if averaging.is_leader:
         print(f"epoch {epoch + 1}: {top1:.1%} test accuracy")
 dist.destroy_process_group()

@@ -1,4 +1,6 @@
-"""Trains a digit classifier with Ray Train. If a worker is killed, the others keep training while Ray replaces it.
+"""Trains a digit classifier with Ray Train.
+
+If a worker is killed, the others keep training while Ray replaces it.
 
 python ray_digits.py --workers 2      uses the cluster in RAY_ADDRESS, or starts one on this machine
 """
@@ -21,7 +23,9 @@ from lasgd.launcher.ray import LasgdTrainer
 
 def load_data():
     digits = load_digits()
-    data = TensorDataset(torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target))
+    data = TensorDataset(
+        torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target)
+    )
     return random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
 
 
@@ -36,9 +40,12 @@ def train(config):
     model = create_model().to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 
-    # The run folder takes the place of ray.train.report. It receives the metrics, the checkpoints and the final model.
+    # The run folder takes the place of ray.train.report. It receives the metrics, the checkpoints
+    # and the final model.
     samples = config["epochs"] * len(train_data)
-    with lasgd.attach(model, optimizer, samples=samples, batch_size=32, run=config["folder"]) as averaging:
+    with lasgd.attach(
+        model, optimizer, samples=samples, batch_size=32, run=config["folder"]
+    ) as averaging:
         for x, y in averaging.batches(loader):
             loss = nn.functional.cross_entropy(model(x.to(device)), y.to(device))
             optimizer.zero_grad()
@@ -52,7 +59,9 @@ if __name__ == "__main__":
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--epochs", type=int, default=20)
     parser.add_argument("--gpu", action="store_true", help="give each worker a GPU")
-    parser.add_argument("--storage", type=Path, default="runs", help="a folder that all nodes share")
+    parser.add_argument(
+        "--storage", type=Path, default="runs", help="a folder that all nodes share"
+    )
     args = parser.parse_args()
     storage = args.storage.resolve()
     folder = storage / time.strftime("digits-%Y%m%d-%H%M%S")

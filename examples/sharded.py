@@ -24,25 +24,34 @@ import lasgd
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=2)
 parser.add_argument(
-    "--per-node", type=int, default=int(os.environ["LOCAL_WORLD_SIZE"]), help="number of ranks per node"
+    "--per-node",
+    type=int,
+    default=int(os.environ["LOCAL_WORLD_SIZE"]),
+    help="number of ranks per node",
 )
 parser.add_argument("--resume", action="store_true")
 args = parser.parse_args()
 
 device_type = "cuda" if torch.cuda.is_available() else "cpu"
 device = (
-    torch.device(device_type, int(os.environ["LOCAL_RANK"])) if device_type == "cuda" else torch.device(device_type)
+    torch.device(device_type, int(os.environ["LOCAL_RANK"]))
+    if device_type == "cuda"
+    else torch.device(device_type)
 )
 nodes = int(os.environ["WORLD_SIZE"]) // args.per_node
 mesh = init_device_mesh(device_type, (nodes, args.per_node), mesh_dim_names=("node", "rank"))
 node, node_mesh = mesh["node"].get_local_rank(), mesh["rank"]
 
 digits = load_digits()
-data = TensorDataset(torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target))
+data = TensorDataset(
+    torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target)
+)
 train_data, test_data = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
 loader = DataLoader(train_data, batch_size=16, shuffle=True, drop_last=True)
 
-model = nn.Sequential(nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10)).to(device)
+model = nn.Sequential(
+    nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10)
+).to(device)
 for layer in model:
     if isinstance(layer, nn.Linear):
         fully_shard(layer, mesh=node_mesh)
@@ -53,7 +62,8 @@ folder = Path("checkpoints")
 node_checkpoint = {"checkpoint_id": folder / f"node-{node}", "process_group": node_mesh.get_group()}
 averaging_path = folder / f"averaging-{dist.get_rank()}.pt"
 saved = {}
-if args.resume:  # load the optimizer before `attach`, and the model after it, because `attach` overwrites the model
+# load the optimizer before `attach`, and the model after it, because `attach` overwrites the model
+if args.resume:
     saved = {
         "model": states.get_model_state_dict(model),
         "optimizer": states.get_optimizer_state_dict(model, optimizer),

@@ -9,12 +9,20 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, save_plan
-from lasgd.lab.compare.results import EXIT_FILE, LOG_FILE, RESULTS_FILE, RunOutputCache, compute_results
+from lasgd.lab.compare.results import (
+    EXIT_FILE,
+    LOG_FILE,
+    RESULTS_FILE,
+    RunOutputCache,
+    compute_results,
+)
 from lasgd.library.run_folder.records import append_metrics, write_json_atomically
 from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.recipe.settings import TrainSettings
 
-SHARED = TrainSettings(data="digits", model="cnn4", ranks=2, samples=1000, batch_size=10, evaluations=4)
+SHARED = TrainSettings(
+    data="digits", model="cnn4", ranks=2, samples=1000, batch_size=10, evaluations=4
+)
 
 
 def plan(labels: str = "lasgd,sync_sgd", **changes: Any) -> ComparisonPlan:
@@ -48,12 +56,20 @@ def write_run_folder(
     """A run folder whose evaluations lie at equal distances in seconds and in samples."""
     (folder / LOG_FILE).parent.mkdir(parents=True, exist_ok=True)
     (folder / LOG_FILE).write_text("training\n")
-    write_json_atomically(folder / EXIT_FILE, {"code": 0 if status == "finished" else 1, "took_s": wall_s + 3})
+    write_json_atomically(
+        folder / EXIT_FILE, {"code": 0 if status == "finished" else 1, "took_s": wall_s + 3}
+    )
     settings = planned.entry.settings(SHARED, planned.condition, planned.seed, planned.lr)
     staleness: dict[str, Any] = {"mean": 1.5, "max": 4.0}
     if histogram is not None:
         staleness["histogram"] = dict(histogram)
-    rank = {"local_steps": 50, "samples": 500, "rounds": 40, "compute_s": wall_s, "waited_s": waited_s}
+    rank = {
+        "local_steps": 50,
+        "samples": 500,
+        "rounds": 40,
+        "compute_s": wall_s,
+        "waited_s": waited_s,
+    }
     run = {
         "status": status,
         "algorithm": planned.entry.algorithm,
@@ -68,7 +84,10 @@ def write_run_folder(
         "link_emulation": "none",
         "padding_overrun": 0.0,
         "fragments": 1,
-        "ranks": [{"rank": n, **rank, "staleness_steps": staleness, "bytes_sent": 4_000_000} for n in range(2)],
+        "ranks": [
+            {"rank": n, **rank, "staleness_steps": staleness, "bytes_sent": 4_000_000}
+            for n in range(2)
+        ],
         "error": error,
     }
     write_json_atomically(folder / "run.json", run | changes)
@@ -88,7 +107,9 @@ def write_run_folder(
         lines = [json.loads(line) | {"consensus": 0.5 / number} for number, line in _numbered(path)]
         path.write_text("".join(json.dumps(line) + "\n" for line in lines))
     if timeline:
-        write_chrome_trace(folder / "timeline.json.gz", [_timeline(rank, wall_s, waited_s) for rank in range(2)])
+        write_chrome_trace(
+            folder / "timeline.json.gz", [_timeline(rank, wall_s, waited_s) for rank in range(2)]
+        )
 
 
 def _numbered(path: Path) -> list[tuple[int, str]]:
@@ -111,7 +132,10 @@ def _timeline(rank: int, wall_s: float, waited_s: float) -> Timeline:
 def write_comparison(
     out: Path, comparison: ComparisonPlan, runs: Mapping[PlannedRun, Mapping[str, Any] | None]
 ) -> Mapping[str, Any]:
-    """Writes the folder of a comparison; `runs` says how each cell ended, None: not run. Returns results.json."""
+    """Writes the folder of a comparison; `runs` says how each cell ended, None: not run.
+
+    Returns results.json.
+    """
     out.mkdir(parents=True, exist_ok=True)
     for planned, outcome in runs.items():
         if outcome is not None:

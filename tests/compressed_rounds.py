@@ -25,13 +25,17 @@ class Ranks:
 
     def __init__(self, name: str, count: int, size: int, dtype: torch.dtype = torch.float32):
         self.codec, members = codec_named(name), range(10, 10 + count)
-        self.all_reduces = [CompressedAllReduce(rank, members, torch.zeros(size, dtype=dtype)) for rank in members]
+        self.all_reduces = [
+            CompressedAllReduce(rank, members, torch.zeros(size, dtype=dtype)) for rank in members
+        ]
         self.tamper: Callable[[str, int, Tensor], None] = lambda hop, sender, row: None
 
     @property
     def latest(self) -> Tensor:
         """The latest mean, after a check that it has the same bits on all ranks."""
-        assert all(torch.equal(each.latest, self.all_reduces[0].latest) for each in self.all_reduces)
+        assert all(
+            torch.equal(each.latest, self.all_reduces[0].latest) for each in self.all_reduces
+        )
         return self.all_reduces[0].latest
 
     def average(
@@ -44,12 +48,16 @@ class Ranks:
         segments: int = 1,
         momenta: Sequence[tuple[int, float]] = (),
     ) -> None:
-        """Runs a round on `models` (ranks, elements), and corrects in place each row that has a weight."""
+        """Runs a round on `models` (ranks, elements), and corrects in place each row that has a
+        weight.
+        """
         weights, shares = weights or [1.0] * len(models), shares or RoundShares([0] * len(models))
         has_weight = torch.tensor(weights).sign()[:, None]
         values = models * has_weight
         self.segments = [
-            each.encode(self.codec, AllReduceInput(row, weight, begin, momenta=momenta), shares, segments)
+            each.encode(
+                self.codec, AllReduceInput(row, weight, begin, momenta=momenta), shares, segments
+            )
             for each, row, weight in zip(self.all_reduces, values, weights, strict=True)
         ]
         for same_range in zip(*self.segments, strict=True):

@@ -11,19 +11,24 @@ from itertools import groupby
 import pytest
 from hypothesis import HealthCheck, settings
 
-# A shell that starts the tests in the background may have them ignore Ctrl-C; what they start would inherit that.
+# A shell that starts the tests in the background may have them ignore Ctrl-C; what they start would
+# inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Until all tests are found nothing is garbage, and each search for some goes through all that is there already.
+# Until all tests are found nothing is garbage, and each search for some goes through all that is
+# there already.
 gc.disable()
 
-# Before torch is imported: its threads then sleep while they wait for each other, and leave the cores to other tests.
+# Before torch is imported: its threads then sleep while they wait for each other, and leave the
+# cores to other tests.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
-# Every run draws the same examples; `pytest --hypothesis-profile default` draws new ones. How long an example takes
-# says more about what else the machine does than about the code.
-settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Every run draws the same examples; `pytest --hypothesis-profile default` draws new ones. How long
+# an example takes says more about what else the machine does than about the code.
+settings.register_profile(
+    "repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("repeatable")
 
 
@@ -35,7 +40,8 @@ def seeded_generators() -> None:
 
     random.seed(0)
     np.random.seed(0)
-    torch.default_generator.manual_seed(0)  # `torch.manual_seed` also records a stack trace for every kind of device
+    # `torch.manual_seed` also records a stack trace for every kind of device
+    torch.default_generator.manual_seed(0)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -46,14 +52,19 @@ def pytest_runtestloop() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Files that start processes come first in each worker's part of the tests: what is left at the end is short, so
-    that all workers have something to do until then."""
+    """Files that start processes come first in each worker's part of the tests: what is left at the
+    end is short, so that all workers have something to do until then.
+    """
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
     files = [list(tests) for _, tests in groupby(items, lambda item: item.path)]
     is_long = [any(test.get_closest_marker("processes") for test in tests) for tests in files]
     long = [tests for tests, is_it in zip(files, is_long, strict=True) if is_it]
-    short = [test for tests, is_it in zip(files, is_long, strict=True) if not is_it for test in tests]
-    parts = [[test for tests in long[worker::workers] for test in tests] for worker in range(workers)]
+    short = [
+        test for tests, is_it in zip(files, is_long, strict=True) if not is_it for test in tests
+    ]
+    parts = [
+        [test for tests in long[worker::workers] for test in tests] for worker in range(workers)
+    ]
     size = -(-len(items) // workers)  # pytest-xdist gives each worker as many
     items.clear()
     for part in parts:

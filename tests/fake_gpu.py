@@ -1,8 +1,9 @@
 """A GPU that an adversary runs, in CPU memory and with real values.
 
-Operations on tensors are only queued, each on the stream that is current. A random choice then decides which stream
-goes on, and when: early, late, and in any order that events allow. What has been allocated holds nonsense until a
-queued operation writes it, and so does host memory into which a copy has not arrived.
+Operations on tensors are only queued, each on the stream that is current. A random choice then
+decides which stream goes on, and when: early, late, and in any order that events allow. What has
+been allocated holds nonsense until a queued operation writes it, and so does host memory into which
+a copy has not arrived.
 """
 
 from __future__ import annotations
@@ -68,7 +69,9 @@ class Event:
 
 
 class FakeGpu(TorchDispatchMode):
-    """Within a `with` block, tensors are on this GPU, unless they are `host_zeros` or pinned, or computed from such."""
+    """Within a `with` block, tensors are on this GPU, unless they are `host_zeros` or pinned, or
+    computed from such.
+    """
 
     def __init__(self, seed: int):
         super().__init__()
@@ -111,7 +114,8 @@ class FakeGpu(TorchDispatchMode):
             return self._on_host(torch.zeros(size))
 
     def _on_host(self, tensor: torch.Tensor) -> torch.Tensor:
-        self._host[tensor.untyped_storage().data_ptr()] = tensor  # kept, so that no other tensor gets its address
+        # kept, so that no other tensor gets its address
+        self._host[tensor.untyped_storage().data_ptr()] = tensor
         return tensor
 
     def wait(self, event: Event) -> None:
@@ -179,8 +183,13 @@ class FakeGpu(TorchDispatchMode):
             self.synchronize()  # a copy on the host, or a number
             found = func(*args, **kwargs)
             return self._on_host(found) if makes_tensor else found
-        shapes = (*args[:2], torch.zeros_like(args[2])) if func is torch.ops.aten.gather.default else args
-        found = func(*shapes, **kwargs)  # new memory, which a queued operation fills; indices may not exist yet
+        shapes = (
+            (*args[:2], torch.zeros_like(args[2]))
+            if func is torch.ops.aten.gather.default
+            else args
+        )
+        # new memory, which a queued operation fills; indices may not exist yet
+        found = func(*shapes, **kwargs)
         values = None if tensors else found.clone()
         if found.is_floating_point():
             found.fill_(NONSENSE)
@@ -207,9 +216,17 @@ def _tensors(values: Iterable[Any]) -> Iterator[torch.Tensor]:
 
 @functools.cache
 def _kind(func: Any) -> tuple[bool, list[tuple[int, str]], bool]:
-    """Whether an operation only makes a view; places and names of what it writes into; whether it makes a tensor."""
+    """Whether an operation only makes a view; places and names of what it writes into; whether it
+    makes a tensor.
+    """
     schema = func._schema
-    aliases = [(place, argument) for place, argument in enumerate(schema.arguments) if argument.alias_info is not None]
-    written = [(place, argument.name) for place, argument in aliases if argument.alias_info.is_write]
+    aliases = [
+        (place, argument)
+        for place, argument in enumerate(schema.arguments)
+        if argument.alias_info is not None
+    ]
+    written = [
+        (place, argument.name) for place, argument in aliases if argument.alias_info.is_write
+    ]
     is_view = bool(aliases) and not written and schema.name != "aten::to"  # which mostly copies
     return is_view, written, [str(made.type) for made in schema.returns] == ["Tensor"]

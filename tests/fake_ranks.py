@@ -144,18 +144,23 @@ class Fakes:
 
     def launch(self, world_size: int, faults: str = "none", **settings: Any) -> int:
         return launch(
-            TrainSettings(ranks=world_size, faults=parse_faults(faults), **settings), self.out, None, command=FAKE
+            TrainSettings(ranks=world_size, faults=parse_faults(faults), **settings),
+            self.out,
+            None,
+            command=FAKE,
         )
 
     def parent(self, world_size: int, grace_s: float = 5.0, elastic: bool = False):
-        """The launcher in a process of its own, in its own session, so that signals to it reach nobody else."""
+        """The launcher in a process of its own, in its own session, so that signals to it reach
+        nobody else.
+        """
         (self._folder / "parent.py").write_text(
-            "import sys\nfrom pathlib import Path\nfrom lasgd.library.common.errors import LasgdError\n"
-            "from lasgd.recipe.launch import launch\nfrom lasgd.recipe.settings import TrainSettings\n"
-            f"settings = TrainSettings(ranks={world_size}, elastic={elastic})\n"
-            f"try: code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r}, grace_s={grace_s})\n"
-            "except LasgdError as error: print(error, file=sys.stderr); code = 1\n"
-            "sys.exit(code)\n"
+            "import sys\nfrom pathlib import Path\nfrom lasgd.library.common.errors import "
+            "LasgdError\nfrom lasgd.recipe.launch import launch\nfrom lasgd.recipe.settings import "
+            f"TrainSettings\nsettings = TrainSettings(ranks={world_size}, elastic={elastic})\ntry: "
+            f"code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r}, "
+            f"grace_s={grace_s})\nexcept LasgdError as error: print(error, file=sys.stderr); code "
+            "= 1\nsys.exit(code)\n"
         )
         return running(Command(command=("parent.py",), cwd=self._folder))
 

@@ -30,7 +30,10 @@ class GroupContract:
         raise NotImplementedError
 
     def on_all(self, world_size: int, body: Callable[[Transport], object]) -> list:
-        """body(group) on every rank, each in a thread; results or exceptions, by rank. Leaves afterwards."""
+        """body(group) on every rank, each in a thread; results or exceptions, by rank.
+
+        Leaves afterwards.
+        """
         all_done = threading.Barrier(world_size)
 
         def rank(join) -> object:
@@ -48,22 +51,30 @@ class GroupContract:
     def test_sums_are_exact_where_they_can_be_and_bit_identical_everywhere(self, world_size, dtype):
         def body(group: Transport):
             header = torch.zeros(world_size, 3, dtype=torch.float64)
-            header[group.rank] = torch.tensor([2.0**24 + 1, group.rank, 2.0**53 - 1], dtype=torch.float64)
+            header[group.rank] = torch.tensor(
+                [2.0**24 + 1, group.rank, 2.0**53 - 1], dtype=torch.float64
+            )
             exact = torch.arange(100, dtype=dtype) * (group.rank + 1)
-            inexact = torch.randn(1001, dtype=dtype, generator=torch.Generator().manual_seed(group.rank))
+            inexact = torch.randn(
+                1001, dtype=dtype, generator=torch.Generator().manual_seed(group.rank)
+            )
             group.wait_all_reduce(header, exact, LIMIT_S)
             group.wait_all_reduce(torch.zeros(1, dtype=torch.float64), inexact, LIMIT_S)
             return header, exact, inexact
 
         results = raise_any(self.on_all(world_size, body))
-        expected = torch.tensor([[2.0**24 + 1, rank, 2.0**53 - 1] for rank in range(world_size)], dtype=torch.float64)
+        expected = torch.tensor(
+            [[2.0**24 + 1, rank, 2.0**53 - 1] for rank in range(world_size)], dtype=torch.float64
+        )
         true = sum(
             torch.randn(1001, dtype=dtype, generator=torch.Generator().manual_seed(rank)).double()
             for rank in range(world_size)
         )
         for header, exact, inexact in results:
             assert torch.equal(header, expected)
-            assert torch.equal(exact, torch.arange(100, dtype=dtype) * sum(range(1, world_size + 1)))
+            assert torch.equal(
+                exact, torch.arange(100, dtype=dtype) * sum(range(1, world_size + 1))
+            )
             assert torch.equal(inexact, results[0][2])
             torch.testing.assert_close(inexact.double(), true, rtol=1e-5, atol=1e-5)
 
@@ -86,7 +97,9 @@ class GroupContract:
         def body(group: Transport):
             header = torch.zeros(world_size, 1, dtype=torch.float64)
             header[group.rank] = group.rank + 0.5
-            pieces = torch.tensor([[group.rank, k, 7] for k in range(world_size)], dtype=torch.uint8)
+            pieces = torch.tensor(
+                [[group.rank, k, 7] for k in range(world_size)], dtype=torch.uint8
+            )
             received, everything = torch.zeros_like(pieces), torch.zeros_like(pieces)
             begin_s = time.monotonic()
             joined_s, arrived_s = group.wait_all_to_all(header, pieces, received, LIMIT_S)
@@ -94,7 +107,9 @@ class GroupContract:
             assert begin_s <= joined_s <= arrived_s <= gathered_s <= time.monotonic()
             return header.view(-1).tolist(), received.tolist(), everything.tolist()
 
-        for rank, (header, received, everything) in enumerate(raise_any(self.on_all(world_size, body))):
+        for rank, (header, received, everything) in enumerate(
+            raise_any(self.on_all(world_size, body))
+        ):
             assert header == [r + 0.5 for r in range(world_size)]
             assert received == [[r, rank, 7] for r in range(world_size)]
             assert everything == [[r, r, 7] for r in range(world_size)]
@@ -107,7 +122,9 @@ class GroupContract:
             received = [torch.zeros_like(piece(j, group.rank)) for j in range(3)]
             gathered = [torch.zeros_like(piece(j, 0)) for j in range(3)]
             header = torch.zeros(3, 1, dtype=torch.float64)
-            group.wait_all_to_all(header, [piece(group.rank, k) for k in range(3)], received, LIMIT_S)
+            group.wait_all_to_all(
+                header, [piece(group.rank, k) for k in range(3)], received, LIMIT_S
+            )
             group.wait_all_gather(piece(group.rank, 0), gathered, LIMIT_S)
             return [row.tolist() for row in (*received, *gathered)]
 
@@ -115,14 +132,19 @@ class GroupContract:
             assert rows == [piece(j, target).tolist() for target in (rank, 0) for j in range(3)]
 
     @pytest.mark.parametrize("world_size", [1, 3])
-    def test_each_segment_is_reduced_in_order_from_complete_rows_and_the_summed_header(self, world_size):
-        ranks, sizes = range(world_size), [(2**13, 0, 20_000), (5, 2**13 + 1, 0)]  # by segment and owner
+    def test_each_segment_is_reduced_in_order_from_complete_rows_and_the_summed_header(
+        self, world_size
+    ):
+        # by segment and owner
+        ranks, sizes = range(world_size), [(2**13, 0, 20_000), (5, 2**13 + 1, 0)]
 
         def row(index: int, owner: int, value: int) -> torch.Tensor:
             return (torch.arange(sizes[index][owner]) % 7 * value).to(torch.uint8)
 
         def body(transport: Transport):
-            rank, header, calls = transport.rank, torch.zeros(world_size, 1, dtype=torch.float64), []
+            rank = transport.rank
+            header = torch.zeros(world_size, 1, dtype=torch.float64)
+            calls = []
             header[rank] = rank + 1
 
             def segment(index: int) -> Segment:
@@ -131,14 +153,20 @@ class GroupContract:
                     return incoming.sum(0, dtype=torch.uint8)
 
                 incoming = torch.stack([row(index, rank, 0)] * world_size)
-                outgoing, gathered = ([row(index, k, value) for k in ranks] for value in (rank + 1, 0))
+                outgoing, gathered = (
+                    [row(index, k, value) for k in ranks] for value in (rank + 1, 0)
+                )
                 return Segment(outgoing, incoming, reduce, gathered)
 
             segments = [segment(0), segment(1)]
             RankGroup.from_transport(transport).wait_scatter_gather(header, segments, LIMIT_S)
             assert calls == [(index, [k + 1 for k in ranks]) for index in range(2)]
             total = sum(ranks) + world_size
-            assert all(torch.equal(segments[i].gathered[k], row(i, k, total)) for i in range(2) for k in ranks)
+            assert all(
+                torch.equal(segments[i].gathered[k], row(i, k, total))
+                for i in range(2)
+                for k in ranks
+            )
 
         raise_any(self.on_all(world_size, body))
 
@@ -152,15 +180,21 @@ class GroupContract:
 
             outgoing, incoming, gathered = torch.zeros(3, 2, 3, dtype=torch.uint8)
             segment = Segment(outgoing, incoming, reduce, gathered)
-            RankGroup.from_transport(transport).wait_scatter_gather(torch.zeros(2, 1), [segment], 10 * LIMIT_S)
+            RankGroup.from_transport(transport).wait_scatter_gather(
+                torch.zeros(2, 1), [segment], 10 * LIMIT_S
+            )
 
         errors = self.on_all(2, body)
-        assert all(isinstance(error, PeerError) and "rank 1 has sent" in str(error) for error in errors), errors
+        assert all(
+            isinstance(error, PeerError) and "rank 1 has sent" in str(error) for error in errors
+        ), errors
 
     def test_bytes_of_pieces_are_counted_but_for_the_own(self):
         def body(group: Transport):
             pieces = torch.zeros(3, 100, dtype=torch.uint8)
-            group.wait_all_to_all(torch.zeros(3, 1, dtype=torch.float64), pieces, pieces.clone(), LIMIT_S)
+            group.wait_all_to_all(
+                torch.zeros(3, 1, dtype=torch.float64), pieces, pieces.clone(), LIMIT_S
+            )
             group.wait_all_gather(pieces[0], pieces.clone(), LIMIT_S)
             return group.bytes_sent
 
@@ -192,7 +226,9 @@ class GroupContract:
             group.wait_all_reduce(header, vector, LIMIT_S)
             return group.rank, group.world_size, tuple(range(group.world_size)), group.bytes_sent
 
-        assert raise_any(self.on_all(3, body)) == [(r, 3, (0, 1, 2), 2 * 2 * (1200 + 24) // 3) for r in range(3)]
+        assert raise_any(self.on_all(3, body)) == [
+            (r, 3, (0, 1, 2), 2 * 2 * (1200 + 24) // 3) for r in range(3)
+        ]
 
     def test_many_rounds_of_changing_size_keep_their_order(self):
         def body(group: Transport):
@@ -219,12 +255,15 @@ class GroupContract:
     @pytest.mark.parametrize("absent", [0, 2])
     def test_a_member_that_does_not_come_is_named_within_the_time_out(self, absent):
         def body(group: Transport):
-            group.wait_all_reduce(torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)  # all have started
+            # all have started
+            group.wait_all_reduce(torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)
             if group.rank == absent:
                 return None
             begin_s = time.monotonic()
             with pytest.raises(PeerError, match=rf"(?i)silent: (rank )?\[?{absent}\b") as caught:
-                group.wait_all_reduce(torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), SHORT_S)
+                group.wait_all_reduce(
+                    torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), SHORT_S
+                )
             return time.monotonic() - begin_s, str(caught.value)
 
         for result in raise_any(self.on_all(3, body)):
@@ -237,7 +276,9 @@ class GroupContract:
                 return None
             with pytest.raises(PeerError, match="Rank 1 left: ValueError: too many bananas"):
                 for _ in range(3):
-                    group.wait_all_reduce(torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)
+                    group.wait_all_reduce(
+                        torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S
+                    )
             return None
 
         begin_s = time.monotonic()
@@ -249,7 +290,9 @@ class GroupContract:
             group.leave("first")
             group.leave()
             with pytest.raises(PeerError):
-                group.wait_all_reduce(torch.zeros(2, 1, dtype=torch.float64), torch.zeros(1), SHORT_S)
+                group.wait_all_reduce(
+                    torch.zeros(2, 1, dtype=torch.float64), torch.zeros(1), SHORT_S
+                )
 
         raise_any(self.on_all(2, body))
 
@@ -259,7 +302,9 @@ class GroupContract:
         def body(group: Transport):
             def collective() -> None:
                 with contextlib.suppress(PeerError):
-                    group.wait_all_reduce(torch.zeros(2, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)
+                    group.wait_all_reduce(
+                        torch.zeros(2, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S
+                    )
 
             if group.rank == 1:  # comes only when rank 0 has left
                 assert left.wait(LIMIT_S)

@@ -18,7 +18,8 @@ from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.config.averaging_config import attach_arguments
 
 LIMIT_S = 60.0
-"""Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a time-out."""
+"""Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a
+time-out."""
 
 
 def slow(*values: Any) -> Any:
@@ -55,7 +56,10 @@ def alone(model: nn.Module, optimizer, **options) -> lasgd.Averaging:
     """attach as the only rank of a network that delivers at once."""
     options = {"samples": 10**9, "batch_size": 1, "fragments": 1, "timeout_s": LIMIT_S, **options}
     return lasgd.attach(
-        model, optimizer, group=ScriptedNetwork(1, deliver_at_once=True).group(0), **attach_arguments(**options)
+        model,
+        optimizer,
+        group=ScriptedNetwork(1, deliver_at_once=True).group(0),
+        **attach_arguments(**options),
     )
 
 
@@ -77,20 +81,34 @@ def train_step(model: nn.Module, optimizer, seed: int) -> None:
 
 
 def run_attached(
-    n: int, algorithm: str, loop: Callable[..., None], network: ScriptedNetwork | None = None, **options
+    n: int,
+    algorithm: str,
+    loop: Callable[..., None],
+    network: ScriptedNetwork | None = None,
+    **options,
 ) -> list[Any]:
-    """loop(rank, model, averaging, optimizer) on every rank, each in a thread, from attach to the end.
+    """loop(rank, model, averaging, optimizer) on every rank, each in a thread, from attach to the
+    end.
 
     (model, averaging) of each, or what it raised.
     """
     network = network or ScriptedNetwork(n, deliver_at_once=True)
-    models = [small_model(seed=r) for r in range(n)]  # not in the threads, which share torch's generator
-    options = {"samples": 24, "batch_size": 1, "timeout_s": LIMIT_S, "algorithm": algorithm, **options}
+    # not in the threads, which share torch's generator
+    models = [small_model(seed=r) for r in range(n)]
+    options = {
+        "samples": 24,
+        "batch_size": 1,
+        "timeout_s": LIMIT_S,
+        "algorithm": algorithm,
+        **options,
+    }
 
     def rank(r: int) -> tuple[nn.Module, lasgd.Averaging]:
         model = models[r]
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-        averaging = lasgd.attach(model, optimizer, group=network.group(r), **attach_arguments(**options))
+        averaging = lasgd.attach(
+            model, optimizer, group=network.group(r), **attach_arguments(**options)
+        )
         try:
             with averaging:
                 loop(r, model, averaging, optimizer)
@@ -113,6 +131,8 @@ def values(model: nn.Module) -> torch.Tensor:
 
 
 def complete_checkpoints(folder: Path) -> list[tuple[int, int]]:
-    """Returns (number, shard count) of every checkpoint in `folder` whose shards all exist, oldest first."""
+    """Returns (number, shard count) of every checkpoint in `folder` whose shards all exist, oldest
+    first.
+    """
     counts = Counter((file.number, file.num_shards) for file in list_shards(folder))
     return sorted(key for key, count in counts.items() if count == key[1])

@@ -18,7 +18,10 @@ UNREACHABLE = "127.0.0.1:1"
 def messengers(count: int, is_relayed: bool = False) -> Iterator[list[Messenger]]:
     with StoreServer("127.0.0.1", 0, SECRET) as server, contextlib.ExitStack() as stack:
         announced = UNREACHABLE if is_relayed else ""
-        created = [Messenger(SECRET, "127.0.0.1", server.address, announced=announced) for _ in range(count)]
+        created = [
+            Messenger(SECRET, "127.0.0.1", server.address, announced=announced)
+            for _ in range(count)
+        ]
         for messenger in created:
             stack.callback(messenger.close, flush=False)
         yield created

@@ -90,7 +90,9 @@ class P2PContract:
     def test_a_message_wakes_the_receiver(self):
         with self.transports(2) as (first, second):
             found = []
-            waiting = threading.Thread(target=lambda: found.append(second.wait_receive(0, 0, LIMIT_S)), daemon=True)
+            waiting = threading.Thread(
+                target=lambda: found.append(second.wait_receive(0, 0, LIMIT_S)), daemon=True
+            )
             waiting.start()
             first.send(1, 0, None, 1.0, 3)
             waiting.join(LIMIT_S)

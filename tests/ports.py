@@ -15,8 +15,8 @@ PORTS = range(12_000, 29_000)
 def free_port() -> int:
     """Returns a port that stays free until the caller binds it.
 
-    The kernel may give a port that it has chosen to any other socket in the meantime. These ports are below its range,
-    and all test processes take them in turn from a shared counter.
+    The kernel may give a port that it has chosen to any other socket in the meantime. These ports
+    are below its range, and all test processes take them in turn from a shared counter.
     """
     with open(Path(tempfile.gettempdir()) / f"lasgd-tests-ports-{os.getuid()}", "ab") as counter:
         fcntl.flock(counter, fcntl.LOCK_EX)

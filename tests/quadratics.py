@@ -33,7 +33,9 @@ Rate = float | Callable[[float], float]
 class Descent:
     """SGD on one rank's quadratic, as torch has it. The `Work` of a virtual rank."""
 
-    def __init__(self, model: Point, target: Tensor, lr: Rate, momentum: float = 0.0, poison_at: int = -1):
+    def __init__(
+        self, model: Point, target: Tensor, lr: Rate, momentum: float = 0.0, poison_at: int = -1
+    ):
         self.model, self.target, self.poison_at = model, target, poison_at
         self.rate = lr if callable(lr) else lambda progress: lr
         self.momentum = momentum
@@ -98,7 +100,9 @@ class Run:
         stop_at_s: float | None = None,
         wire: str = "fp32",
     ):
-        """`steps`: of each rank, were all equally fast. `poison`: (rank, update after which it holds NaN).
+        """`steps`: of each rank, were all equally fast.
+
+        `poison`: (rank, update after which it holds NaN).
 
         `stop_at_s` cuts the run off at that moment, without a last exact average.
         """
@@ -106,11 +110,16 @@ class Run:
         begin = start or [[0.0] * len(targets[0])] * n
         self.models = [Point(values, dtype) for values in begin]
         self.replicas = [
-            Replica(model, RankCounters(1, rank), keeps_mean=text.keeps_mean) for rank, model in enumerate(self.models)
+            Replica(model, RankCounters(1, rank), keeps_mean=text.keeps_mean)
+            for rank, model in enumerate(self.models)
         ]
         self.works = [
             Descent(
-                model, torch.tensor(target, dtype=dtype), lr, momentum, poison[1] if poison and poison[0] == r else -1
+                model,
+                torch.tensor(target, dtype=dtype),
+                lr,
+                momentum,
+                poison[1] if poison and poison[0] == r else -1,
             )
             for r, (model, target) in enumerate(zip(self.models, targets, strict=True))
         ]
@@ -118,7 +127,9 @@ class Run:
             replica.on_recovery = work.velocity.clear
         each = [step_s] * n if isinstance(step_s, int | float) else step_s
         self.ranks = [
-            SimulatedRank(replica, repeat(duration) if isinstance(duration, int | float) else duration, work)
+            SimulatedRank(
+                replica, repeat(duration) if isinstance(duration, int | float) else duration, work
+            )
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
         self.run_states = [

@@ -1,4 +1,5 @@
-"""Drives the algorithms' own generators in one thread: the test decides what happens next on which rank.
+"""Drives the algorithms' own generators in one thread: the test decides what happens next on which
+rank.
 
 ranks = Ranks([model_0, model_1], samples=100)
 ranks.step(0, gradient)          one local step of rank 0: Gradient, Update, step boundary
@@ -53,9 +54,15 @@ class Ranks:
             Replica(model, counters, first, keeps_mean=text.keeps_mean)
             for model, counters in zip(models, self.tallies, strict=True)
         ]
-        self.run_states = [SharedRunState(n, samples, fragments=fragments, **pace_options) for _ in models]
-        self._compute = [text.compute(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
-        self._communicate = [text.communicate(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)]
+        self.run_states = [
+            SharedRunState(n, samples, fragments=fragments, **pace_options) for _ in models
+        ]
+        self._compute = [
+            text.compute(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)
+        ]
+        self._communicate = [
+            text.communicate(r, p) for r, p in zip(self.replicas, self.run_states, strict=True)
+        ]
         for part in self._compute:
             assert isinstance(next(part), ComputeGradient)
         self.pending = [next(part) for part in self._communicate]
@@ -70,7 +77,12 @@ class Ranks:
     def n(self) -> int:
         return len(self.models)
 
-    def step(self, rank: int, gradient: Callable[[list[Tensor]], list[Tensor]] | None = None, step_s: float = 1.0):
+    def step(
+        self,
+        rank: int,
+        gradient: Callable[[list[Tensor]], list[Tensor]] | None = None,
+        step_s: float = 1.0,
+    ):
         """One local step of plain SGD; without `gradient`, a step that changes nothing."""
         self.start_step(rank, gradient)()
         self.trace.append(("step", rank, vector(self.models[rank]).tolist()))
@@ -109,7 +121,12 @@ class Ranks:
         total = sum(c.values * c.weight if c.weight else c.values for c in contributions)
         headers = [
             self.run_states[rank].header(
-                rank, self.tallies[rank], c.weight, self.replicas[rank].health, round_s, self.round_parts
+                rank,
+                self.tallies[rank],
+                c.weight,
+                self.replicas[rank].health,
+                round_s,
+                self.round_parts,
             )
             for rank, c in enumerate(contributions)
         ]

@@ -29,7 +29,9 @@ MODULES = {
 
 @functools.cache
 def imports_of_lasgd(path: Path) -> set[str]:
-    """What a module imports of lasgd, without the leading `lasgd.`; those within functions and for types too."""
+    """What a module imports of lasgd, without the leading `lasgd.`; those within functions and for
+    types too.
+    """
     found = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -54,7 +56,9 @@ def test_a_module_imports_only_from_lower_layers(name):
 
 
 def test_only_the_policy_compares_policies_and_no_module_tests_the_class_of_a_rendezvous_or_transport():
-    pattern = re.compile(r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b")
+    pattern = re.compile(
+        r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b"
+    )
     assert [name for name, path in MODULES.items() if pattern.search(path.read_text())] == [
         "library.communication.rendezvous.membership_policy"
     ]
@@ -70,7 +74,9 @@ def test_every_layer_exists():
 
 
 def test_every_layer_is_a_package_because_the_wheel_omits_other_folders():
-    folders = {ROOT / folder for path in MODULES.values() for folder in path.relative_to(ROOT).parents}
+    folders = {
+        ROOT / folder for path in MODULES.values() for folder in path.relative_to(ROOT).parents
+    }
     assert folders == {path.parent for path in ROOT.rglob("__init__.py")}
 
 
@@ -87,10 +93,9 @@ def test_drivers_know_no_algorithm_by_name(package):
 
 def test_importing_lasgd_starts_no_thread_and_imports_nothing_it_may_not_need():
     code = (
-        "import sys, threading, lasgd\n"
-        "assert threading.active_count() == 1, threading.enumerate()\n"
-        "heavy = {'torch', 'rich', 'kornia', 'sklearn', 'cyclopts', 'PIL', 'pydantic'} & set(sys.modules)\n"
-        "assert not heavy, heavy\n"
+        "import sys, threading, lasgd\nassert threading.active_count() == 1, "
+        "threading.enumerate()\nheavy = {'torch', 'rich', 'kornia', 'sklearn', 'cyclopts', 'PIL', "
+        "'pydantic'} & set(sys.modules)\nassert not heavy, heavy\n"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
@@ -98,7 +103,9 @@ def test_importing_lasgd_starts_no_thread_and_imports_nothing_it_may_not_need():
 
 def test_the_cluster_description_needs_no_torch():
     for name, path in MODULES.items():
-        assert not name.startswith("emulation.cluster.") or not re.search(r"(import|from) torch", path.read_text()), name
+        assert not name.startswith("emulation.cluster.") or not re.search(
+            r"(import|from) torch", path.read_text()
+        ), name
 
 
 def test_public_names_exist():

@@ -1,4 +1,6 @@
-"""A lint rule: the package and its examples never unpickle data, because that can execute code from a peer or file."""
+"""A lint rule: the package and its examples never unpickle data, because that can execute code from
+a peer or file.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-BANNED_NAME = re.compile(r"\w*(gather|scatter|broadcast|send|recv)_(object|object_list|pyobj)|(cloud|_)?pickle|dill")
+BANNED_NAME = re.compile(
+    r"\w*(gather|scatter|broadcast|send|recv)_(object|object_list|pyobj)|(cloud|_)?pickle|dill"
+)
 SAFE_VALUES = {"weights_only": "True", "allow_pickle": "False"}
 
 
@@ -31,7 +35,9 @@ def is_unsafe(node: ast.AST) -> bool:
 
 def test_neither_the_package_nor_an_example_unpickles():
     paths = [*(ROOT / "src").rglob("*.py"), *(ROOT / "examples").rglob("*.py")]
-    assert [(path.name, found) for path in paths for found in violations(path.read_text("utf-8"))] == []
+    assert [
+        (path.name, found) for path in paths for found in violations(path.read_text("utf-8"))
+    ] == []
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,8 @@
-"""Every algorithm gives the same model and the same trace, bit for bit, as when `same_results.json` was stored.
+"""Every algorithm gives the same model and the same trace, bit for bit, as when `same_results.json`
+was stored.
 
-Restructuring must not touch a number. A change that means to touch one stores the new fingerprints with
+Restructuring must not touch a number. A change that means to touch one stores the new fingerprints
+with
 
     python tests/test_nothing_computed_changes.py
 
@@ -45,7 +47,12 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
     "lasgd, five fragments": {"fragments": 5, "outer_momentum": 0.0},
     "lasgd, int8": {"wire": "int8"},
     "lasgd, sparse": {"wire": "sparse"},
-    "lasgd, bf16, own momentum": {"wire": "bf16", "momentum": 0.3, "outer_momentum": 0.5, "fragments": 3},
+    "lasgd, bf16, own momentum": {
+        "wire": "bf16",
+        "momentum": 0.3,
+        "outer_momentum": 0.5,
+        "fragments": 3,
+    },
     "local_sgd, every five steps": {"algorithm": "local_sgd", "steps_per_round": 5.0},
     "lasgd, ranks run away and sit out": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},
 }
@@ -53,8 +60,9 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
 
 
 class Classifier(nn.Module):
-    """Two layers and a buffer. Computes in float64 what it holds in float32, which rounds away in what order a machine
-    adds up: processors with other vector instructions give the same bits."""
+    """Two layers and a buffer. Computes in float64 what it holds in float32, which rounds away in
+    what order a machine adds up: processors with other vector instructions give the same bits.
+    """
 
     def __init__(self, num_classes: int):
         super().__init__()
@@ -79,31 +87,50 @@ def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
     out.mkdir()
     assert run_simulation(SimulationSettings.model_validate(CLUSTER | changes), out) == 0
     model = hashlib.sha256()
-    for name, tensor in sorted(safetensors.torch.load((out / "model.safetensors").read_bytes()).items()):
-        model.update(name.encode() + tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes())
+    for name, tensor in sorted(
+        safetensors.torch.load((out / "model.safetensors").read_bytes()).items()
+    ):
+        model.update(
+            name.encode() + tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+        )
     events = json.loads(gzip.decompress((out / "timeline.json.gz").read_bytes()))["traceEvents"]
-    trace = sorted((e["pid"], e["ts"], e["dur"], e["name"]) for e in events if e["ph"] == "X" and e["dur"])
-    return {"model": model.hexdigest(), "trace": hashlib.sha256(json.dumps(trace).encode()).hexdigest()}
+    trace = sorted(
+        (e["pid"], e["ts"], e["dur"], e["name"]) for e in events if e["ph"] == "X" and e["dur"]
+    )
+    return {
+        "model": model.hexdigest(),
+        "trace": hashlib.sha256(json.dumps(trace).encode()).hexdigest(),
+    }
 
 
 @pytest.mark.skipif(
     torch.backends.cpu.get_cpu_capability() == "DEFAULT",
-    reason="PyTorch multiplies and adds in two roundings here, and in one where the fingerprints come from",
+    reason=(
+        "PyTorch multiplies and adds in two roundings here, and in one where the fingerprints come "
+        "from"
+    ),
 )
-@pytest.mark.parametrize("name", [name if name.startswith("lasgd") else slow(name) for name in RUNS])
+@pytest.mark.parametrize(
+    "name", [name if name.startswith("lasgd") else slow(name) for name in RUNS]
+)
 def test_a_run_gives_the_same_model_and_trace_as_ever(name, tmp_path):
     assert fingerprints(tmp_path / "run", RUNS[name]) == json.loads(STORED.read_text())[name]
 
 
 def test_plain_lasgd_is_lasgd_without_fragments_quantization_outer_momentum_and_boost(tmp_path):
-    plain = fingerprints(tmp_path / "plain", {"algorithm": "plain_lasgd", "wire": "auto", "ranks": 6})
+    plain = fingerprints(
+        tmp_path / "plain", {"algorithm": "plain_lasgd", "wire": "auto", "ranks": 6}
+    )
     reduced = {"fragments": 1, "outer_momentum": 0.0, "boost": 0.0, "ranks": 6}
     assert plain == fingerprints(tmp_path / "reduced", reduced)
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
-        found = {name: fingerprints(Path(folder) / str(at), changes) for at, (name, changes) in enumerate(RUNS.items())}
+        found = {
+            name: fingerprints(Path(folder) / str(at), changes)
+            for at, (name, changes) in enumerate(RUNS.items())
+        }
     STORED.write_text(json.dumps(found, indent=2) + "\n")
 
 

@@ -1,4 +1,6 @@
-"""`pip install lasgd` brings torch, msgspec, numpy and pyzmq; whatever needs more says in one line what to install."""
+"""`pip install lasgd` brings torch, msgspec, numpy and pyzmq; whatever needs more says in one line
+what to install.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,11 @@ def distributions(extra: str) -> set[str]:
     found = set()
     for requirement in PROJECT["optional-dependencies"][extra]:
         name, nested = re.fullmatch(r"([\w-]+)(?:\[([\w,]+)\])?.*", requirement).groups()
-        found |= {d for part in nested.split(",") for d in distributions(part)} if name == "lasgd" else {name.lower()}
+        found |= (
+            {d for part in nested.split(",") for d in distributions(part)}
+            if name == "lasgd"
+            else {name.lower()}
+        )
     return found
 
 
@@ -77,8 +83,12 @@ def test_every_package_that_is_imported_is_in_the_core_or_in_an_extra():
 
 @pytest.mark.slow
 def test_attach_needs_no_extra_but_for_ranks_that_write_to_each_other():
-    environment = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
-    done = subprocess.run([sys.executable, "-c", ALONE], env=environment, capture_output=True, text=True, timeout=100)
+    environment = {
+        name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")
+    }
+    done = subprocess.run(
+        [sys.executable, "-c", ALONE], env=environment, capture_output=True, text=True, timeout=100
+    )
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -89,7 +99,8 @@ def test_an_algorithm_whose_ranks_write_to_each_other_says_what_to_install(monke
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(
-        ConfigurationError, match=r"pip install '\.\[gossip\]' in lasgd's source folder \(psutil is missing\)"
+        ConfigurationError,
+        match=r"pip install '\.\[gossip\]' in lasgd's source folder \(psutil is missing\)",
     ):
         lasgd.attach(model, optimizer, samples=8, batch_size=1, algorithm="ad_psgd")
 
@@ -97,11 +108,27 @@ def test_an_algorithm_whose_ranks_write_to_each_other_says_what_to_install(monke
 @pytest.mark.parametrize(
     ("arguments", "missing", "said"),
     [
-        ("train --ranks 2", "kornia", "'lasgd train' needs more than the core: pip install '.[train]'"),
-        ("--version", "cyclopts", "'lasgd --version' needs more than the core: pip install '.[train]'"),
+        (
+            "train --ranks 2",
+            "kornia",
+            "'lasgd train' needs more than the core: pip install '.[train]'",
+        ),
+        (
+            "--version",
+            "cyclopts",
+            "'lasgd --version' needs more than the core: pip install '.[train]'",
+        ),
         ("", "cyclopts", "'lasgd' needs more than the core: pip install '.[train]'"),
-        ("compare", "cyclopts", "'lasgd compare' needs more than the core: pip install '.[compare]'"),
-        ("report runs/one", "matplotlib", "'lasgd report' needs more than the core: pip install '.[compare]'"),
+        (
+            "compare",
+            "cyclopts",
+            "'lasgd compare' needs more than the core: pip install '.[compare]'",
+        ),
+        (
+            "report runs/one",
+            "matplotlib",
+            "'lasgd report' needs more than the core: pip install '.[compare]'",
+        ),
     ],
 )
 def test_a_command_whose_extra_is_missing_says_in_one_line_what_to_install(
@@ -110,11 +137,16 @@ def test_a_command_whose_extra_is_missing_says_in_one_line_what_to_install(
     monkeypatch.setitem(sys.modules, missing, None)
     monkeypatch.setattr(sys, "argv", ["lasgd", *arguments.split()])
     assert main() == 2
-    assert capsys.readouterr().err == f"lasgd: {said} in lasgd's source folder ({missing} is missing)\n"
+    assert (
+        capsys.readouterr().err
+        == f"lasgd: {said} in lasgd's source folder ({missing} is missing)\n"
+    )
 
 
 def test_a_package_that_is_there_but_broken_is_not_called_missing(monkeypatch, tmp_path):
-    (tmp_path / "psutil.py").write_text("raise ImportError('libthis.so.5: cannot open shared object file')")
+    (tmp_path / "psutil.py").write_text(
+        "raise ImportError('libthis.so.5: cannot open shared object file')"
+    )
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "psutil", raising=False)
     require("gossip", "this")

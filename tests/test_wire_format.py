@@ -1,4 +1,7 @@
-"""Pins the wire format to PROTOCOL_VERSION. Running this file as a script rewrites wire_format.txt."""
+"""Pins the wire format to PROTOCOL_VERSION.
+
+Running this file as a script rewrites wire_format.txt.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ from lasgd.library.recording.rank_reports import RankReport
 from lasgd.library.run_folder.records import RankSummary
 
 SOURCES, PINNED = Path(lasgd.__file__).parent, Path(__file__).with_name("wire_format.txt")
-HOW_TO_RAISE = "raise PROTOCOL_VERSION in src/lasgd/library/common/protocol.py by one, then run `python tests/test_wire_format.py`"
+HOW_TO_RAISE = (
+    "raise PROTOCOL_VERSION in src/lasgd/library/common/protocol.py by one, then run `python "
+    "tests/test_wire_format.py`"
+)
 ENCODED_SAMPLES = ("packets", "codecs", "latest_mean", "point_to_point", "weights")
 """The fuzz targets whose seeds are binary, and come from the real encoders."""
 
@@ -34,7 +40,9 @@ def describe(schema: Any) -> str:
     """Returns the structure of a schema, without class names, which may change freely."""
     origin, arguments = typing.get_origin(schema), typing.get_args(schema)
     if origin is typing.Annotated:
-        limits = {name: getattr(arguments[1], name) for name in ("ge", "le", "max_length", "pattern")}
+        limits = {
+            name: getattr(arguments[1], name) for name in ("ge", "le", "max_length", "pattern")
+        }
         return f"{describe(arguments[0])}<{short_hash(repr(limits).encode())[:4]}>"
     if origin in (typing.Union, types.UnionType):
         return " | ".join(map(describe, arguments))
@@ -56,18 +64,30 @@ def short_hash(content: bytes) -> str:
 
 
 def formats_in(path: Path) -> Iterator[str]:
-    """Describes every `schema=` argument of a module, and its binary layouts unless they are those of files."""
-    parts, text = path.relative_to(SOURCES.parent).with_suffix("").parts, path.read_text(encoding="utf-8")
-    # The schemas in `commands` describe options. The Ray trainer needs Ray, and defines no message of its own.
+    """Describes every `schema=` argument of a module, and its binary layouts unless they are those
+    of files.
+    """
+    parts = path.relative_to(SOURCES.parent).with_suffix("").parts
+    text = path.read_text(encoding="utf-8")
+    # The schemas in `commands` describe options. The Ray trainer needs Ray, and defines no message
+    # of its own.
     if parts[-2] == "commands" or parts[-1] == "ray":
         return
     if "schema=" not in text and "struct.Struct(" not in text:
         return
     for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.keyword) and node.arg == "schema" and ast.unparse(node.value) != "schema":
+        if (
+            isinstance(node, ast.keyword)
+            and node.arg == "schema"
+            and ast.unparse(node.value) != "schema"
+        ):
             names = vars(importlib.import_module(".".join(parts)))
             yield f"schema {describe(eval(ast.unparse(node.value), names))}"
-        if isinstance(node, ast.Call) and ast.unparse(node.func) == "struct.Struct" and "run_folder" not in parts:
+        if (
+            isinstance(node, ast.Call)
+            and ast.unparse(node.func) == "struct.Struct"
+            and "run_folder" not in parts
+        ):
             yield f"layout {ast.unparse(node.args[0])}"
 
 
@@ -77,12 +97,17 @@ def wire_format() -> list[str]:
 
     lines = {line for path in SOURCES.rglob("*.py") for line in formats_in(path)}
     lines.add(f"status header {', '.join(status_header._RANGES)}")
-    lines.add(f"operations {', '.join(sorted([*KeyValueService.operations, *MembershipService.operations]))}")
+    lines.add(
+        "operations "
+        f"{', '.join(sorted([*KeyValueService.operations, *MembershipService.operations]))}"
+    )
     lines.add(f"ends {', '.join(EndReason.__members__)}")
     lines.add(f"report {', '.join([*RankReport.model_fields, *RankSummary.model_fields])}")
     for values in (status_header.RankStatusField, status_header.RankRequestFlags, Health):
         lines.add(f"values {describe(values)}")
-    lines |= {f"samples {name} {short_hash(b''.join(TARGETS[name].seeds()))}" for name in ENCODED_SAMPLES}
+    lines |= {
+        f"samples {name} {short_hash(b''.join(TARGETS[name].seeds()))}" for name in ENCODED_SAMPLES
+    }
     return sorted(lines)
 
 
@@ -103,4 +128,6 @@ if __name__ == "__main__":
     old_version, *old_format = PINNED.read_text(encoding="utf-8").splitlines()
     if old_version == f"protocol {PROTOCOL_VERSION}" and old_format != wire_format():
         sys.exit(f"The wire format has changed: {HOW_TO_RAISE}")
-    PINNED.write_text("\n".join([f"protocol {PROTOCOL_VERSION}", *wire_format(), ""]), encoding="utf-8")
+    PINNED.write_text(
+        "\n".join([f"protocol {PROTOCOL_VERSION}", *wire_format(), ""]), encoding="utf-8"
+    )

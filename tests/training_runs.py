@@ -22,7 +22,10 @@ LIMIT_S = 90.0
 
 
 def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = LIMIT_S) -> Any:
-    """Polls `condition` until it returns a true value, and returns that value. Raises TimeoutError."""
+    """Polls `condition` until it returns a true value, and returns that value.
+
+    Raises TimeoutError.
+    """
     deadline_s = time.monotonic() + timeout_s
     while not (value := condition()):
         if time.monotonic() > deadline_s:
@@ -36,7 +39,9 @@ def complete_checkpoint_numbers(out: Path, world_size: int) -> list[int]:
     return sorted(
         int(checkpoint.name)
         for checkpoint in (out / "checkpoints").glob("*")
-        if all((checkpoint / f"rank-{rank}-of-{world_size}.pt").exists() for rank in range(world_size))
+        if all(
+            (checkpoint / f"rank-{rank}-of-{world_size}.pt").exists() for rank in range(world_size)
+        )
     )
 
 
@@ -45,7 +50,11 @@ def wait_checkpoint(out: Path, world_size: int, number: int = 1) -> int:
 
     def newest() -> int | None:
         return max(
-            (checkpoint for checkpoint in complete_checkpoint_numbers(out, world_size) if checkpoint >= number),
+            (
+                checkpoint
+                for checkpoint in complete_checkpoint_numbers(out, world_size)
+                if checkpoint >= number
+            ),
             default=None,
         )
 
@@ -56,12 +65,21 @@ class Command:
     """`lasgd train OPTIONS`, or another command, with the ranks that it starts."""
 
     def __init__(
-        self, *options: str, cwd: Path, command: Sequence[str] = ("-m", "lasgd", "train"), **environment: str
+        self,
+        *options: str,
+        cwd: Path,
+        command: Sequence[str] = ("-m", "lasgd", "train"),
+        **environment: str,
     ) -> None:
         self._files = [cwd / f"{uuid.uuid4().hex}.{name}" for name in ("out", "err")]
         out, err = self._files
         self.process = Python(
-            *command, *options, cwd=cwd, environment=_clean_environment(environment), out=out, err=err
+            *command,
+            *options,
+            cwd=cwd,
+            environment=_clean_environment(environment),
+            out=out,
+            err=err,
         )
 
     @property
@@ -78,7 +96,9 @@ class Command:
         """Waits for the command and returns its exit code."""
         code = self.process.wait(timeout_s)
         if code is None:
-            raise TimeoutError(f"still runs after {timeout_s:g} s, with this output:\n{self.out}\n{self.err}")
+            raise TimeoutError(
+                f"still runs after {timeout_s:g} s, with this output:\n{self.out}\n{self.err}"
+            )
         return code
 
     def signal(self, number: int) -> None:
@@ -97,7 +117,9 @@ class Command:
 
 
 class Ranks:
-    """`lasgd train OPTIONS` in `world_size` processes with the environment that torchrun sets; rank 0 has the store."""
+    """`lasgd train OPTIONS` in `world_size` processes with the environment that torchrun sets; rank
+    0 has the store.
+    """
 
     def __init__(
         self,
@@ -110,9 +132,15 @@ class Ranks:
         before: str = "",
         **environment: str,
     ) -> None:
-        """`before` names a function `module:function` of the tests that each rank calls with its rank first."""
+        """`before` names a function `module:function` of the tests that each rank calls with its
+        rank first.
+        """
         self._cwd, self._name = cwd, uuid.uuid4().hex
-        common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port or free_port()), "WORLD_SIZE": str(world_size)}
+        common = {
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(port or free_port()),
+            "WORLD_SIZE": str(world_size),
+        }
         self.processes: dict[int, Python] = {}
         for rank in range(world_size) if started is None else started:
             identity = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
@@ -135,7 +163,10 @@ class Ranks:
     def wait(self, timeout_s: float = LIMIT_S) -> list[int]:
         """Waits for all ranks and returns their exit codes, which are negative for a signal."""
         deadline_s = time.monotonic() + timeout_s
-        codes = {rank: process.wait(deadline_s - time.monotonic()) for rank, process in self.processes.items()}
+        codes = {
+            rank: process.wait(deadline_s - time.monotonic())
+            for rank, process in self.processes.items()
+        }
         if None in codes.values():
             output = "\n".join(f"rank {rank} output:\n{self.output(rank)}" for rank in codes)
             raise TimeoutError(f"exit codes after {timeout_s:g} s: {codes}. {output}")
@@ -157,9 +188,13 @@ class Ranks:
 
 
 def _clean_environment(overrides: dict[str, str]) -> dict[str, str]:
-    """One thread for each rank: on a busy machine, threads that share a small operation wait for each other."""
+    """One thread for each rank: on a busy machine, threads that share a small operation wait for
+    each other.
+    """
     rank_variables = ("RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "LASGD", "TORCHELASTIC")
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(rank_variables)}
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith(rank_variables)
+    }
     return inherited | {"OMP_NUM_THREADS": "1"} | overrides
 
 
@@ -173,7 +208,9 @@ def finished(out: Path) -> RunRecord:
 
 def positions(folder: Path, rank: int) -> list[list[int]]:
     """Returns the image indices of each batch of a rank, as logged by `record_positions`."""
-    return [json.loads(line) for line in (folder / f"positions-{rank}.txt").read_text().splitlines()]
+    return [
+        json.loads(line) for line in (folder / f"positions-{rank}.txt").read_text().splitlines()
+    ]
 
 
 def record_positions(rank: int) -> None:

@@ -1,6 +1,8 @@
-"""Two hosts on one machine: network namespaces with a link, and a host name and /etc/hosts of their own.
+"""Two hosts on one machine: network namespaces with a link, and a host name and /etc/hosts of their
+own.
 
-Each is set up as Debian does it: its own name stands for 127.0.1.1, and the other's name for the other's address.
+Each is set up as Debian does it: its own name stands for 127.0.1.1, and the other's name for the
+other's address.
 """
 
 from __future__ import annotations
@@ -17,12 +19,19 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.emulation.network_namespaces import ShapedNetwork, _ip, _run, namespaces_unavailable_reason
+from lasgd.emulation.network_namespaces import (
+    ShapedNetwork,
+    _ip,
+    _run,
+    namespaces_unavailable_reason,
+)
 from warm_python import Python, enter_network
 
 NAMES = ("first-host", "second-host")
 LIMIT_S = 90.0
-_BEGIN = 'echo "$1" > /proc/sys/kernel/hostname && mount --bind "$2" /etc/hosts && shift 2 && exec "$@"'
+_BEGIN = (
+    'echo "$1" > /proc/sys/kernel/hostname && mount --bind "$2" /etc/hosts && shift 2 && exec "$@"'
+)
 
 
 def _enter(namespace: str, name: str, hosts: str) -> None:
@@ -59,7 +68,9 @@ class Host:
         self._hosts.write_text("\n".join(lines) + "\n")
 
     def start(self, *arguments: str, **environment: str) -> Python:
-        """Starts Python with these arguments, in the host's folder, as the first process of a session."""
+        """Starts Python with these arguments, in the host's folder, as the first process of a
+        session.
+        """
         foreign = ("RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "LASGD", "TORCHELASTIC", "GLOO_")
         own = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
         process = Python(
@@ -105,12 +116,25 @@ class TwoHosts:
     def cut(self) -> None:
         """Drops from now on whatever the hosts send each other; neither of them is told."""
         assert self._network._names is not None
-        _run("bridge", "-n", self._network._names.namespace("hub"), "link", "set", "dev", "r1", "state", "0")
+        _run(
+            "bridge",
+            "-n",
+            self._network._names.namespace("hub"),
+            "link",
+            "set",
+            "dev",
+            "r1",
+            "state",
+            "0",
+        )
 
 
 @contextlib.contextmanager
 def two_hosts(folder: Path) -> Iterator[TwoHosts]:
-    """Skips the test where namespaces cannot be made. Kills all that was started on the hosts at the end."""
+    """Skips the test where namespaces cannot be made.
+
+    Kills all that was started on the hosts at the end.
+    """
     if why_not := namespaces_unavailable_reason():
         pytest.skip(f"two hosts on one machine: {why_not}")
     with ShapedNetwork(2, 125e6) as network:

@@ -23,7 +23,8 @@ NAMES = [
     "sklearn.datasets",
 ]
 
-gc.disable()  # nothing is garbage here, and each search for some goes through all that is there already
+# nothing is garbage here, and each search for some goes through all that is there already
+gc.disable()
 for name in NAMES:
     importlib.import_module(name)
 importlib.import_module("lasgd.recipe.data.dataset")._load_digits()  # which most of them train with

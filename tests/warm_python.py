@@ -1,7 +1,9 @@
-"""Python processes that are quick to start: forked from a server that has imported torch and lasgd once.
+"""Python processes that are quick to start: forked from a server that has imported torch and lasgd
+once.
 
-Importing them takes a new interpreter about 4 s of processor time. `Python("-m", "lasgd", "train", ...)` stands for a
-new interpreter with these arguments, and the interpreters that it starts in turn are forked from it.
+Importing them takes a new interpreter about 4 s of processor time. `Python("-m", "lasgd", "train",
+...)` stands for a new interpreter with these arguments, and the interpreters that it starts in turn
+are forked from it.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ class _Forked(context.ForkServerProcess):
     @staticmethod
     def _Popen(process: Any) -> Any:
         path = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
-        with patch.dict(os.environ, PYTHONPATH=os.pathsep.join(path)):  # where the server looks for warm_modules.py
+        # where the server looks for warm_modules.py
+        with patch.dict(os.environ, PYTHONPATH=os.pathsep.join(path)):
             forkserver.ensure_running()
         return context.ForkServerProcess._Popen(process)
 
@@ -47,8 +50,8 @@ server.set_forkserver_preload(["warm_modules"])
 class Python:
     """`python ARGUMENTS`; its output goes into two files, or into one.
 
-    With `leads`, all that it starts can be found by its session. Linux gives each session its own share of the cores,
-    so ranks that are to be equally fast need the same one.
+    With `leads`, all that it starts can be found by its session. Linux gives each session its own
+    share of the cores, so ranks that are to be equally fast need the same one.
     """
 
     def __init__(
@@ -62,10 +65,21 @@ class Python:
         enter: Callable[[], None] | None = None,
         parent: Any = server,
     ) -> None:
-        """`enter` is called first, in the new process, as to put it elsewhere. The context `parent` forks it."""
+        """`enter` is called first, in the new process, as to put it elsewhere.
+
+        The context `parent` forks it.
+        """
         for file in (out, err or out):
             file.touch()  # there from the beginning, for whoever looks into it
-        place = (dict(environment), str(cwd), str(out), str(err or out), list(sys.path), leads, enter)
+        place = (
+            dict(environment),
+            str(cwd),
+            str(out),
+            str(err or out),
+            list(sys.path),
+            leads,
+            enter,
+        )
         self._process: Any = parent.Process(target=_begin, args=(arguments, *place))
         self._process.start()
 
@@ -74,7 +88,9 @@ class Python:
         return self._process.pid
 
     def wait(self, timeout_s: float) -> int | None:
-        """Its exit code, minus the signal's number where a signal ended it; None where it still runs."""
+        """Its exit code, minus the signal's number where a signal ended it; None where it still
+        runs.
+        """
         self._process.join(max(0.0, timeout_s))
         return self._process.exitcode
 
@@ -87,7 +103,9 @@ class Python:
 
     def children(self) -> list[int]:
         """What it has started itself and still runs, the oldest first; Linux only."""
-        started = [(status.started, pid) for pid, status in _processes() if status.parent == self.pid]
+        started = [
+            (status.started, pid) for pid, status in _processes() if status.parent == self.pid
+        ]
         return [pid for _, pid in sorted(started)]
 
     def close(self) -> None:
@@ -168,7 +186,13 @@ class _Forking(subprocess.Popen):
             if namespace is not None:
                 enter_network(namespace)
             streams = [asked[name] for name in ("p2cread", "c2pwrite", "errwrite")]
-            _become(arguments, asked["env"] or os.environ.copy(), asked["cwd"], streams, asked["pass_fds"])
+            _become(
+                arguments,
+                asked["env"] or os.environ.copy(),
+                asked["cwd"],
+                streams,
+                asked["pass_fds"],
+            )
         finally:
             os._exit(255)
 
@@ -191,8 +215,9 @@ def _become(
     for number, stream in enumerate([os.dup(stream) if stream >= 0 else -1 for stream in streams]):
         if stream >= 0:
             os.dup2(stream, number)
-    # The files are replaced, and not closed. If another thread of the parent was asking a name server, libc closes its
-    # socket once more when a thread of this process ends: by the number, which might be that of a new file by then.
+    # The files are replaced, and not closed. If another thread of the parent was asking a name
+    # server, libc closes its socket once more when a thread of this process ends: by the number,
+    # which might be that of a new file by then.
     nowhere = os.open(os.devnull, os.O_RDWR)
     for number in map(int, os.listdir("/dev/fd")):
         if number > 2 and number not in (nowhere, *keep):
@@ -200,7 +225,8 @@ def _become(
                 os.fstat(number)  # fails for the folder that was listed: it is closed by now
                 os.dup2(nowhere, number, inheritable=False)
     tracker = resource_tracker._resource_tracker  # type: ignore[attr-defined]
-    tracker._fd = tracker._pid = None  # it was the server's; processes that need one start their own
+    # it was the server's; processes that need one start their own
+    tracker._fd = tracker._pid = None
     sys.stdin = open(0, closefd=False)  # noqa: SIM115
     sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115
     sys.stderr = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
@@ -216,8 +242,10 @@ def _become(
     atexit._clear()
     atexit.register(util._exit_function)  # type: ignore[attr-defined]  # ends the processes that it has started
     multiprocessing.set_start_method(None, force=True)  # type: ignore[arg-type]  # not the server's, but the default
-    warnings.filterwarnings("ignore", ".*found in sys.modules", RuntimeWarning)  # that is what this is for
-    # The method is replaced, not the class, so that subclasses of Popen that are already imported fork too.
+    # that is what this is for
+    warnings.filterwarnings("ignore", ".*found in sys.modules", RuntimeWarning)
+    # The method is replaced, not the class, so that subclasses of Popen that are already imported
+    # fork too.
     subprocess.Popen._execute_child = _Forking._execute_child  # type: ignore[attr-defined]
     import torch
 
@@ -228,7 +256,8 @@ def _become(
         dynamic_rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     torch.set_num_threads(int(environment.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0))))
     if "lasgd.launcher.processes.command_process" not in arguments:  # which would not import torch
-        importlib.import_module("lasgd.launcher.instrumentation.startup").install()  # what its sitecustomize does, if anything
+        # what its sitecustomize does, if anything
+        importlib.import_module("lasgd.launcher.instrumentation.startup").install()
     code = _run(arguments)
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()

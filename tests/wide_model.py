@@ -1,4 +1,6 @@
-"""A model of a megabyte whose step takes a quarter of the time of cnn4's, for runs that are about something else."""
+"""A model of a megabyte whose step takes a quarter of the time of cnn4's, for runs that are about
+something else.
+"""
 
 from __future__ import annotations
 

@@ -5,12 +5,14 @@
     python benchmarks/accuracy/comparison.py tiny-imagenet --data tiny-imagenet-20.tar.xz
     python benchmarks/accuracy/comparison.py digits --conditions slow --entries lasgd,sync_sgd --seeds 0 --runs runs
 
-All entries get the same budget: the study's time limit for the condition, or a number of samples (`--budget samples`).
-Each budget is one `lasgd compare`, with its report in a subfolder of `--runs`.
+All entries get the same budget: the study's time limit for the condition, or a number of samples
+(`--budget samples`). Each budget is one `lasgd compare`, with its report in a subfolder of
+`--runs`.
 
-A study can be measured incrementally. New runs are merged into benchmarks/results/comparison_STUDY.json and replace
-runs with the same entry, condition, budget and seed. Learning rates are selected from a grid, in simulated time where
-possible. Peers that are not installed are skipped with a note.
+A study can be measured incrementally. New runs are merged into
+benchmarks/results/comparison_STUDY.json and replace runs with the same entry, condition, budget and
+seed. Learning rates are selected from a grid, in simulated time where possible. Peers that are not
+installed are skipped with a note.
 """
 
 from __future__ import annotations
@@ -54,18 +56,28 @@ from shared.comparison_runs import (
 from shared.reporting import FOLDER, RESULTS, Bar, Report, make_parser, result_path, run_card
 
 ALL_CONDITIONS = ("fast", "slow", "straggler", "jitter", "both")
-GRID = (0.003125, 0.00625, 0.0125, 0.025, 0.05, 0.1)  # low enough for a parameter server, which updates once per rank
-BLOCKING = ("sync_sgd", "local_sgd", "post_local_sgd", "diloco", "overlap_local_sgd", "cocod_sgd", "d_psgd", "sgp")
+# low enough for a parameter server, which updates once per rank
+GRID = (0.003125, 0.00625, 0.0125, 0.025, 0.05, 0.1)
+BLOCKING = (
+    "sync_sgd",
+    "local_sgd",
+    "post_local_sgd",
+    "diloco",
+    "overlap_local_sgd",
+    "cocod_sgd",
+    "d_psgd",
+    "sgp",
+)
 MIN_SPEEDUP = {"slow": 4.0, "straggler": 2.5, "jitter": 1.2, "fast": 0.95}
 """The required speedup of `lasgd` over plain DDP in time to target, by condition."""
 MIN_PEER_SPEEDUP = 1.2
-"""The required speedup on a slow link over PowerSGD, the other peers and the blocking algorithms."""
+"""The required speedup on a slow link over PowerSGD, the other peers and the blocking algorithms.
+"""
 GOSSIP = ("d_psgd", "sgp", "osgp", "ad_psgd")
 ALL_ENTRIES = (
     "lasgd,plain_lasgd,sync_sgd,local_sgd:steps-per-round=10,post_local_sgd:steps-per-round=10,"
-    "diloco:steps-per-round=10:outer-momentum=0.5,"  # 0.9 with outer_lr 0.7 moves up to seven times as far
-    "overlap_local_sgd:steps-per-round=10,cocod_sgd:steps-per-round=10,d_psgd,sgp,osgp,ad_psgd,parameter_server,"
-    "easgd:steps-per-round=10"
+    # 0.9 with outer_lr 0.7 moves up to seven times as far
+    "diloco:steps-per-round=10:outer-momentum=0.5,overlap_local_sgd:steps-per-round=10,cocod_sgd:steps-per-round=10,d_psgd,sgp,osgp,ad_psgd,parameter_server,easgd:steps-per-round=10"
 )
 MAIN_ENTRIES = (
     "lasgd,plain_lasgd,sync_sgd,local_sgd:steps-per-round=10,local_sgd:steps-per-round=40,"
@@ -85,17 +97,23 @@ class Study:
     peers: tuple[str, ...] = ()
     grid: tuple[float, ...] = GRID
     batch_size: int = 16
-    """The batch size per rank, small enough for a step to finish within the padding of `step=100ms`."""
+    """The batch size per rank, small enough for a step to finish within the padding of
+    `step=100ms`."""
     seconds: Mapping[str, float] = field(default_factory=dict)
     """Time budgets for the conditions under which processing `samples` would take too long."""
 
     def budget(self, condition: str, kind: str | None) -> dict[str, float]:
-        """Returns the budget as settings of `lasgd train`. `kind` is "seconds", "samples" or None for the default."""
+        """Returns the budget as settings of `lasgd train`.
+
+        `kind` is "seconds", "samples" or None for the default.
+        """
         if kind == "samples" or (kind is None and condition not in self.seconds):
             return {"samples": self.samples}
         if condition not in self.seconds:
             known = ", ".join(self.seconds) or "no condition"
-            raise ConfigurationError(f"--budget seconds: the study has none for {condition!r}, only for {known}.")
+            raise ConfigurationError(
+                f"--budget seconds: the study has none for {condition!r}, only for {known}."
+            )
         return {"seconds": self.seconds[condition]}
 
 
@@ -117,7 +135,13 @@ STUDIES = {
         seconds={"slow": 200.0, "straggler": 100.0, "jitter": 60.0, "both": 100.0},
     ),
     "tiny-imagenet": Study(  # images of 64x64: a sample takes four times as long
-        *("tiny-imagenet-20.tar.xz", "lasgd,sync_sgd,ad_psgd", 20_000, (0,), ("fast", "slow", "straggler", "both")),
+        *(
+            "tiny-imagenet-20.tar.xz",
+            "lasgd,sync_sgd,ad_psgd",
+            20_000,
+            (0,),
+            ("fast", "slow", "straggler", "both"),
+        ),
         batch_size=8,
         seconds={"slow": 100.0, "straggler": 60.0, "both": 60.0},
     ),
@@ -136,11 +160,12 @@ TUNED_AS = {
     "torchft_diloco:outer-momentum=0.5": "diloco:steps-per-round=10:outer-momentum=0.5",
     "hivemind_optimizer": "local_sgd:steps-per-round=10",
 }
-"""The entry whose learning rate each peer reuses, because a grid search in real runs would take hours.
+"""The entry whose learning rate each peer reuses, because a grid search in real runs would take
+hours.
 
-PowerSGD searches the grid in real runs with matrix rank 2. DDP and both local SGD peers compute the same updates as
-their entry. For torchft's DiLoCo (fragments and a delay) and hivemind (a period of 20, one step late), the entry is
-only the closest match.
+PowerSGD searches the grid in real runs with matrix rank 2. DDP and both local SGD peers compute the
+same updates as their entry. For torchft's DiLoCo (fragments and a delay) and hivemind (a period of
+20, one step late), the entry is only the closest match.
 """
 
 
@@ -161,14 +186,22 @@ def peer_entry(text: str) -> ComparisonEntry:
         ]
 
     return ComparisonEntry(
-        f"peer:{text}", name, command=command, can_be_simulated=False, is_tuned_once=True, tuned_as=TUNED_AS.get(text)
+        f"peer:{text}",
+        name,
+        command=command,
+        can_be_simulated=False,
+        is_tuned_once=True,
+        tuned_as=TUNED_AS.get(text),
     )
 
 
 def select_entries(
     study: Study, selection: str | None, shared: TrainSettings, notes: list[str]
 ) -> tuple[ComparisonEntry, ...]:
-    """Returns the entries in `selection`, or the study's. Peers that are not installed are listed in `notes`."""
+    """Returns the entries in `selection`, or the study's.
+
+    Peers that are not installed are listed in `notes`.
+    """
     specs = [*study.entries.split(","), *study.peers] if selection is None else selection.split(",")
     algorithms = [spec for spec in specs if spec.split(":")[0] not in registry.PEERS]
     entries = list(parse_entries(algorithms, shared)) if algorithms else []
@@ -193,7 +226,9 @@ def format_budget(budget: Mapping[str, float]) -> str:
     return " and ".join(f"{value:,.12g} {name}" for name, value in budget.items())
 
 
-def stored_runs(results: Mapping[str, Any], folder: Path, card: Mapping[str, Any], budget: str) -> list[dict[str, Any]]:
+def stored_runs(
+    results: Mapping[str, Any], folder: Path, card: Mapping[str, Any], budget: str
+) -> list[dict[str, Any]]:
     """Returns a record to store for each executed run, with its accuracy curve and provenance."""
     records = []
     for run in results["runs"]:
@@ -201,12 +236,18 @@ def stored_runs(results: Mapping[str, Any], folder: Path, card: Mapping[str, Any
             continue
         record = {key: value for key, value in run.items() if key not in ("folder", "took_s")}
         metrics = read_run_output(folder / run["folder"]).metrics
-        record["curve"] = [[round(m["wall_s"], 3), m["samples"], m["top1"], m.get("consensus")] for m in metrics]
-        records.append(record | {"budget": budget} | {key: card[key] for key in ("commit", "date", "command")})
+        record["curve"] = [
+            [round(m["wall_s"], 3), m["samples"], m["top1"], m.get("consensus")] for m in metrics
+        ]
+        records.append(
+            record | {"budget": budget} | {key: card[key] for key in ("commit", "date", "command")}
+        )
     return records
 
 
-def merge_runs(earlier: Iterable[Mapping[str, Any]], new: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def merge_runs(
+    earlier: Iterable[Mapping[str, Any]], new: Iterable[Mapping[str, Any]]
+) -> list[dict[str, Any]]:
     """Merges new runs into the stored ones and drops interrupted runs.
 
     A run that was reused from its folder keeps its original commit, date and command.
@@ -223,9 +264,21 @@ def merge_trials(
     earlier: Iterable[Mapping[str, Any]], new: Iterable[Mapping[str, Any]], budget: str
 ) -> list[dict[str, Any]]:
     """Merges new learning rate trials into the stored ones, replacing repeated trials."""
-    keys = ("algorithm", "condition", "lr", "final_loss", "final_top1", "chosen", "at_edge", "virtual")
+    keys = (
+        "algorithm",
+        "condition",
+        "lr",
+        "final_loss",
+        "final_top1",
+        "chosen",
+        "at_edge",
+        "virtual",
+    )
     by_key: dict[tuple[Any, ...], dict[str, Any]] = {}
-    for trial in [*earlier, *({key: trial[key] for key in keys} | {"budget": budget} for trial in new)]:
+    for trial in [
+        *earlier,
+        *({key: trial[key] for key in keys} | {"budget": budget} for trial in new),
+    ]:
         by_key[trial["condition"], trial["budget"], trial["algorithm"], trial["lr"]] = dict(trial)
     return list(by_key.values())
 
@@ -259,10 +312,18 @@ def is_at_equal_samples(condition: str, budget: str) -> bool:
     return condition == "fast" and budget.endswith("samples")
 
 
-def time_bars(condition: str, budget: str, entries: Mapping[str, EntryRuns], target: float) -> list[Bar]:
-    """Returns the bars on the time to target of the best `lasgd` entry relative to the other entries."""
+def time_bars(
+    condition: str, budget: str, entries: Mapping[str, EntryRuns], target: float
+) -> list[Bar]:
+    """Returns the bars on the time to target of the best `lasgd` entry relative to the other
+    entries.
+    """
     lasgd_label = best_lasgd_label(entries)
-    times = {label: speedup(entries, lasgd_label, label, target) for label in entries if not is_lasgd(label)}
+    times = {
+        label: speedup(entries, lasgd_label, label, target)
+        for label in entries
+        if not is_lasgd(label)
+    }
     min_speedup = MIN_SPEEDUP.get(condition) if REFERENCE in entries else None
     title = f"{condition}, {budget}"
     results: list[Bar] = []
@@ -270,13 +331,27 @@ def time_bars(condition: str, budget: str, entries: Mapping[str, EntryRuns], tar
         title += f", {lasgd_label}"
         if "lasgd" in entries and min_speedup is not None:
             what = f"{condition}, {budget}, lasgd at its defaults: speedup over {REFERENCE} (DDP)"
-            results.append(Bar(what, speedup(entries, "lasgd", REFERENCE, target), at_least=min_speedup, unit="x"))
+            results.append(
+                Bar(
+                    what,
+                    speedup(entries, "lasgd", REFERENCE, target),
+                    at_least=min_speedup,
+                    unit="x",
+                )
+            )
     if min_speedup is not None:
         results.append(
-            Bar(f"{title}: speedup over {REFERENCE} (DDP)", times.pop(REFERENCE), at_least=min_speedup, unit="x")
+            Bar(
+                f"{title}: speedup over {REFERENCE} (DDP)",
+                times.pop(REFERENCE),
+                at_least=min_speedup,
+                unit="x",
+            )
         )
         if DDP in times:
-            results.append(Bar(f"{title}: speedup over {DDP}", times.pop(DDP), at_least=min_speedup, unit="x"))
+            results.append(
+                Bar(f"{title}: speedup over {DDP}", times.pop(DDP), at_least=min_speedup, unit="x")
+            )
     powersgd = {label: times.pop(label) for label in entries if is_powersgd(label)}
     if powersgd and condition == "slow":
         best = fastest_label(entries, powersgd, target)
@@ -284,21 +359,31 @@ def time_bars(condition: str, budget: str, entries: Mapping[str, EntryRuns], tar
         results.append(Bar(what, powersgd[best], at_least=MIN_PEER_SPEEDUP, unit="x"))
     for label, value in times.items():
         if condition == "slow" and (algorithm_name(label) in BLOCKING or label.startswith("peer:")):
-            results.append(Bar(f"{title}: speedup over {label}", value, at_least=MIN_PEER_SPEEDUP, unit="x"))
-        elif condition == "slow" or (condition in ("straggler", "jitter") and algorithm_name(label) in GOSSIP):
-            results.append(Bar(f"{title}: not 10 % later than {label}", value, at_least=1 / 1.1, unit="x"))
+            results.append(
+                Bar(f"{title}: speedup over {label}", value, at_least=MIN_PEER_SPEEDUP, unit="x")
+            )
+        elif condition == "slow" or (
+            condition in ("straggler", "jitter") and algorithm_name(label) in GOSSIP
+        ):
+            results.append(
+                Bar(f"{title}: not 10 % later than {label}", value, at_least=1 / 1.1, unit="x")
+            )
     return results
 
 
 def baseline_bars(entries: Mapping[str, EntryRuns]) -> list[Bar]:
-    """Returns bars that check that gossip and the parameter server match synchronous SGD at equal samples."""
+    """Returns bars that check that gossip and the parameter server match synchronous SGD at equal
+    samples.
+    """
     reference = entries[REFERENCE].top1() if REFERENCE in entries else None
     results = []
     for name in ("ad_psgd", "sgp", "parameter_server"):
         top1 = entries[name].top1() if name in entries else None
         gap = None if reference is None or top1 is None else 100 * (reference - top1)
         seeds = len(entries[name].finished) if name in entries else 0
-        results.append(Bar(f"fast: {name} behind {REFERENCE}, {seeds} seeds", gap, at_most=2.0, unit=" points"))
+        results.append(
+            Bar(f"fast: {name} behind {REFERENCE}, {seeds} seeds", gap, at_most=2.0, unit=" points")
+        )
     return results
 
 
@@ -310,13 +395,17 @@ def main() -> int:
     parser = make_parser("comparison", __doc__)
     parser.add_argument("study", choices=tuple(STUDIES), metavar="STUDY", help=", ".join(STUDIES))
     parser.add_argument("--data", help="the data set, where it is not bundled")
-    parser.add_argument("--runs", type=Path, help="folder for the runs and the report; finished runs are reused")
+    parser.add_argument(
+        "--runs", type=Path, help="folder for the runs and the report; finished runs are reused"
+    )
     parser.add_argument("--conditions", help="separated by commas; default: the study's")
     parser.add_argument("--entries", help="separated by commas; default: the study's")
     parser.add_argument("--seeds", help="separated by commas; default: the study's")
     parser.add_argument("--grid", help="learning rates, separated by commas; default: the study's")
     parser.add_argument(
-        "--budget", choices=("seconds", "samples"), help="default: the study's choice for each condition"
+        "--budget",
+        choices=("seconds", "samples"),
+        help="default: the study's choice for each condition",
     )
     parser.add_argument("--samples", type=int, help="budget in samples, where it is not in seconds")
     arguments = parser.parse_args()
@@ -337,7 +426,9 @@ def main() -> int:
 def _measure(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
     seeds = _numbers(arguments.seeds, int) or study.seeds
     grid = _numbers(arguments.grid, float) or study.grid
-    conditions = tuple(arguments.conditions.split(",")) if arguments.conditions else study.conditions
+    conditions = (
+        tuple(arguments.conditions.split(",")) if arguments.conditions else study.conditions
+    )
     name = f"comparison_{arguments.study.replace('-', '_')}"
     budgets: dict[str, dict[str, float]] = {}
     conditions_by_budget: dict[str, list[str]] = {}
@@ -345,11 +436,15 @@ def _measure(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
         budget = study.budget(condition, arguments.budget)
         budgets[format_budget(budget)] = budget
         conditions_by_budget.setdefault(format_budget(budget), []).append(condition)
-    settings = shared_settings(study, arguments.data, {}).model_dump(mode="json", exclude={"data", *_BUDGETS})
+    settings = shared_settings(study, arguments.data, {}).model_dump(
+        mode="json", exclude={"data", *_BUDGETS}
+    )
     report = Report(name, run_card(settings | {"budget": " / ".join(budgets)}, seeds))
     out = result_path(name, arguments)
     path = out or RESULTS / f"{name}.json"
-    earlier = json.loads(path.read_text(encoding="utf-8"))["figures"] if out and path.exists() else {}
+    earlier = (
+        json.loads(path.read_text(encoding="utf-8"))["figures"] if out and path.exists() else {}
+    )
     runs, trials = earlier.get("runs", []), earlier.get("grid", [])
     for text, budget in budgets.items():
         shared = shared_settings(study, arguments.data, budget)
@@ -377,7 +472,10 @@ def _measure(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
     for bar in bars(arguments.study, runs):
         report.add(bar)
     failed = [run for run in runs if run["status"] != "finished"]
-    report.notes += [f"{run['status']}: {run['algorithm']}, {run['condition']}, seed {run['seed']}" for run in failed]
+    report.notes += [
+        f"{run['status']}: {run['algorithm']}, {run['condition']}, seed {run['seed']}"
+        for run in failed
+    ]
     return report.finish(out)
 
 

@@ -1,15 +1,17 @@
-"""Measures the final accuracy of image classifiers that are trained to the end, and the virtual time to reach it.
+"""Measures the final accuracy of image classifiers that are trained to the end, and the virtual
+time to reach it.
 
     python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz               a ResNet-8 on eight ranks
     python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz --entries lasgd,sync_sgd --seed 1
     python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz   a pretrained ResNet-50
 
-An entry is an algorithm, `powersgd`, `muon` or `alone`, followed by settings, as in `sync_sgd:batch_size=64`. Its
-learning rate is doubled or halved on shorter runs with seed 0 until both neighbors have a higher validation loss. With
-the pretrained model, entries without an `lr` setting use that of `sync_sgd`, scaled with the number of ranks.
+An entry is an algorithm, `powersgd`, `muon` or `alone`, followed by settings, as in
+`sync_sgd:batch_size=64`. Its learning rate is doubled or halved on shorter runs with seed 0 until
+both neighbors have a higher validation loss. With the pretrained model, entries without an `lr`
+setting use that of `sync_sgd`, scaled with the number of ranks.
 
-Every run is stored when it ends and is never repeated, so the command can be interrupted, and several may run at once
-with other entries. Delete the stored result after a change to the code.
+Every run is stored when it ends and is never repeated, so the command can be interrupted, and
+several may run at once with other entries. Delete the stored result after a change to the code.
 """
 
 from __future__ import annotations
@@ -50,43 +52,82 @@ from shared.synchronous_variants import SharedMuon, add_powersgd, compressed_siz
 
 STUDIES: dict[str, dict[str, Any]] = {
     "cifar10": {"model": "resnet8", "norm": "batch", "ranks": 8, "batch_size": 32, "epochs": 8.0},
-    "pretrained": {"model": "microsoft/resnet-50", "pretrained": True, "image_size": 64, "ranks": 8, "batch_size": 16}
+    "pretrained": {
+        "model": "microsoft/resnet-50",
+        "pretrained": True,
+        "image_size": 64,
+        "ranks": 8,
+        "batch_size": 16,
+    }
     | {"epochs": 2.0},
 }
-LARGER_BATCHES = ("sync_sgd:batch_size=64", "powersgd:batch_size=64", "muon:batch_size=128", "muon:batch_size=256")
+LARGER_BATCHES = (
+    "sync_sgd:batch_size=64",
+    "powersgd:batch_size=64",
+    "muon:batch_size=128",
+    "muon:batch_size=256",
+)
 ENTRIES = {
     "cifar10": ["lasgd", "plain_lasgd", *GOSSIP, *SYNCHRONOUS, *LARGER_BATCHES, "alone"],
-    "pretrained": ["lasgd", "lasgd:boost=0", "lasgd:lr=0.02", "sync_sgd", "lasgd:ranks=4", "sync_sgd:ranks=4"],
+    "pretrained": [
+        "lasgd",
+        "lasgd:boost=0",
+        "lasgd:lr=0.02",
+        "sync_sgd",
+        "lasgd:ranks=4",
+        "sync_sgd:ranks=4",
+    ],
 }
 LINKS = {"cifar10": (20.0, 5.0), "pretrained": (10_000.0, 0.1)}
-"""The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a short run needs a
-fast link for the entries to see equal numbers of samples."""
-FIRST_LRS = {"cifar10": 0.8, "pretrained": 0.04, "alone": 0.1, "plain_lasgd": 0.2, "ad_psgd": 0.2, "sgp": 0.4}
+"""The bandwidth in Mbit/s and the latency in ms. Ranks exceed the budget by about two rounds, so a
+short run needs a fast link for the entries to see equal numbers of samples."""
+FIRST_LRS = {
+    "cifar10": 0.8,
+    "pretrained": 0.04,
+    "alone": 0.1,
+    "plain_lasgd": 0.2,
+    "ad_psgd": 0.2,
+    "sgp": 0.4,
+}
 """Where the search for a learning rate begins, by entry or else by study."""
 EVALUATIONS = {"cifar10": 16, "pretrained": 2}
 TUNING_FRACTION, MAX_TRIALS = 0.2, 10
 
 
-def make_condition(link: tuple[float, float], batch_size: int, ranks: int, time_scale: float) -> str:
-    """Returns the `--condition` of a study with one straggler. Everything takes `time_scale` times as long."""
-    mbit, latency_ms, step_ms = link[0] / time_scale, link[1] * time_scale, STEP_MS_PER_SAMPLE * batch_size * time_scale
+def make_condition(
+    link: tuple[float, float], batch_size: int, ranks: int, time_scale: float
+) -> str:
+    """Returns the `--condition` of a study with one straggler.
+
+    Everything takes `time_scale` times as long.
+    """
+    mbit = link[0] / time_scale
+    latency_ms = link[1] * time_scale
+    step_ms = STEP_MS_PER_SAMPLE * batch_size * time_scale
     straggler = f"+straggler=last:{SLOWDOWN}x" if ranks > 1 else ""
     return f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+step={step_ms:g}ms{straggler}"
 
 
-def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time_scale: float = 1.0) -> Run:
-    """Trains `entry` in virtual time, and returns its final accuracy and loss and its accuracy curve."""
+def simulate(
+    link: tuple[float, float], entry: str, values: dict[str, Any], time_scale: float = 1.0
+) -> Run:
+    """Trains `entry` in virtual time, and returns its final accuracy and loss and its accuracy
+    curve.
+    """
     name = entry.partition(":")[0]
     values = values | entry_options(entry) | ({"ranks": 1} if name == "alone" else {})
     variants = {"powersgd": add_powersgd, "muon": SharedMuon().add}
     algorithm = "sync_sgd" if name in (*variants, "alone") else name
     settings = SimulationSettings.model_validate(values | {"algorithm": algorithm})
     mbit, latency_ms = link
-    if name == "powersgd":  # the whole model on this link takes as long as two all-reduces of its factors
+    # the whole model on this link takes as long as two all-reduces of its factors
+    if name == "powersgd":
         tensors = list(make_model(settings, open_dataset(settings)).parameters())
         mbit *= sum(tensor.numel() for tensor in tensors) / sum(map(compressed_size, tensors))
         latency_ms *= 2
-    condition = make_condition((mbit, latency_ms), settings.batch_size, settings.world_size, time_scale)
+    condition = make_condition(
+        (mbit, latency_ms), settings.batch_size, settings.world_size, time_scale
+    )
     settings = SimulationSettings.model_validate(settings.model_dump() | {"condition": condition})
 
     def make_variant(settings: SimulationSettings, model: Any) -> Any:
@@ -97,7 +138,9 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(recipe_run, "make_optimizer", make_variant),
-        patch.object(ImageFileDataset, "__getitem__", functools.cache(ImageFileDataset.__getitem__)),
+        patch.object(
+            ImageFileDataset, "__getitem__", functools.cache(ImageFileDataset.__getitem__)
+        ),
     ):
         try:
             if recipe_run.run_simulation(settings, Path(folder)):
@@ -110,7 +153,9 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any], time
 
 
 def tune(loss_at: Callable[[float], float | None], lr: float) -> float:
-    """Returns a learning rate `lr` times a power of two whose loss is below those at half and at twice its value."""
+    """Returns a learning rate `lr` times a power of two whose loss is below those at half and at
+    twice its value.
+    """
     losses: dict[float, float] = {}
     while untried := [rate for rate in (lr, lr / 2, lr * 2) if rate not in losses]:
         if len(losses) >= MAX_TRIALS:
@@ -125,8 +170,12 @@ def bars(study: str, runs: Sequence[Run]) -> list[Bar]:
     entries = group_entries(runs)
 
     def gap(label: str, other: str, minimum: float) -> Bar:
-        value = entries[label].top1 - entries[other].top1 if {label, other} <= entries.keys() else None
-        return Bar(f"final top-1 of {label} minus that of {other}", value, at_least=minimum, unit=" points")
+        value = (
+            entries[label].top1 - entries[other].top1 if {label, other} <= entries.keys() else None
+        )
+        return Bar(
+            f"final top-1 of {label} minus that of {other}", value, at_least=minimum, unit=" points"
+        )
 
     if study == "pretrained":
         return [gap("lasgd", "sync_sgd", -1), gap("lasgd:ranks=4", "sync_sgd:ranks=4", -1)]
@@ -136,8 +185,12 @@ def bars(study: str, runs: Sequence[Run]) -> list[Bar]:
 
     def speedup(names: Sequence[str], minimum: float, is_balanced: bool = False) -> Bar:
         if (rival := fastest(entries, names, target, is_balanced)) is None:
-            return Bar(f"speedup over the fastest of {', '.join(names)}", None, at_least=minimum, unit="x")
-        what = f"speedup to {target:.1f} % over {rival.label}" + " with balanced batches" * is_balanced
+            return Bar(
+                f"speedup over the fastest of {', '.join(names)}", None, at_least=minimum, unit="x"
+            )
+        what = (
+            f"speedup to {target:.1f} % over {rival.label}" + " with balanced batches" * is_balanced
+        )
         own_s, rival_s = entries["lasgd"].seconds_to(target), rival.seconds_to(target, is_balanced)
         if math.isinf(rival_s):
             return Bar(f"{what}: only lasgd gets there", math.isfinite(own_s))
@@ -155,10 +208,14 @@ def bars(study: str, runs: Sequence[Run]) -> list[Bar]:
 
 @contextlib.contextmanager
 def stored_runs(path: Path) -> Iterator[list[Run]]:
-    """Yields the runs in the result file, and keeps other commands from changing it within the block."""
+    """Yields the runs in the result file, and keeps other commands from changing it within the
+    block.
+    """
     with open(Path(tempfile.gettempdir()) / f"lasgd-{path.name}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        yield json.loads(path.read_text(encoding="utf-8"))["figures"]["runs"] if path.exists() else []
+        yield (
+            json.loads(path.read_text(encoding="utf-8"))["figures"]["runs"] if path.exists() else []
+        )
 
 
 def main() -> int:
@@ -179,7 +236,12 @@ def main() -> int:
     path = result_path(name, arguments) or Path(scratch.name) / f"{name}.json"
 
     def measure(entry: str, lr: float, is_trial: bool) -> Run:
-        key = {"entry": entry, "is_trial": is_trial, "lr": lr, "seed": 0 if is_trial else arguments.seed}
+        key = {
+            "entry": entry,
+            "is_trial": is_trial,
+            "lr": lr,
+            "seed": 0 if is_trial else arguments.seed,
+        }
         with stored_runs(path) as runs:
             if any(not shared.items() <= run["shared"].items() for run in runs):
                 parser.error(f"{path} has runs with other settings. Delete it, or give --out")
@@ -189,9 +251,15 @@ def main() -> int:
             "epochs": shared["epochs"] * (TUNING_FRACTION if is_trial else 1),
             "evaluations": 0 if is_trial else EVALUATIONS[study],
         }
-        values = shared | budget | {"data": arguments.data, "lr": lr, "seed": key["seed"], "workers": 0}
+        values = (
+            shared | budget | {"data": arguments.data, "lr": lr, "seed": key["seed"], "workers": 0}
+        )
         values["channels_last"] = True
-        run = key | {"shared": shared, "commit": report.card["commit"]} | simulate(link, entry, values)
+        run = (
+            key
+            | {"shared": shared, "commit": report.card["commit"]}
+            | simulate(link, entry, values)
+        )
         with stored_runs(path) as runs:
             report.figures["runs"] = [*runs, run]
             report.store(path)
@@ -200,7 +268,8 @@ def main() -> int:
     for entry in arguments.entries.split(",") if arguments.entries else ENTRIES[study]:
         tuned, scale = entry, 1.0
         if study == "pretrained":
-            tuned, scale = "sync_sgd", int(entry_options(entry).get("ranks", shared["ranks"])) / shared["ranks"]
+            tuned = "sync_sgd"
+            scale = int(entry_options(entry).get("ranks", shared["ranks"])) / shared["ranks"]
         first_lr = FIRST_LRS.get(tuned, FIRST_LRS[study])
         lr = float(entry_options(entry).get("lr", arguments.lr or 0))
         lr = lr or scale * tune(lambda lr, tuned=tuned: measure(tuned, lr, True)["loss"], first_lr)

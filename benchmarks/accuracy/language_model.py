@@ -1,12 +1,15 @@
-"""Fine-tunes all of distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps. Needs root and `transformers`.
+"""Fine-tunes all of distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps.
+
+Needs root and `transformers`.
 
     python benchmarks/accuracy/language_model.py                   lasgd, DDP with PowerSGD, and one machine alone
     python benchmarks/accuracy/language_model.py --entries lasgd   one of them
     python benchmarks/accuracy/language_model.py --quick           smoke test with a tiny random model
 
-The text is that of Python's `help()`. Steps are small and padded by sleeping, so that two cores and 16 GB carry all
-ranks. Every entry has the same time, to which its learning rate schedule is fitted. Runs are added to the stored
-result one by one, and are not repeated without --again. Each takes 10 to 20 minutes.
+The text is that of Python's `help()`. Steps are small and padded by sleeping, so that two cores and
+16 GB carry all ranks. Every entry has the same time, to which its learning rate schedule is fitted.
+Runs are added to the stored result one by one, and are not repeated without --again. Each takes 10
+to 20 minutes.
 """
 
 from __future__ import annotations
@@ -48,7 +51,9 @@ def _cached_folder(name: str) -> str:
 def _tokenize(name: str) -> Tensor:
     from transformers import AutoTokenizer
 
-    tokenizer: Any = AutoTokenizer.from_pretrained(_cached_folder(name), model_max_length=sys.maxsize)
+    tokenizer: Any = AutoTokenizer.from_pretrained(
+        _cached_folder(name), model_max_length=sys.maxsize
+    )
     return torch.tensor(tokenizer(help_texts())["input_ids"])
 
 
@@ -75,8 +80,16 @@ class FineTuningTask(CharTask):
         if self.name is not None:
             return AutoModelForCausalLM.from_pretrained(_cached_folder(self.name)).eval()
         torch.manual_seed(seed)
-        sizes: Any = {"vocab_size": 256, "n_positions": self.context, "n_embd": 32, "n_layer": 1, "n_head": 2}
-        return AutoModelForCausalLM.from_config(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0)).eval()
+        sizes: Any = {
+            "vocab_size": 256,
+            "n_positions": self.context,
+            "n_embd": 32,
+            "n_layer": 1,
+            "n_head": 2,
+        }
+        return AutoModelForCausalLM.from_config(
+            GPT2Config(**sizes, bos_token_id=0, eos_token_id=0)
+        ).eval()
 
     def logits(self, model: nn.Module, tokens: Tensor) -> Tensor:
         """Runs the forward pass."""
@@ -109,35 +122,67 @@ def bars(runs: Runs) -> Iterator[Bar]:
     """Yields the bars. Those without runs are not measured."""
     best = best_runs(runs)
     for entry in ("powersgd", "alone"):
-        difference = best["lasgd"]["loss"] - best[entry]["loss"] if {"lasgd", entry} <= best.keys() else None
-        yield Bar(f"final loss of lasgd minus that of {LANGUAGE_MODEL_ENTRIES[entry]}", difference, at_most=0)
-    yield Bar("all ranks of lasgd end with the same bits", best.get("lasgd", {}).get("is_identical"))
+        difference = (
+            best["lasgd"]["loss"] - best[entry]["loss"] if {"lasgd", entry} <= best.keys() else None
+        )
+        yield Bar(
+            f"final loss of lasgd minus that of {LANGUAGE_MODEL_ENTRIES[entry]}",
+            difference,
+            at_most=0,
+        )
+    yield Bar(
+        "all ranks of lasgd end with the same bits", best.get("lasgd", {}).get("is_identical")
+    )
     slowest = max((run["step_ratio"] for run in runs.values() if "step_ratio" in run), default=None)
-    yield Bar("duration of a step relative to its padded duration, in the worst run", slowest, at_most=MAX_STEP_RATIO)
+    yield Bar(
+        "duration of a step relative to its padded duration, in the worst run",
+        slowest,
+        at_most=MAX_STEP_RATIO,
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark and returns the exit code."""
     parser, entries = make_parser("language_model", __doc__), list(LANGUAGE_MODEL_ENTRIES)
     parser.add_argument("--entries", nargs="+", choices=entries, default=entries)
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="the training time of each entry")
-    parser.add_argument("--step-s", type=float, default=FineTuningTask.step_s, help="the padded duration of a step")
-    parser.add_argument("--lr", type=float, nargs="+", help="the peak learning rates of the selected entries")
-    parser.add_argument("--matrix-rank", type=int, default=2, help="the rank of PowerSGD's approximation")
+    parser.add_argument(
+        "--seconds", type=float, default=SECONDS, help="the training time of each entry"
+    )
+    parser.add_argument(
+        "--step-s", type=float, default=FineTuningTask.step_s, help="the padded duration of a step"
+    )
+    parser.add_argument(
+        "--lr", type=float, nargs="+", help="the peak learning rates of the selected entries"
+    )
+    parser.add_argument(
+        "--matrix-rank", type=int, default=2, help="the rank of PowerSGD's approximation"
+    )
     stored_runs.add_options(parser)
     arguments = parser.parse_args(argv)
-    task = FineTuningTask(name=None, step_s=0.1) if arguments.quick else FineTuningTask(step_s=arguments.step_s)
+    task = (
+        FineTuningTask(name=None, step_s=0.1)
+        if arguments.quick
+        else FineTuningTask(step_s=arguments.step_s)
+    )
     cluster = Cluster(task, 10, 3.0) if arguments.quick else Cluster(task, DELAY, arguments.seconds)
     if task.name is not None:
         from transformers import AutoModelForCausalLM, AutoTokenizer
 
         for loader in (AutoTokenizer, AutoModelForCausalLM):
             loader.from_pretrained(task.name)  # downloads it
-    settings = {"quick": arguments.quick, "model": task.name, "delay": cluster.delay, "seconds": cluster.seconds}
+    settings = {
+        "quick": arguments.quick,
+        "model": task.name,
+        "delay": cluster.delay,
+        "seconds": cluster.seconds,
+    }
     settings |= {"step_s": task.step_s, "tokens per step": task.batch_size * task.context}
     stored = StoredRuns("language_model", arguments, run_card(settings, [arguments.seed]), bars)
-    stored.measure({"initial": lambda: {"loss": task.held_out_loss(task.model(arguments.seed))}}, keep=True)
-    # Page faults would otherwise take a third of a step, because the ranks allocate every gradient anew.
+    stored.measure(
+        {"initial": lambda: {"loss": task.held_out_loss(task.model(arguments.seed))}}, keep=True
+    )
+    # Page faults would otherwise take a third of a step, because the ranks allocate every gradient
+    # anew.
     os.environ.update(MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**32))
     runs = {
         f"{entry} lr={lr:g}": functools.partial(run_entry, entry, lr, cluster, arguments)

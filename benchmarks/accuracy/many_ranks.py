@@ -1,13 +1,16 @@
-"""Measures accuracy and training time with up to 64 simulated ranks, for a very small network on CIFAR-10.
+"""Measures accuracy and training time with up to 64 simulated ranks, for a very small network on
+CIFAR-10.
 
-The number of local steps per rank is the same for every world size. An fp32 all-reduce of the model takes 1, 10 or 30
-local steps (the delay). `lasgd` uses the defaults of `lasgd.attach`. From a delay of five it would select int8, which
-is modeled as a four times faster link, since error feedback preserves the quantization error. Learning rates are tuned
-by factors of two; 64 ranks reuse those of 16 to save time. The baselines get neither the boost nor compression.
+The number of local steps per rank is the same for every world size. An fp32 all-reduce of the model
+takes 1, 10 or 30 local steps (the delay). `lasgd` uses the defaults of `lasgd.attach`. From a delay
+of five it would select int8, which is modeled as a four times faster link, since error feedback
+preserves the quantization error. Learning rates are tuned by factors of two; 64 ranks reuse those
+of 16 to save time. The baselines get neither the boost nor compression.
 
-Sample efficiency is the fraction of the samples with which synchronous SGD would reach the same loss, estimated from
-its runs with all and with half of the samples. `lasgd simulate --advise` uses it to predict accuracy. At a delay of
-ten, the benchmark also runs `lasgd` with twice the samples, local SGD with a period of ten, and gossip (OSGP).
+Sample efficiency is the fraction of the samples with which synchronous SGD would reach the same
+loss, estimated from its runs with all and with half of the samples. `lasgd simulate --advise` uses
+it to predict accuracy. At a delay of ten, the benchmark also runs `lasgd` with twice the samples,
+local SGD with a period of ten, and gossip (OSGP).
 
     python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz                30 minutes
     python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz --slowest 4    16 ranks with a straggler, 15 minutes
@@ -52,7 +55,8 @@ TUNED_RANKS, MAX_RANKS = (16, 4), 64
 DELAYS = (1.0, 10.0, 30.0)
 LASGD, SYNCHRONOUS, LOCAL, GOSSIP = "lasgd", "sync_sgd", "local_sgd", "osgp"
 SIZE, BATCH, STEPS, STEP_S = 16, 16, 469, 0.1
-"""The image size in pixels, and the batch size, number of local steps and step duration of each rank."""
+"""The image size in pixels, and the batch size, number of local steps and step duration of each
+rank."""
 INITIAL_LR = 0.1
 REFERENCE_DELAY = 10.0
 """The delay at which all algorithms are compared."""
@@ -63,7 +67,10 @@ LabeledImages = tuple[Tensor, Tensor]
 
 
 def small_network(widths: tuple[int, int] = (64, 64)) -> nn.Sequential:
-    """Returns a network of four convolutions, whose last two have these `widths`. The default has 61,338 parameters."""
+    """Returns a network of four convolutions, whose last two have these `widths`.
+
+    The default has 61,338 parameters.
+    """
     layers: list[nn.Module] = []
     for before, width, stride in ((3, 16, 2), (16, 32, 2), (32, widths[0], 2), (*widths, 1)):
         conv = nn.Conv2d(before, width, 3, stride=stride, padding=1, bias=False)
@@ -76,12 +83,16 @@ def cache_images(data: Path, folder: Path, size: int = SIZE) -> None:
     dataset = open_data(str(data), image_size=size)
     for name, split in (("train", dataset.train), ("val", dataset.val)):
         pairs = [split[index] for index in range(len(split))]
-        np.save(folder / f"{name}.npy", np.stack([pixels for pixels, _ in pairs]).transpose(0, 3, 1, 2))
+        np.save(
+            folder / f"{name}.npy", np.stack([pixels for pixels, _ in pairs]).transpose(0, 3, 1, 2)
+        )
         np.save(folder / f"{name}_labels.npy", np.array([int(label) for _, label in pairs]))
 
 
 def load_images(split: str, folder: Path) -> LabeledImages:
-    pixels, labels = (torch.from_numpy(np.load(folder / f"{split}{rest}.npy")) for rest in ("", "_labels"))
+    pixels, labels = (
+        torch.from_numpy(np.load(folder / f"{split}{rest}.npy")) for rest in ("", "_labels")
+    )
     return pixels, labels
 
 
@@ -89,23 +100,30 @@ def normalize(pixels: Tensor) -> Tensor:
     return pixels.float().div_(255).sub_(0.47).div_(0.25)
 
 
-def next_batch(train: LabeledImages, generator: torch.Generator, count: int = BATCH) -> tuple[Tensor, Tensor]:
-    """Returns `count` random images, randomly shifted by up to an eighth and flipped, and their labels."""
+def next_batch(
+    train: LabeledImages, generator: torch.Generator, count: int = BATCH
+) -> tuple[Tensor, Tensor]:
+    """Returns `count` random images, randomly shifted by up to an eighth and flipped, and their
+    labels.
+    """
     indices = torch.randint(len(train[0]), (count,), generator=generator)
     size = train[0].shape[-1]
     max_shift = size // 8
     padded = functional.pad(train[0][indices], (max_shift,) * 4)
-    shifts, flipped = (
-        torch.randint(2 * max_shift + 1, (2, count, 1), generator=generator),
-        torch.rand(count, 1, generator=generator),
-    )
+    shifts = torch.randint(2 * max_shift + 1, (2, count, 1), generator=generator)
+    flipped = torch.rand(count, 1, generator=generator)
     positions = torch.arange(size).expand(count, -1)
-    rows, columns = shifts[0] + positions, shifts[1] + torch.where(flipped < 0.5, positions.flip(1), positions)
-    pixels = padded[torch.arange(count)[:, None, None], :, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
+    rows = shifts[0] + positions
+    columns = shifts[1] + torch.where(flipped < 0.5, positions.flip(1), positions)
+    pixels = padded[
+        torch.arange(count)[:, None, None], :, rows[:, :, None], columns[:, None, :]
+    ].permute(0, 3, 1, 2)
     return normalize(pixels), train[1][indices]
 
 
-def next_batch_loss(train: LabeledImages, generator: torch.Generator, model: nn.Module, count: int = BATCH) -> Tensor:
+def next_batch_loss(
+    train: LabeledImages, generator: torch.Generator, model: nn.Module, count: int = BATCH
+) -> Tensor:
     """Returns the model's loss on a new random batch."""
     pixels, labels = next_batch(train, generator, count)
     return functional.cross_entropy(model(pixels), labels)
@@ -127,7 +145,10 @@ class Run:
     @property
     def name(self) -> str:
         slow = f", one {self.slowest:g} times slower" if self.slowest > 1 else ""
-        return f"{self.ranks} ranks{slow}, {self.steps} steps, {self.algorithm}, {self.delay:g} steps late"
+        return (
+            f"{self.ranks} ranks{slow}, {self.steps} steps, {self.algorithm}, {self.delay:g} steps "
+            "late"
+        )
 
     def simulation(self, template: TrainingLoop) -> SimulationConfig:
         """Returns the simulation for ranks whose model and optimizer match `template`."""
@@ -151,7 +172,9 @@ class Run:
 
 
 def train_and_evaluate(run: Run, lr: float, folder: Path) -> dict[str, float] | None:
-    """Returns the final average's loss and top-1 in percent and the simulated time, or None if training diverged."""
+    """Returns the final average's loss and top-1 in percent and the simulated time, or None if
+    training diverged.
+    """
     train = load_images("train", folder)
     torch.manual_seed(run.seed)
     models = [small_network()]
@@ -165,7 +188,9 @@ def train_and_evaluate(run: Run, lr: float, folder: Path) -> dict[str, float] | 
     mean = train_simulated(simulation, loops, adapt_steps=run.algorithm == LASGD)
     if mean is None:
         return None
-    return evaluate(mean.eval(), load_images("val", folder)) | {"seconds": simulate(simulation).virtual_s}
+    return evaluate(mean.eval(), load_images("val", folder)) | {
+        "seconds": simulate(simulation).virtual_s
+    }
 
 
 @torch.no_grad()
@@ -176,14 +201,18 @@ def evaluate(model: nn.Module, val: LabeledImages) -> dict[str, float]:
 
 
 def tune_lr(run: Run, folder: Path) -> dict[str, Any]:
-    """Doubles or halves the learning rate while the loss improves, and returns the record of the best run."""
+    """Doubles or halves the learning rate while the loss improves, and returns the record of the
+    best run.
+    """
     records: dict[float, dict[str, Any]] = {}
 
     def loss(lr: float) -> float:
         records[lr] = records.get(lr) or measure(run, lr, folder)
         return records[lr]["loss"]
 
-    lr, factor = (2 * INITIAL_LR, 2.0) if loss(2 * INITIAL_LR) < loss(INITIAL_LR) else (INITIAL_LR, 0.5)
+    lr, factor = (
+        (2 * INITIAL_LR, 2.0) if loss(2 * INITIAL_LR) < loss(INITIAL_LR) else (INITIAL_LR, 0.5)
+    )
     while loss(lr * factor) < loss(lr) or loss(lr) == DIVERGED:
         lr *= factor
     return records[lr]
@@ -193,12 +222,21 @@ def measure(run: Run, lr: float, folder: Path) -> dict[str, Any]:
     """Trains with one learning rate and returns the record to store."""
     torch.set_num_threads(1)
     record = train_and_evaluate(run, lr, folder) or {"loss": DIVERGED, "top1": 0.0, "seconds": 0.0}
-    print(f"    {run.name}, lr {lr:g}: loss {record['loss']:.4f}, top-1 {record['top1']:.1f} %", flush=True)
-    return {**{name: value for name, value in asdict(run).items() if name != "seed"}, "lr": lr, **record}
+    print(
+        f"    {run.name}, lr {lr:g}: loss {record['loss']:.4f}, top-1 {record['top1']:.1f} %",
+        flush=True,
+    )
+    return {
+        **{name: value for name, value in asdict(run).items() if name != "seed"},
+        "lr": lr,
+        **record,
+    }
 
 
 def sample_efficiency(loss: float, with_all: float, with_half: float) -> float:
-    """Returns the fraction of its samples that synchronous SGD needs for `loss`, assuming a log-linear loss curve."""
+    """Returns the fraction of its samples that synchronous SGD needs for `loss`, assuming a
+    log-linear loss curve.
+    """
     return 2 ** ((with_all - loss) / (with_half - with_all))
 
 
@@ -206,13 +244,17 @@ def sample_efficiency_table(records: Sequence[dict[str, Any]]) -> dict[str, dict
     """Returns the sample efficiency of `lasgd` by world size and delay, rounded to two decimals."""
     steps = max(record["steps"] for record in records if record["algorithm"] == SYNCHRONOUS)
     baseline_losses = {
-        (record["ranks"], record["steps"]): record["loss"] for record in records if record["algorithm"] == SYNCHRONOUS
+        (record["ranks"], record["steps"]): record["loss"]
+        for record in records
+        if record["algorithm"] == SYNCHRONOUS
     }
     table: dict[str, dict[str, float]] = {}
     for record in records:
         if (record["algorithm"], record["steps"]) == (LASGD, steps):
             fraction = sample_efficiency(
-                record["loss"], baseline_losses[record["ranks"], steps], baseline_losses[record["ranks"], steps // 2]
+                record["loss"],
+                baseline_losses[record["ranks"], steps],
+                baseline_losses[record["ranks"], steps // 2],
             )
             table.setdefault(str(record["ranks"]), {})[f"{record['delay']:g}"] = round(fraction, 2)
     return table
@@ -230,15 +272,30 @@ def bars(records: Sequence[dict[str, Any]]) -> list[Bar]:
         if (ranks, SYNCHRONOUS, STEPS) in runs:
             lasgd_run, baseline = runs[ranks, LASGD, STEPS], runs[ranks, SYNCHRONOUS, STEPS]
             lost = baseline["top1"] - lasgd_run["top1"]
-            results.append(Bar(f"{ranks} ranks, ten steps late: top-1 lost", lost, at_most=at_most, unit=" points"))
+            results.append(
+                Bar(
+                    f"{ranks} ranks, ten steps late: top-1 lost",
+                    lost,
+                    at_most=at_most,
+                    unit=" points",
+                )
+            )
     if (16, LASGD, 2 * STEPS) in runs:
-        lasgd_runs, baseline = (runs[16, LASGD, times * STEPS] for times in (1, 2)), runs[16, SYNCHRONOUS, STEPS]
+        lasgd_runs = (runs[16, LASGD, times * STEPS] for times in (1, 2))
+        baseline = runs[16, SYNCHRONOUS, STEPS]
         speedup = max(
-            baseline["seconds"] / lasgd_run["seconds"] if lasgd_run["top1"] >= baseline["top1"] else 0.0
+            baseline["seconds"] / lasgd_run["seconds"]
+            if lasgd_run["top1"] >= baseline["top1"]
+            else 0.0
             for lasgd_run in lasgd_runs
         )
         results.append(
-            Bar("16 ranks: speedup to the accuracy of plain synchronous SGD", speedup, at_least=5, unit=" times")
+            Bar(
+                "16 ranks: speedup to the accuracy of plain synchronous SGD",
+                speedup,
+                at_least=5,
+                unit=" times",
+            )
         )
     return results
 
@@ -256,38 +313,56 @@ def plan_runs(ranks: int, steps: int, seed: int) -> list[Run]:
 
 def runs_with_a_straggler(steps: int, seed: int, slowest: float) -> list[Run]:
     """Returns the runs with sixteen ranks, one straggler and a delay of ten steps."""
-    runs = [Run(TUNED_RANKS[0], LASGD, REFERENCE_DELAY, 2 * steps, seed), *plan_runs(TUNED_RANKS[0], steps, seed)]
+    runs = [
+        Run(TUNED_RANKS[0], LASGD, REFERENCE_DELAY, 2 * steps, seed),
+        *plan_runs(TUNED_RANKS[0], steps, seed),
+    ]
     return [replace(run, slowest=slowest) for run in runs if run.delay == REFERENCE_DELAY]
 
 
 def rates_for(runs: Sequence[Run], records: Sequence[dict[str, Any]]) -> list[float]:
     """Returns the tuned learning rate for each run. Runs with more than 16 ranks use that of 16."""
     best = {
-        (record["ranks"], record["algorithm"], record["delay"], record["steps"]): record["lr"] for record in records
+        (record["ranks"], record["algorithm"], record["delay"], record["steps"]): record["lr"]
+        for record in records
     }
     steps = max(record["steps"] for record in records)
-    return [best[min(run.ranks, TUNED_RANKS[0]), run.algorithm, run.delay, min(run.steps, steps)] for run in runs]
+    return [
+        best[min(run.ranks, TUNED_RANKS[0]), run.algorithm, run.delay, min(run.steps, steps)]
+        for run in runs
+    ]
 
 
 def load_baselines(stored: Path) -> tuple[list[dict[str, Any]], list[str]]:
     """Returns the stored records of all algorithms except `lasgd`, and a note on their origin."""
     result = json.loads(stored.read_text(encoding="utf-8"))
-    note = f"Only `lasgd` was run. The other runs are those stored with commit {result['card']['commit']}."
-    return [record for record in result["figures"]["records"] if record["algorithm"] != LASGD], [note]
+    note = (
+        "Only `lasgd` was run. The other runs are those stored with commit "
+        f"{result['card']['commit']}."
+    )
+    return [record for record in result["figures"]["records"] if record["algorithm"] != LASGD], [
+        note
+    ]
 
 
 def main() -> int:
     parser = make_parser("many_ranks", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="CIFAR-10, folder or archive")
     parser.add_argument(
-        "--slowest", type=float, metavar="TIMES", help="run 16 ranks, one of them slower by this factor"
+        "--slowest",
+        type=float,
+        metavar="TIMES",
+        help="run 16 ranks, one of them slower by this factor",
     )
-    parser.add_argument("--only-ours", action="store_true", help="rerun only lasgd and reuse the stored baselines")
+    parser.add_argument(
+        "--only-ours", action="store_true", help="rerun only lasgd and reuse the stored baselines"
+    )
     arguments = parser.parse_args()
     slowest, steps = arguments.slowest, 20 if arguments.quick else STEPS
     if slowest is None:
         counts = (4,) if arguments.quick else TUNED_RANKS
-        name, runs = "many_ranks", [run for ranks in counts for run in plan_runs(ranks, steps, arguments.seed)]
+        name = "many_ranks"
+        runs = [run for ranks in counts for run in plan_runs(ranks, steps, arguments.seed)]
     else:
         name, runs = "straggler", runs_with_a_straggler(steps, arguments.seed, slowest)
     records, notes = load_baselines(RESULTS / f"{name}.json") if arguments.only_ours else ([], [])
@@ -296,20 +371,33 @@ def main() -> int:
         cache_images(arguments.data, Path(folder))
         with ProcessPoolExecutor(usable_cores(), get_context("spawn")) as pool:
             records += pool.map(
-                tune_lr, [run for run in runs if run.algorithm not in reused_algorithms], repeat(Path(folder))
+                tune_lr,
+                [run for run in runs if run.algorithm not in reused_algorithms],
+                repeat(Path(folder)),
             )
             if slowest is None and not arguments.quick:
                 longest = [
-                    Run(ranks, LASGD, REFERENCE_DELAY, 2 * steps, arguments.seed) for ranks in (MAX_RANKS, *TUNED_RANKS)
+                    Run(ranks, LASGD, REFERENCE_DELAY, 2 * steps, arguments.seed)
+                    for ranks in (MAX_RANKS, *TUNED_RANKS)
                 ]
                 untuned_runs = [
                     run
                     for run in (*longest, *plan_runs(MAX_RANKS, steps, arguments.seed))
                     if run.algorithm not in reused_algorithms
                 ]
-                records += pool.map(measure, untuned_runs, rates_for(untuned_runs, records), repeat(Path(folder)))
-    records.sort(key=lambda record: (record["ranks"], record["algorithm"] != LASGD, record["steps"] > steps))
-    settings = {"batch_size": BATCH, "steps of a rank": steps, "pixels": SIZE, "momentum": 0.9, "weight_decay": 5e-4}
+                records += pool.map(
+                    measure, untuned_runs, rates_for(untuned_runs, records), repeat(Path(folder))
+                )
+    records.sort(
+        key=lambda record: (record["ranks"], record["algorithm"] != LASGD, record["steps"] > steps)
+    )
+    settings = {
+        "batch_size": BATCH,
+        "steps of a rank": steps,
+        "pixels": SIZE,
+        "momentum": 0.9,
+        "weight_decay": 5e-4,
+    }
     if slowest is not None:
         settings["how many times slower one rank is"] = slowest
     report = Report(name, run_card(settings, [arguments.seed]))

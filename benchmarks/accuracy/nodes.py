@@ -1,8 +1,10 @@
-"""Measures the accuracy of multi-rank nodes, and the throughput of a node when another node is slow.
+"""Measures the accuracy of multi-rank nodes, and the throughput of a node when another node is
+slow.
 
-Two nodes of two ranks train a small convolutional network on digits. Ranks within a node synchronize through
-DistributedDataParallel or fully_shard, and lasgd averages between nodes, so a node should train like one rank with
-twice the batch size. In the throughput measurement, one node is three times slower than the other.
+Two nodes of two ranks train a small convolutional network on digits. Ranks within a node
+synchronize through DistributedDataParallel or fully_shard, and lasgd averages between nodes, so a
+node should train like one rank with twice the batch size. In the throughput measurement, one node
+is three times slower than the other.
 
     python benchmarks/accuracy/nodes.py            three repetitions, about 5 minutes
     python benchmarks/accuracy/nodes.py --quick    smoke test
@@ -52,7 +54,9 @@ def digits() -> tuple[Tensor, Tensor]:
     return images[order], torch.tensor(dataset.target)[order]
 
 
-def batches(images: Tensor, labels: Tensor, size: int, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
+def batches(
+    images: Tensor, labels: Tensor, size: int, seed: int
+) -> Iterator[tuple[Tensor, Tensor]]:
     """Yields random batches indefinitely."""
     generator = torch.Generator().manual_seed(seed)
     while True:
@@ -85,13 +89,20 @@ def make_model(kind: str, seed: int) -> nn.Module:
 
 def init_rank(rank: int, ranks: int, port: int) -> None:
     """Sets the torchrun environment variables and initializes the default process group."""
-    os.environ.update(RANK=str(rank), WORLD_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    os.environ.update(
+        RANK=str(rank), WORLD_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
+    )
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
 
 
-def measure_accuracy(rank: int, ranks: int, port: int, kind: str, epochs: int, seed: int) -> dict[str, Any]:
-    """Trains one rank. Returns the mean model's top-1 in percent after each epoch, and the final model's digest."""
+def measure_accuracy(
+    rank: int, ranks: int, port: int, kind: str, epochs: int, seed: int
+) -> dict[str, Any]:
+    """Trains one rank.
+
+    Returns the mean model's top-1 in percent after each epoch, and the final model's digest.
+    """
     init_rank(rank, ranks, port)
     images, labels = digits()
     (images, test_images), (labels, test_labels) = images.split(1400), labels.split(1400)
@@ -102,7 +113,9 @@ def measure_accuracy(rank: int, ranks: int, port: int, kind: str, epochs: int, s
     eval_model, curve = make_model(kind if kind == SHARDED else SINGLE, seed), []
     for _ in averaging.epochs(epochs):
         begun_s = time.monotonic()
-        for x, y in averaging.batches(batches(images, labels, size, seed=100 * seed + rank + len(curve) * 10_000)):
+        for x, y in averaging.batches(
+            batches(images, labels, size, seed=100 * seed + rank + len(curve) * 10_000)
+        ):
             nn.functional.cross_entropy(model(x), y).backward()
             time.sleep(max(0.0, begun_s + LEARNING_STEP_S - time.monotonic()))
             begun_s = time.monotonic()
@@ -119,13 +132,17 @@ def measure_accuracy(rank: int, ranks: int, port: int, kind: str, epochs: int, s
 
 
 def measure_throughput(rank: int, ranks: int, port: int, averages: bool, steps: int) -> float:
-    """Returns the steps per second of this rank while the second node is three times slower than the first."""
+    """Returns the steps per second of this rank while the second node is three times slower than
+    the first.
+    """
     warnings.simplefilter("ignore")  # the run deliberately stops before its budget
     init_rank(rank, ranks, port)
     images, labels = digits()
     model = make_model(DDP, 0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=BATCH_SIZE) if averages else None
+    averaging = (
+        lasgd.attach(model, optimizer, samples=10**9, batch_size=BATCH_SIZE) if averages else None
+    )
     min_step_s = STEP_S * (1 if rank < 2 else 3)
     loader = batches(images, labels, BATCH_SIZE, rank)
     timestamps = [time.monotonic()]
@@ -148,7 +165,9 @@ def run_ranks(target: Any, ranks: int, *arguments: Any) -> list[Any]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with processes.Pool(ranks) as pool:
-        return pool.starmap(target, [(rank, ranks, port, *arguments) for rank in range(ranks)], chunksize=1)
+        return pool.starmap(
+            target, [(rank, ranks, port, *arguments) for rank in range(ranks)], chunksize=1
+        )
 
 
 def main() -> int:
@@ -161,12 +180,22 @@ def main() -> int:
             results = run_ranks(measure_accuracy, 2 if kind == SINGLE else 4, kind, epochs, seed)
             seed_curves.append(results[0]["curve"])
             are_equal &= all(rank["is_identical"] for rank in results)
-            print(f"    {kind}, seed {seed}: {', '.join(f'{top1:.1f}' for top1 in seed_curves[-1])} %", flush=True)
+            print(
+                f"    {kind}, seed {seed}: {', '.join(f'{top1:.1f}' for top1 in seed_curves[-1])} "
+                "%",
+                flush=True,
+            )
     retentions = []
     for _ in range(repeats):
-        baseline, averaging = (run_ranks(measure_throughput, 4, averages, steps)[0] for averages in (False, True))
+        baseline, averaging = (
+            run_ranks(measure_throughput, 4, averages, steps)[0] for averages in (False, True)
+        )
         retentions.append(averaging / baseline)
-        print(f"    steps per second of the fast node: {baseline:.2f} alone, {averaging:.2f} with lasgd", flush=True)
+        print(
+            f"    steps per second of the fast node: {baseline:.2f} alone, {averaging:.2f} with "
+            "lasgd",
+            flush=True,
+        )
 
     card = {"ranks": "2 x 2", "batch_size": BATCH_SIZE, "epochs": epochs, "repeats": repeats}
     report = Report("nodes", run_card(card, [arguments.seed + number for number in range(repeats)]))
@@ -176,7 +205,10 @@ def main() -> int:
         ]
         for kind, seed_curves in curves.items()
     } | {"retention of the fast node": spread(retentions)}
-    final_top1 = {kind: statistics.mean(curve[-1] for curve in seed_curves) for kind, seed_curves in curves.items()}
+    final_top1 = {
+        kind: statistics.mean(curve[-1] for curve in seed_curves)
+        for kind, seed_curves in curves.items()
+    }
     for kind in (DDP, SHARDED):
         report.add(
             Bar(
@@ -186,7 +218,9 @@ def main() -> int:
                 unit=" points",
             )
         )
-    report.add(Bar("throughput retention of the fast node", statistics.median(retentions), at_least=0.97))
+    report.add(
+        Bar("throughput retention of the fast node", statistics.median(retentions), at_least=0.97)
+    )
     report.add(Bar("nodes end with the same model", are_equal))
     return report.finish(result_path("nodes", arguments))
 

@@ -1,12 +1,14 @@
-"""Compares lasgd with synchronous SGD on CIFAR-10 at equal samples, when the model needs 400 steps to travel.
+"""Compares lasgd with synchronous SGD on CIFAR-10 at equal samples, when the model needs 400 steps
+to travel.
 
     python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --jobs 2            12 minutes
     python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --cells 4-small     only four ranks
 
-The small network and the recipe are those of many_ranks.py. Runs are in virtual time, with the codec, the controller
-and the end of a real run. The simulated link also carries the status header, which is a smaller part of each round with
-the wide network. `lasgd` uses the defaults of `lasgd.attach` and the learning rate that is best for synchronous SGD
-with the first seed. Synchronous SGD is computed as one process with all ranks' batches.
+The small network and the recipe are those of many_ranks.py. Runs are in virtual time, with the
+codec, the controller and the end of a real run. The simulated link also carries the status header,
+which is a smaller part of each round with the wide network. `lasgd` uses the defaults of
+`lasgd.attach` and the learning rate that is best for synchronous SGD with the first seed.
+Synchronous SGD is computed as one process with all ranks' batches.
 """
 
 from __future__ import annotations
@@ -42,13 +44,21 @@ def top1(folder: Path, steps: int, cell: str, is_synchronous: bool, seed: int, l
     torch.set_num_threads(1)
     torch.manual_seed(seed)
     ranks, widths = CELLS[cell]
-    model, train, loops = many_ranks.small_network(widths), many_ranks.load_images("train", folder), []
+    model = many_ranks.small_network(widths)
+    train = many_ranks.load_images("train", folder)
+    loops = []
     for rank in range(1 if is_synchronous else ranks):
         replica, generator = copy.deepcopy(model), torch.Generator().manual_seed(1000 * seed + rank)
-        optimizer = torch.optim.SGD(replica.parameters(), lr, momentum=0.9, weight_decay=5e-4, fused=True)
+        optimizer = torch.optim.SGD(
+            replica.parameters(), lr, momentum=0.9, weight_decay=5e-4, fused=True
+        )
         count = BATCH * ranks if is_synchronous else BATCH
         loops.append(
-            TrainingLoop(replica, optimizer, partial(many_ranks.next_batch_loss, train, generator, count=count))
+            TrainingLoop(
+                replica,
+                optimizer,
+                partial(many_ranks.next_batch_loss, train, generator, count=count),
+            )
         )
     if is_synchronous:
         for step in range(steps):
@@ -57,8 +67,12 @@ def top1(folder: Path, steps: int, cell: str, is_synchronous: bool, seed: int, l
         trained = loops[0].model
     else:
         simulation = Run(ranks, LASGD, DELAY, steps).simulation(loops[0])
-        network = NetworkModel(ranks, 2 * (ranks - 1) / ranks * simulation.vector.nbytes / (DELAY * STEP_S))
-        trained = train_simulated(replace(simulation, network=network, wire="auto"), loops, adapt_steps=True)
+        network = NetworkModel(
+            ranks, 2 * (ranks - 1) / ranks * simulation.vector.nbytes / (DELAY * STEP_S)
+        )
+        trained = train_simulated(
+            replace(simulation, network=network, wire="auto"), loops, adapt_steps=True
+        )
     val = many_ranks.load_images("val", folder)
     return 0.0 if trained is None else many_ranks.evaluate(trained, val)["top1"]
 
@@ -66,25 +80,50 @@ def top1(folder: Path, steps: int, cell: str, is_synchronous: bool, seed: int, l
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark and returns the exit code."""
     parser = make_parser("slow_links_images", __doc__)
-    parser.add_argument("--data", type=Path, required=True, help="CIFAR-10 as a folder or an archive")
+    parser.add_argument(
+        "--data", type=Path, required=True, help="CIFAR-10 as a folder or an archive"
+    )
     parser.add_argument("--cells", nargs="+", choices=CELLS, default=list(CELLS))
     parser.add_argument("--jobs", type=int, default=1, help="the number of runs at a time")
     arguments = parser.parse_args(argv)
-    steps, seeds, rates = (10, SEEDS[:1], LEARNING_RATES[:2]) if arguments.quick else (STEPS, SEEDS, LEARNING_RATES)
-    report = Report("slow_links_images", run_card({"quick": arguments.quick, "steps": steps, "delay": DELAY}, seeds))
-    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
+    steps, seeds, rates = (
+        (10, SEEDS[:1], LEARNING_RATES[:2]) if arguments.quick else (STEPS, SEEDS, LEARNING_RATES)
+    )
+    report = Report(
+        "slow_links_images",
+        run_card({"quick": arguments.quick, "steps": steps, "delay": DELAY}, seeds),
+    )
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool,
+    ):
         many_ranks.cache_images(arguments.data, Path(folder))
         for cell in arguments.cells:
-            synchronous, own = (partial(top1, Path(folder), steps, cell, flag) for flag in (True, False))
+            synchronous, own = (
+                partial(top1, Path(folder), steps, cell, flag) for flag in (True, False)
+            )
             grid = dict(zip(rates, pool.map(partial(synchronous, seeds[0]), rates), strict=True))
             lr = max(grid, key=grid.__getitem__)
-            pending = pool.map(partial(own, lr=lr), seeds), pool.map(partial(synchronous, lr=lr), seeds[1:])
+            pending = (
+                pool.map(partial(own, lr=lr), seeds),
+                pool.map(partial(synchronous, lr=lr), seeds[1:]),
+            )
             figures = {"lr": lr, "lasgd": list(pending[0]), "sync_sgd": [grid[lr], *pending[1]]}
             report.figures[cell] = figures | {"grid": list(grid.items())}
             lost = [a - b for a, b in zip(figures["sync_sgd"], figures["lasgd"], strict=True)]
             what = "{} ranks, {} network: top-1 below synchronous SGD".format(*cell.split("-"))
-            report.add(Bar(what, statistics.fmean(lost), at_most=3, unit=" points", value_range=(min(lost), max(lost))))
-    return report.finish(result_path("slow_links_images", arguments, set(arguments.cells) == set(CELLS)))
+            report.add(
+                Bar(
+                    what,
+                    statistics.fmean(lost),
+                    at_most=3,
+                    unit=" points",
+                    value_range=(min(lost), max(lost)),
+                )
+            )
+    return report.finish(
+        result_path("slow_links_images", arguments, set(arguments.cells) == set(CELLS))
+    )
 
 
 if __name__ == "__main__":

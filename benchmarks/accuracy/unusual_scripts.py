@@ -1,8 +1,9 @@
-"""Compares lasgd with DDP for scripts that write to their weights or have unusual parameters, in virtual time.
+"""Compares lasgd with DDP for scripts that write to their weights or have unusual parameters, in
+virtual time.
 
-Two ranks run `lasgd.attach`. The reference is one process with their joint batch, which is what DDP computes. A task
-holds its bar if lasgd's median held-out error is at most the reference's largest over the seeds. The task `plain` has
-nothing unusual, and shows the cost of the wire format itself.
+Two ranks run `lasgd.attach`. The reference is one process with their joint batch, which is what DDP
+computes. A task holds its bar if lasgd's median held-out error is at most the reference's largest
+over the seeds. The task `plain` has nothing unusual, and shows the cost of the wire format itself.
 
     python benchmarks/accuracy/unusual_scripts.py                    three seeds, about 8 minutes
     python benchmarks/accuracy/unusual_scripts.py --quick            smoke test
@@ -42,7 +43,8 @@ class Task:
         torch.manual_seed(seed)
         inputs, targets = self.create_data()
         split = len(inputs) * 3 // 4
-        self.data, self.held_out = TensorDataset(inputs[:split], targets[:split]), (inputs[split:], targets[split:])
+        self.data = TensorDataset(inputs[:split], targets[:split])
+        self.held_out = (inputs[split:], targets[split:])
         self.model = self.create_model()
         self.optimizer = self.create_optimizer()
 
@@ -52,7 +54,9 @@ class Task:
         return inputs, targets / targets.std() + 0.1 * torch.randn_like(targets)
 
     def create_model(self) -> nn.Module:
-        return nn.Sequential(nn.Linear(24, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, 2))
+        return nn.Sequential(
+            nn.Linear(24, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, 2)
+        )
 
     def create_optimizer(self) -> torch.optim.Optimizer:
         return torch.optim.AdamW(self.model.parameters(), lr=2e-3)
@@ -66,8 +70,12 @@ class Task:
     def epoch_done(self, epoch: int) -> None:
         """Called after every epoch."""
 
-    def train(self, epochs: Iterable[int], batches: Callable[[], Iterable], compute: Callable[[], None]) -> float:
-        """Trains with a learning rate that falls linearly, and returns the held-out mean squared error."""
+    def train(
+        self, epochs: Iterable[int], batches: Callable[[], Iterable], compute: Callable[[], None]
+    ) -> float:
+        """Trains with a learning rate that falls linearly, and returns the held-out mean squared
+        error.
+        """
         rates = [group["lr"] for group in self.optimizer.param_groups]
         self.started()
         for epoch in epochs:
@@ -164,12 +172,17 @@ class SmallConstant(Task):
         return ModelWithConstant(super().create_model())
 
     def create_optimizer(self) -> torch.optim.Optimizer:
-        groups = [{"params": [self.model.constant], "lr": 3e-8}, {"params": self.model.body.parameters()}]
+        groups = [
+            {"params": [self.model.constant], "lr": 3e-8},
+            {"params": self.model.body.parameters()},
+        ]
         return torch.optim.Adam(groups, lr=2e-3)
 
 
 class RareRows(Task):
-    """The target is the sum of the values of three rows, each of which is in about every tenth batch."""
+    """The target is the sum of the values of three rows, each of which is in about every tenth
+    batch.
+    """
 
     ROWS = 1000
 
@@ -247,9 +260,15 @@ def lasgd_error(kind: type[Task], seed: int, wire: str) -> float:
         task = kind(seed)
         loader = DataLoader(task.data, task.batch_size, sampler=lasgd.ElasticSampler(task.data))
         budget = {"samples": EPOCHS * len(task.data), "batch_size": task.batch_size}
-        averaging = lasgd.attach(task.model, task.optimizer, **budget, config=lasgd.AveragingConfig(wire=wire))
+        averaging = lasgd.attach(
+            task.model, task.optimizer, **budget, config=lasgd.AveragingConfig(wire=wire)
+        )
         with averaging:
-            return task.train(averaging.epochs(EPOCHS), functools.partial(averaging.batches, loader), machine.compute)
+            return task.train(
+                averaging.epochs(EPOCHS),
+                functools.partial(averaging.batches, loader),
+                machine.compute,
+            )
 
     return run_script(script, (0.4,) * RANKS, seed=seed).values[0]
 
@@ -262,7 +281,10 @@ def main() -> int:
     warnings.filterwarnings("ignore", module="torch.ao")
     warnings.filterwarnings("ignore", message="torch.ao")
     seeds = range(arguments.seed, arguments.seed + (1 if arguments.quick else 3))
-    report = Report("unusual_scripts", run_card({"ranks": RANKS, "epochs": EPOCHS, "wires": arguments.wires}, seeds))
+    report = Report(
+        "unusual_scripts",
+        run_card({"ranks": RANKS, "epochs": EPOCHS, "wires": arguments.wires}, seeds),
+    )
     for name in arguments.tasks:
         reference = [reference_error(TASKS[name], seed) for seed in seeds]
         report.figures[f"{name}, DDP"] = spread(reference)
@@ -270,8 +292,17 @@ def main() -> int:
             errors = [lasgd_error(TASKS[name], seed, wire) for seed in seeds]
             report.figures[f"{name}, {wire}"] = spread(errors)
             error_range, limit = (min(errors), max(errors)), round(max(reference), 4)
-            report.add(Bar(f"{name}, {wire}", statistics.median(errors), at_most=limit, value_range=error_range))
-    return report.finish(result_path("unusual_scripts", arguments, len(arguments.tasks) == len(TASKS)))
+            report.add(
+                Bar(
+                    f"{name}, {wire}",
+                    statistics.median(errors),
+                    at_most=limit,
+                    value_range=error_range,
+                )
+            )
+    return report.finish(
+        result_path("unusual_scripts", arguments, len(arguments.tasks) == len(TASKS))
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Fuzz targets for everything that decodes bytes from another process. resilience/fuzz.py and the tests run them."""
+"""Fuzz targets for everything that decodes bytes from another process. resilience/fuzz.py and the
+tests run them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Fuzz targets for the exchanges at the start and the end of a run, including the transfers of files."""
+"""Fuzz targets for the exchanges at the start and the end of a run, including the transfers of
+files.
+"""
 
 from __future__ import annotations
 
@@ -67,16 +69,26 @@ def group_of(data: bytes) -> RankGroup:
     return RankGroup.from_transport(_ScriptedTransport(data))
 
 
-DETAILS = [8, {"algorithm": "lasgd", "samples": 100}, [["weight", [2, 3], "float32"]], [["mask", [3], "bool"]]]
+DETAILS = [
+    8,
+    {"algorithm": "lasgd", "samples": 100},
+    [["weight", [2, 3], "float32"]],
+    [["mask", [3], "bool"]],
+]
 
 
 @contextlib.contextmanager
 def settings() -> Process:
-    """The input has the other rank's settings and model. It is compressed here, unless it begins like zlib's output."""
+    """The input has the other rank's settings and model.
+
+    It is compressed here, unless it begins like zlib's output.
+    """
     group, own = group_of(b""), zlib.compress(encode(DETAILS))
 
     def process(data: bytes) -> None:
-        batch_sizes = compare_details(group, [own, data if data.startswith(b"x") else zlib.compress(data, level=0)])
+        batch_sizes = compare_details(
+            group, [own, data if data.startswith(b"x") else zlib.compress(data, level=0)]
+        )
         assert batch_sizes[1] >= 1
 
     yield process
@@ -88,7 +100,9 @@ def settings_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def weights() -> Process:
-    """The first message is the rank that has the weights, and the others are the exchanges of a broadcast."""
+    """The first message is the rank that has the weights, and the others are the exchanges of a
+    broadcast.
+    """
     tensors = [torch.zeros(3), torch.zeros(2)]
 
     def process(data: bytes) -> None:
@@ -130,7 +144,9 @@ def surveys() -> Process:
     def process(data: bytes) -> None:
         mean = torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.float32)
         result = SurveyResult.decode(mean, SURVEYED, UNIFORM)
-        decode(encode(result.treatment.state_dict()), "rank 1", "the treatment", schema=TreatmentState)
+        decode(
+            encode(result.treatment.state_dict()), "rank 1", "the treatment", schema=TreatmentState
+        )
         assert set(result.written) <= set(SURVEYED)
 
     yield process
@@ -143,7 +159,10 @@ def survey_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def checkpoint_files() -> Process:
-    """The messages are the exchanges in which the other rank sends a checkpoint. Files are really created."""
+    """The messages are the exchanges in which the other rank sends a checkpoint.
+
+    Files are really created.
+    """
 
     def process(data: bytes) -> None:
         try:
@@ -183,7 +202,9 @@ def checkpoint_selection() -> Process:
         return {"averaging": {}}
 
     def process(data: bytes) -> None:
-        selector = selection.CheckpointSelector(folder, folder, group_of(data), averaging, {"model": None})
+        selector = selection.CheckpointSelector(
+            folder, folder, group_of(data), averaging, {"model": None}
+        )
         selector.wait_selected()
         assert_printable("".join(selector.warnings))
 
@@ -202,7 +223,14 @@ def checkpoint_selection_seeds() -> list[bytes]:
     return [sequence(files, [False, True, ["truncated"]], [True, True, []])]
 
 
-SCALARS = {"rank": 0, "local_steps": 5, "samples": 20, "agreed_samples": 40, "elapsed_s": 1.5, "round": 4}
+SCALARS = {
+    "rank": 0,
+    "local_steps": 5,
+    "samples": 20,
+    "agreed_samples": 40,
+    "elapsed_s": 1.5,
+    "round": 4,
+}
 SCALARS |= {"checkpoint": 1, "evaluation": 0, "epochs_done": 0, "is_within_epoch": True}
 POSITION = {"size": 100, "order": 7, "summaries": [[0.5]], "trained": [[0, 20]]}
 DATASET_LINES = [["a line"]] * 5
@@ -210,7 +238,9 @@ DATASET_LINES = [["a line"]] * 5
 
 @contextlib.contextmanager
 def gathered_values() -> Process:
-    """The first message selects an exchange: a resumed state, the final scalars, or the comparison of datasets."""
+    """The first message selects an exchange: a resumed state, the final scalars, or the comparison
+    of datasets.
+    """
 
     def process(data: bytes) -> None:
         kind, *exchanges = messages_of(data)
@@ -257,7 +287,9 @@ def rank_report_seeds() -> list[bytes]:
     intervals.start_s = 1.0
     for kind in ("compute", "round"):
         intervals.add(kind, 1.0, 1.5)
-    report = RankReport(record=rank_record(1, counters, 3, 0.5, 100), notes=["a note"], skipped_images=["a.png"])
+    report = RankReport(
+        record=rank_record(1, counters, 3, 0.5, 100), notes=["a note"], skipped_images=["a.png"]
+    )
     return [sequence(report.model_dump_json().encode(), zlib.decompress(intervals.to_bytes()))]
 
 
@@ -267,13 +299,17 @@ STATUS = struct.Struct(f"<{len(ProgramStatus().encode())}d")
 
 @contextlib.contextmanager
 def program_plan() -> Process:
-    """The messages are what the rank of an unchanged program sends: its proposal, its batching and its statuses."""
+    """The messages are what the rank of an unchanged program sends: its proposal, its batching and
+    its statuses.
+    """
 
     def process(data: bytes) -> None:
         group = group_of(data)
         shares = plan.wait_plan(group, PROPOSAL, 0.0).shares
         assert 0 <= shares[0] <= 1
-        create_schedule(plan.wait_batchings(group, plan.Batching(25, 4), 0.0), shares).extended(0, 1)
+        create_schedule(plan.wait_batchings(group, plan.Batching(25, 4), 0.0), shares).extended(
+            0, 1
+        )
         for row in messages_of(data)[2:]:
             ProgramStatus.decode(STATUS.unpack(row.ljust(STATUS.size, b"\0")[: STATUS.size]), 1)
 
@@ -282,7 +318,11 @@ def program_plan() -> Process:
 
 
 def program_plan_seeds() -> list[bytes]:
-    return [sequence(encode(PROPOSAL), encode(plan.Batching(13, 8)), STATUS.pack(*ProgramStatus().encode()))]
+    return [
+        sequence(
+            encode(PROPOSAL), encode(plan.Batching(13, 8)), STATUS.pack(*ProgramStatus().encode())
+        )
+    ]
 
 
 TARGETS = [

@@ -1,4 +1,7 @@
-"""Fuzz targets for packets, the store, the lighthouse and invitations. No input reaches a socket."""
+"""Fuzz targets for packets, the store, the lighthouse and invitations.
+
+No input reaches a socket.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,15 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from decoders.target import EndOfInput, Target, assert_printable, frames_of, message, messages_of, sequence
+from decoders.target import (
+    EndOfInput,
+    Target,
+    assert_printable,
+    frames_of,
+    message,
+    messages_of,
+    sequence,
+)
 from lasgd.commands.diagnostics.network_checks import HostInfo
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import MachineRegistry, MachineReport, RunStatus
@@ -57,7 +68,9 @@ def assert_usable(address: str) -> None:
 
 @contextlib.contextmanager
 def packets() -> Process:
-    """Each message is a packet for a messenger, whose thread has ended so that the target can take its place."""
+    """Each message is a packet for a messenger, whose thread has ended so that the target can take
+    its place.
+    """
     messenger = Messenger(SECRET, "127.0.0.1")
     messenger.close()
     messenger.contact, messenger._is_closed, messenger._is_awake = OWN, False, True
@@ -73,7 +86,9 @@ def packets() -> Process:
             assert 0 <= link.bytes_per_s < math.inf and link.max_round_trip_s <= MAX_ROUND_TRIP_S
         for address in messenger._addresses.values():
             assert_usable(address)
-        assert all(len(bytes(each)) == each.size for queue in messenger._inbox.values() for each in queue)
+        assert all(
+            len(bytes(each)) == each.size for queue in messenger._inbox.values() for each in queue
+        )
 
     with messenger._changed:
         yield process
@@ -82,10 +97,16 @@ def packets() -> Process:
 def packet_seeds() -> list[bytes]:
     with mock.patch("time.time_ns", return_value=1000):
         stream = MessageStream(OWN.name)
-    for priority, content in ((Priority.CONTROL, b"status"), (Priority.NORMAL, b""), (Priority.NORMAL, bytes(2100))):
+    for priority, content in (
+        (Priority.CONTROL, b"status"),
+        (Priority.NORMAL, b""),
+        (Priority.NORMAL, bytes(2100)),
+    ):
         stream.queues[priority].append(OutgoingMessage("channel", "key", memoryview(content)))
     stream.window.size_bytes = 2**12
-    first, second, *others = (message(DATA + header, content) for header, content in stream.packets(1.0, True, True))
+    first, second, *others = (
+        message(DATA + header, content) for header, content in stream.packets(1.0, True, True)
+    )
     hello = ENVELOPE.pack(HELLO, PEER_NAME, OWN_NAME) + PEER.address.encode() + b"\0"
     unreachable = ENVELOPE.pack(UNREACHABLE, PEER_NAME, OWN_NAME)
     return [sequence(hello, first, second, unreachable), sequence(hello, first, second, *others)]
@@ -97,9 +118,12 @@ def store_requests() -> Process:
 
     def process(data: bytes) -> None:
         def send(frames: Sequence[bytes]) -> bool:
-            assert sum(map(len, frames)) <= 2 * len(data) + 1000, "a reply is larger than everything that was stored"
+            assert sum(map(len, frames)) <= 2 * len(data) + 1000, (
+                "a reply is larger than everything that was stored"
+            )
             if join_frames(frames)[2:3] == [REJECTED] and len(frames[1]) == 16:
-                assert not re.match(rb"\w*[eE]rror: ", frames[-1]), frames[-1]  # an unexpected exception
+                # an unexpected exception
+                assert not re.match(rb"\w*[eE]rror: ", frames[-1]), frames[-1]
             return True
 
         dispatcher = RequestDispatcher([], send)
@@ -113,19 +137,35 @@ def store_requests() -> Process:
 
 def store_request_seeds() -> list[bytes]:
     conversations = [
-        [(b"get", b"1000", b"a", b"b"), (b"set", b"a", b"x" * 50, b"b", b"y"), (b"append", b"a", b"z"), (b"count",)],
-        [(b"add", b"n", INT64.pack(2)), (b"compare_set", b"n", b"2", b"3"), (b"check", b"n"), (b"delete", b"n")],
+        [
+            (b"get", b"1000", b"a", b"b"),
+            (b"set", b"a", b"x" * 50, b"b", b"y"),
+            (b"append", b"a", b"z"),
+            (b"count",),
+        ],
+        [
+            (b"add", b"n", INT64.pack(2)),
+            (b"compare_set", b"n", b"2", b"3"),
+            (b"check", b"n"),
+            (b"delete", b"n"),
+        ],
         [(b"wait", b"1000", b"a"), (b"set", b"b/c", b""), (b"delete_all", b"b/")],
     ]
     headers = [REQUEST_HEADER.pack(PEER_NAME + bytes([index]) * 8, 1000) for index in range(4)]
-    seeds = [sequence(*(message(headers[i], *fields) for i, fields in enumerate(each))) for each in conversations]
+    seeds = [
+        sequence(*(message(headers[i], *fields) for i, fields in enumerate(each)))
+        for each in conversations
+    ]
     hello, data = ENVELOPE.pack(HELLO, OWN_NAME, NO_NAME), ENVELOPE.pack(DATA, PEER_NAME, OWN_NAME)
     return [*seeds, sequence(data, hello, message(data + b"header", b"content"))]
 
 
 @contextlib.contextmanager
 def membership_requests() -> Process:
-    """Each message is a request to a service of the lighthouse. One with an unknown operation lets ten seconds pass."""
+    """Each message is a request to a service of the lighthouse.
+
+    One with an unknown operation lets ten seconds pass.
+    """
 
     def process(data: bytes) -> None:
         now_s = 0.0
@@ -150,21 +190,49 @@ def membership_requests() -> Process:
 
 def membership_request_seeds() -> list[bytes]:
     def request(operation: bytes, rank: int, **fields: Any) -> bytes:
-        return message(operation, {"name": (OWN, PEER)[rank].name, "rank": rank, "generation": ""} | fields)
+        return message(
+            operation, {"name": (OWN, PEER)[rank].name, "rank": rank, "generation": ""} | fields
+        )
 
-    start = {"is_starting": True, "resumes": True, "machine": "m/2", "protocol": PROTOCOL_VERSION, "assigned": ""}
-    first, second = (request(b"next_generation", rank, contact=(OWN, PEER)[rank], **start) for rank in range(2))
-    status = {"generation": "g", "has_model": True, "timeout_s": 25.0, "usual_timeout_s": 1.5, "max_rank": 1}
+    start = {
+        "is_starting": True,
+        "resumes": True,
+        "machine": "m/2",
+        "protocol": PROTOCOL_VERSION,
+        "assigned": "",
+    }
+    first, second = (
+        request(b"next_generation", rank, contact=(OWN, PEER)[rank], **start) for rank in range(2)
+    )
+    status = {
+        "generation": "g",
+        "has_model": True,
+        "timeout_s": 25.0,
+        "usual_timeout_s": 1.5,
+        "max_rank": 1,
+    }
     heartbeat = request(b"heartbeat", 0, heard=[1], **status)
     change = request(b"next_generation", 0, failed="g", **status)
-    finished = message(b"machine", MachineReport(OWN.name, "finished", {0: 0, 2: None}, leader=0).encode())
-    failed = message(b"machine", MachineReport(PEER.name, "failed", {1: 1}, "rank 1 has failed").encode())
+    finished = message(
+        b"machine", MachineReport(OWN.name, "finished", {0: 0, 2: None}, leader=0).encode()
+    )
+    failed = message(
+        b"machine", MachineReport(PEER.name, "failed", {1: 1}, "rank 1 has failed").encode()
+    )
     return [
-        sequence(failed, finished, message(b"script_state", 0), message(b"disconnected", OWN.name.encode()), b"wait"),
+        sequence(
+            failed,
+            finished,
+            message(b"script_state", 0),
+            message(b"disconnected", OWN.name.encode()),
+            b"wait",
+        ),
         sequence(b"allocate_rank", first, second, b"contacts"),
         sequence(heartbeat, second, b"wait", request(b"unreachable", 0, ranks=[1]), change),
         sequence(heartbeat, message(b"disconnected", OWN.name.encode()), b"wait", second),
-        sequence(change, request(b"end", 0, is_ending=True, is_complete=True), request(b"leave", 0)),
+        sequence(
+            change, request(b"end", 0, is_ending=True, is_complete=True), request(b"leave", 0)
+        ),
     ]
 
 
@@ -204,19 +272,32 @@ def store_replies() -> Process:
 
 
 def store_reply_seeds() -> list[bytes]:
-    return [sequence(message(OK, b"x", b"y"), OK, message(OK, 1), message(OK, b"b"), message(OK, 1), message(OK, 2))]
+    return [
+        sequence(
+            message(OK, b"x", b"y"),
+            OK,
+            message(OK, 1),
+            message(OK, b"b"),
+            message(OK, 1),
+            message(OK, 2),
+        )
+    ]
 
 
 @contextlib.contextmanager
 def lighthouse_replies() -> Process:
-    """The messages are replies to a launcher that reports and reserves a rank, and to that rank when it starts."""
+    """The messages are replies to a launcher that reports and reserves a rank, and to that rank
+    when it starts.
+    """
     client = _ScriptedClient("127.0.0.1:9", SECRET)
 
     def connect(store: Any, index: int, world_size: int, timeout_s: float, options: Any) -> None:
         assert options.contacts[index].name == OWN.name and len(options.contacts) == world_size
 
     with (
-        mock.patch.object(lighthouse_client, "create_messenger", return_value=SimpleNamespace(contact=OWN)),
+        mock.patch.object(
+            lighthouse_client, "create_messenger", return_value=SimpleNamespace(contact=OWN)
+        ),
         mock.patch.object(lighthouse_client.LighthouseRendezvous, "_send_heartbeats"),
     ):
         rendezvous = lighthouse_client.LighthouseRendezvous(client.address, SECRET, connect)
@@ -224,7 +305,9 @@ def lighthouse_replies() -> Process:
 
     def process(data: bytes) -> None:
         client.replies = (message(OK, reply) for reply in messages_of(data))
-        assert_printable(RunStatus.decode(client.request_values(1, "machine", timeout_s=0.0)[0]).failure)
+        assert_printable(
+            RunStatus.decode(client.request_values(1, "machine", timeout_s=0.0)[0]).failure
+        )
         lighthouse_client.allocate_rank(client)
         rendezvous.wait_initial(math.inf)
         for contact in rendezvous.contacts.values():
@@ -238,20 +321,32 @@ def lighthouse_reply_seeds() -> list[bytes]:
     allocation = {"has_ended": False, "rank": 1, "protocol": PROTOCOL_VERSION}
     assignment = {"generation": "g", "rank": 1, "members": [0, 1], "contacts": [PEER, OWN]}
     running = {"is_running": True, "rank": 1, "members": [0], "contacts": [PEER]}
-    refusal = {"is_early": True, "is_lost": False, "is_complete": False, "protocol": PROTOCOL_VERSION}
+    refusal = {
+        "is_early": True,
+        "is_lost": False,
+        "is_complete": False,
+        "protocol": PROTOCOL_VERSION,
+    }
     status = RunStatus(has_started=True, host_ranks=(0,)).encode()
-    return [sequence(status, allocation, assignment), sequence(status, allocation, refusal, running)]
+    return [
+        sequence(status, allocation, assignment),
+        sequence(status, allocation, refusal, running),
+    ]
 
 
 @contextlib.contextmanager
 def invitations() -> Process:
-    """One message is an invitation. Two are its version and its content, to which the right checksum is added."""
+    """One message is an invitation.
+
+    Two are its version and its content, to which the right checksum is added.
+    """
 
     def process(data: bytes) -> None:
         text, *contents = messages_of(data)
         for content in contents[:1]:
             text += b"-" + base64.b32encode(zlib.crc32(content).to_bytes(4) + content).rstrip(b"=")
-        invitation = Invitation.read("lasgd-" + text.decode(errors="replace"))  # the prefix rules out existing files
+        # the prefix rules out existing files
+        invitation = Invitation.read("lasgd-" + text.decode(errors="replace"))
         assert_usable(invitation.address)
         assert_printable(invitation.version)
         assert "\0" not in invitation.secret.environment()["LASGD_SECRET"]
@@ -261,12 +356,18 @@ def invitations() -> Process:
 
 def invitation_seeds() -> list[bytes]:
     complete = Invitation(OWN.address, SECRET).encode().removeprefix("lasgd-").encode()
-    return [complete, sequence(1, b"[fd00::1]:1 a passphrase with spaces"), sequence(1, b"a.example:80 " + b"x" * 16)]
+    return [
+        complete,
+        sequence(1, b"[fd00::1]:1 a passphrase with spaces"),
+        sequence(1, b"a.example:80 " + b"x" * 16),
+    ]
 
 
 @contextlib.contextmanager
 def requests_of_non_members() -> Process:
-    """The messages are a joining rank's request for frozen weights, and a host's description for `lasgd doctor`."""
+    """The messages are a joining rank's request for frozen weights, and a host's description for
+    `lasgd doctor`.
+    """
 
     def process(data: bytes) -> None:
         payload, *others = messages_of(data)

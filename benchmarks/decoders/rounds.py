@@ -52,9 +52,13 @@ def few_windows() -> Any:
 
 
 def new_run_state(has_schedule: bool) -> SharedRunState:
-    run_state = SharedRunState(2, 10_000, fragments="auto", checkpoints=4, wire="auto", model_size=(10**6, 4))
+    run_state = SharedRunState(
+        2, 10_000, fragments="auto", checkpoints=4, wire="auto", model_size=(10**6, 4)
+    )
     if has_schedule:
-        run_state.sample_schedule = SampleSchedule(DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)})
+        run_state.sample_schedule = SampleSchedule(
+            DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)}
+        )
     else:
         run_state.shard_weighting = ShardWeighting(is_active=True)
     return run_state
@@ -84,12 +88,19 @@ def run_round(run_state: SharedRunState, table: np.ndarray) -> None:
 
 @contextlib.contextmanager
 def status_header() -> Process:
-    """Each message is the other rank's row in one round, as JSON, in which numbers are easier to mutate."""
+    """Each message is the other rank's row in one round, as JSON, in which numbers are easier to
+    mutate.
+    """
     scalars_group = SimpleNamespace(rank=0)
 
     def process(data: bytes) -> None:
         rows = [decode(row, "rank 1", "a row", schema=list[float]) for row in messages_of(data)]
-        require(all(len(row) == HEADER_COLUMNS for row in rows), "rank 1", "a row", "the transport checks its size")
+        require(
+            all(len(row) == HEADER_COLUMNS for row in rows),
+            "rank 1",
+            "a row",
+            "the transport checks its size",
+        )
         has_schedule = bool(rows[0][SAMPLER_COLUMN])
         run_state, scalars = new_run_state(has_schedule), ScalarReducer(scalars_group, 0.0)
         for number, row in enumerate(rows, start=1):
@@ -112,7 +123,9 @@ def status_header_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def member_status() -> Process:
-    """The input is the report of the rank whose run state this one adopts after a membership change."""
+    """The input is the report of the rank whose run state this one adopts after a membership
+    change.
+    """
     table = np.array([honest_row(9, has_schedule=False)] * 2)
     with_sampler = np.array([honest_row(9, has_schedule=True)] * 2)
 
@@ -143,7 +156,10 @@ def member_status_seeds() -> list[bytes]:
 
 
 class _ScriptedMessenger:
-    """Answers every read with the next message of the input. Notices of departure begin with "!"."""
+    """Answers every read with the next message of the input.
+
+    Notices of departure begin with "!".
+    """
 
     contact = OWN
 
@@ -151,7 +167,9 @@ class _ScriptedMessenger:
         self._messages: Iterator[bytes] = iter(messages_of(data))
         self._notices: list[Message] = []
 
-    def wait_receive(self, channel: str, key: str, timeout_s: float, source: str | None = None) -> Message | None:
+    def wait_receive(
+        self, channel: str, key: str, timeout_s: float, source: str | None = None
+    ) -> Message | None:
         if "notices" in channel:
             return self._notices.pop() if self._notices else None
         if (content := next(self._messages, None)) is None:
@@ -177,12 +195,19 @@ class _ScriptedMessenger:
 
 @contextlib.contextmanager
 def collectives() -> Process:
-    """The messages are the other rank's part of an all-to-all with a status header, and of a broadcast."""
-    header, chunks, received = torch.zeros(2, 2, dtype=torch.float64), *torch.zeros(2, 2, 4, dtype=torch.uint8)
+    """The messages are the other rank's part of an all-to-all with a status header, and of a
+    broadcast.
+    """
+    header, chunks, received = (
+        torch.zeros(2, 2, dtype=torch.float64),
+        *torch.zeros(2, 2, 4, dtype=torch.uint8),
+    )
     chunks, received = list(chunks), list(received)
 
     def process(data: bytes) -> None:
-        transport = ZmqTransport(0, TransportOptions(messenger=_ScriptedMessenger(data), contacts=(OWN, PEER)))
+        transport = ZmqTransport(
+            0, TransportOptions(messenger=_ScriptedMessenger(data), contacts=(OWN, PEER))
+        )
         transport.wait_all_to_all(header, chunks, received, math.inf)
         transport.wait_broadcast(received[1], 1, math.inf)
 
@@ -220,7 +245,10 @@ CODECS = [
 
 @contextlib.contextmanager
 def codecs() -> Process:
-    """One byte selects the codec and one the number of elements. The rest is padded to the size of their codes."""
+    """One byte selects the codec and one the number of elements.
+
+    The rest is padded to the size of their codes.
+    """
 
     def process(data: bytes) -> None:
         choice, size = data.ljust(2, b"\0")[:2]
@@ -249,7 +277,9 @@ def codec_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def latest_mean() -> Process:
-    """The first message has pieces of the mean for a rank that catches up, and the others are missed updates."""
+    """The first message has pieces of the mean for a rank that catches up, and the others are
+    missed updates.
+    """
     mean = torch.zeros(300)
     pieces = Pieces([mean], piece_bytes=16)
 
@@ -263,7 +293,9 @@ def latest_mean() -> Process:
 
 
 def latest_mean_seeds() -> list[bytes]:
-    update = mean_transfer._UPDATE.pack(10, 241, MIN_INDEX_BITS) + encoded(find_codec("sparse"), 241)
+    update = mean_transfer._UPDATE.pack(10, 241, MIN_INDEX_BITS) + encoded(
+        find_codec("sparse"), 241
+    )
     return [bytes(48), sequence(bytes(16), update)]
 
 

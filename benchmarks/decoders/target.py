@@ -1,7 +1,7 @@
 """The form of a fuzz target and of its inputs, and mutations that keep an input's structure.
 
-An input is a sequence of messages, each of which consists of frames. Separators delimit both, so that byte-level
-mutations can add and remove them.
+An input is a sequence of messages, each of which consists of frames. Separators delimit both, so
+that byte-level mutations can add and remove them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,20 @@ FOUND = Path(__file__).parent / "found"
 _BETWEEN_MESSAGES, _BETWEEN_FRAMES = b"\x1e\x1d\x1e", b"\x1f\x1d\x1f"
 _NUMBERS = (0, 1, 2, 3, -1, 255, 4096, 2**31 - 1, 2**40, 2**53, 2**63 - 1, -(2**63), 10**70)
 _FLOATS = (0.5, 1e-12, 1e-19, 5e-324, 1e9, 1e39, 1e308, math.inf, -math.inf, math.nan)
-_TEXTS = ("", "..", "../x", "/x", "a\\..\\..\\x", "C:x", "a/NUL.txt", "a/b", "\x1b[2J", "\ud800", "\0", "x" * 300)
+_TEXTS = (
+    "",
+    "..",
+    "../x",
+    "/x",
+    "a\\..\\..\\x",
+    "C:x",
+    "a/NUL.txt",
+    "a/b",
+    "\x1b[2J",
+    "\ud800",
+    "\0",
+    "x" * 300,
+)
 _EXTREMES = (None, True, False, [], {}, *_NUMBERS, *_FLOATS, *_TEXTS)
 
 
@@ -50,7 +63,9 @@ class Target:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Callable[[bytes], bool]]:
-        """Provides a function that returns whether an input was accepted, and raises for anything but a clean error."""
+        """Provides a function that returns whether an input was accepted, and raises for anything
+        but a clean error.
+        """
         with self.prepare() as process:
 
             def run(data: bytes) -> bool:
@@ -74,7 +89,9 @@ def assert_printable(text: str) -> None:
 
 def message(*frames: Any) -> bytes:
     """Joins frames to a message. Those that are not bytes are encoded as JSON."""
-    return _BETWEEN_FRAMES.join(frame if isinstance(frame, bytes) else encode(frame) for frame in frames)
+    return _BETWEEN_FRAMES.join(
+        frame if isinstance(frame, bytes) else encode(frame) for frame in frames
+    )
 
 
 def sequence(*messages: Any) -> bytes:
@@ -112,7 +129,11 @@ def _mutate_frame(frame: bytes, generator: random.Random) -> bytes:
         container, key = _choose_place(root, generator)
     except (ValueError, RecursionError):
         at = generator.randrange(len(frame) + 1)
-        return frame[:at] + generator.randbytes(generator.randrange(3)) + frame[at + generator.randrange(3) :]
+        return (
+            frame[:at]
+            + generator.randbytes(generator.randrange(3))
+            + frame[at + generator.randrange(3) :]
+        )
     value, choice = container[key], generator.random()
     if choice < 0.05 and container is not root:
         del container[key]
@@ -132,8 +153,12 @@ def _mutate_frame(frame: bytes, generator: random.Random) -> bytes:
 
 
 def _choose_place(container: Any, generator: random.Random) -> tuple[Any, Any]:
-    """Returns the list or dict and the key of a value in parsed JSON, which is usually a number or a string."""
-    key = generator.choice(list(container) if isinstance(container, dict) else range(len(container)))
+    """Returns the list or dict and the key of a value in parsed JSON, which is usually a number or
+    a string.
+    """
+    key = generator.choice(
+        list(container) if isinstance(container, dict) else range(len(container))
+    )
     value = container[key]
     if value and isinstance(value, list | dict) and generator.random() < 0.93:
         return _choose_place(value, generator)

@@ -1,9 +1,10 @@
 """The peak memory of an elastic run with `run=`, in copies of the parameters of distilgpt2.
 
-Two real ranks fine-tune the whole model with AdamW. They save checkpoints, are killed, resume on separate disks of
-which one is empty, and finish. The baseline is the same loop without lasgd, which saves nothing. The peak is the
-largest resident set size of a process, so it does not include the page cache. The defaults use Gloo here, and the
-compressed formats use ZeroMQ, as they would between sites.
+Two real ranks fine-tune the whole model with AdamW. They save checkpoints, are killed, resume on
+separate disks of which one is empty, and finish. The baseline is the same loop without lasgd, which
+saves nothing. The peak is the largest resident set size of a process, so it does not include the
+page cache. The defaults use Gloo here, and the compressed formats use ZeroMQ, as they would between
+sites.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ MAX_COPIES = 3.0
 
 
 def train(folder: Path, name: str, uses_lasgd: bool, config: dict[str, str], steps: int) -> None:
-    """One rank. After every step and at the end, it writes its peak in copies of the parameters into a file."""
+    """One rank.
+
+    After every step and at the end, it writes its peak in copies of the parameters into a file.
+    """
     import torch
     import transformers
 
@@ -38,12 +42,16 @@ def train(folder: Path, name: str, uses_lasgd: bool, config: dict[str, str], ste
     model = transformers.AutoModelForCausalLM.from_pretrained(MODEL).train()
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
     n_bytes = sum(parameter.nbytes for parameter in model.parameters())
-    data = torch.randint(50_000, (steps * BATCH_SIZE, TOKENS), generator=torch.Generator().manual_seed(0))
+    data = torch.randint(
+        50_000, (steps * BATCH_SIZE, TOKENS), generator=torch.Generator().manual_seed(0)
+    )
     batches = torch.utils.data.DataLoader(data, BATCH_SIZE, sampler=lasgd.ElasticSampler(data))
     averaging = None
     if uses_lasgd:
         options = {"run": folder / name, "config": lasgd.AveragingConfig(checkpoints=4, **config)}
-        averaging = lasgd.attach(model, optimizer, samples=len(data), batch_size=BATCH_SIZE, **options)
+        averaging = lasgd.attach(
+            model, optimizer, samples=len(data), batch_size=BATCH_SIZE, **options
+        )
         batches = averaging.batches(batches)
 
     def write_peak() -> None:
@@ -74,7 +82,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark and returns the exit code."""
     arguments = make_parser("checkpoint_memory", __doc__).parse_args(argv)
     steps, context = STEPS // 2 if arguments.quick else STEPS, fork_server()
-    settings = {"quick": arguments.quick, "model": MODEL, "steps": steps, "batch_size": BATCH_SIZE, "tokens": TOKENS}
+    settings = {
+        "quick": arguments.quick,
+        "model": MODEL,
+        "steps": steps,
+        "batch_size": BATCH_SIZE,
+        "tokens": TOKENS,
+    }
     report = Report("checkpoint_memory", run_card(settings, [0]))
     with tempfile.TemporaryDirectory(prefix="lasgd-memory-") as name:
         folder = Path(name)
@@ -94,14 +108,25 @@ def main(argv: Sequence[str] | None = None) -> int:
                     else:
                         ranks.wait_finished()
                 peak, waited_s = take_peak(folder)
-                figures = {"copies": peak, "waited_s": waited_s, "wall_s": time.monotonic() - begin_s}
+                figures = {
+                    "copies": peak,
+                    "waited_s": waited_s,
+                    "wall_s": time.monotonic() - begin_s,
+                }
                 report.figures[f"{wire}, {phase}"] = figures
-                report.add(Bar(f"extra copies with wire={wire}, {phase}", peak - baseline, at_most=MAX_COPIES))
+                report.add(
+                    Bar(
+                        f"extra copies with wire={wire}, {phase}",
+                        peak - baseline,
+                        at_most=MAX_COPIES,
+                    )
+                )
                 shutil.rmtree(folder / "a")
             shutil.rmtree(folder / "b")
     if not arguments.quick:
         int8, sparse = (
-            max(v["copies"] for k, v in report.figures.items() if k.startswith(w)) for w in ("int8", "sparse")
+            max(v["copies"] for k, v in report.figures.items() if k.startswith(w))
+            for w in ("int8", "sparse")
         )
         report.add(Bar("copies with wire=sparse minus those with int8", sparse - int8, at_most=0))
     return report.finish(result_path("checkpoint_memory", arguments))

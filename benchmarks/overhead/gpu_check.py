@@ -1,12 +1,15 @@
-"""Checks the correctness and overhead of averaging on a CUDA device. Ranks are threads of one process, over Gloo.
+"""Checks the correctness and overhead of averaging on a CUDA device.
 
-Correctness: one rank matches plain training bit for bit, and two ranks end identical (SGD, bf16, channels_last, fused
-AdamW with a GradScaler, a CUDA graph, quantized averages, averages in host memory). Corrections sum to zero while the
-GPU lags behind the host. Snapshots, merges and corrections are ordered with the stream fences, and not without them. A
-rank with NaN parameters recovers. The boost matches the CPU result.
+Ranks are threads of one process, over Gloo.
 
-Overhead: throughput retention with one, two and four ranks (ResNet-50 in bfloat16), device memory, and the absence of
-device-wide synchronization.
+Correctness: one rank matches plain training bit for bit, and two ranks end identical (SGD, bf16,
+channels_last, fused AdamW with a GradScaler, a CUDA graph, quantized averages, averages in host
+memory). Corrections sum to zero while the GPU lags behind the host. Snapshots, merges and
+corrections are ordered with the stream fences, and not without them. A rank with NaN parameters
+recovers. The boost matches the CPU result.
+
+Overhead: throughput retention with one, two and four ranks (ResNet-50 in bfloat16), device memory,
+and the absence of device-wide synchronization.
 
     python benchmarks/overhead/gpu_check.py                        a few minutes; skipped without a GPU
     python benchmarks/overhead/gpu_check.py --device cpu --quick   smoke test of the checks that apply to a CPU
@@ -27,7 +30,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # before CUDA starts: reproducible on several streams
+# before CUDA starts: reproducible on several streams
+os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 import torch
 from torch.nn import functional
@@ -57,7 +61,9 @@ OPTIONS = {
 
 
 class Workload:
-    """The training job for the overhead measurements: ResNet-50 in bfloat16 on a GPU, or `cnn4` on a CPU."""
+    """The training job for the overhead measurements: ResNet-50 in bfloat16 on a GPU, or `cnn4` on
+    a CPU.
+    """
 
     def __init__(self, device: torch.device, quick: bool) -> None:
         self.device = device
@@ -71,11 +77,15 @@ class Workload:
     def rank(self, seed: int) -> tuple[torch.nn.Module, torch.optim.Optimizer, Callable[[], None]]:
         """Returns the model, the optimizer and the step function of one rank."""
         torch.manual_seed(0)
-        model = seeded_resnet50(0) if self.on_gpu else build_model("cnn4", num_classes=10, channels=3)
+        model = (
+            seeded_resnet50(0) if self.on_gpu else build_model("cnn4", num_classes=10, channels=3)
+        )
         model = model.to(self.device, memory_format=torch.channels_last)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         torch.manual_seed(seed)
-        images = torch.randn(self.batch_size, 3, self.image_size, self.image_size, device=self.device)
+        images = torch.randn(
+            self.batch_size, 3, self.image_size, self.image_size, device=self.device
+        )
         images = images.to(memory_format=torch.channels_last)
         labels = torch.randint(0, 10, (self.batch_size,), device=self.device)
 
@@ -89,7 +99,9 @@ class Workload:
         return model, optimizer, step
 
 
-def steps_per_s(work: Workload, world_size: int, with_averaging: bool, fragments: int | str) -> float:
+def steps_per_s(
+    work: Workload, world_size: int, with_averaging: bool, fragments: int | str
+) -> float:
     """Returns the total local steps per second of all ranks, after a warm-up."""
     jobs = [work.rank(seed) for seed in range(world_size)]
     begin = threading.Barrier(world_size)
@@ -125,7 +137,9 @@ def steps_per_s(work: Workload, world_size: int, with_averaging: bool, fragments
 
 
 def retention(work: Workload, world_size: int) -> dict[str, Any]:
-    """Measures the throughput with averaging relative to plain training, in pairs of runs with alternating order."""
+    """Measures the throughput with averaging relative to plain training, in pairs of runs with
+    alternating order.
+    """
     pairs: list[float] = []
     rates: dict[str, list[float]] = {"plain": [], "averaging": []}
     for number in range(work.pairs):
@@ -135,11 +149,19 @@ def retention(work: Workload, world_size: int) -> dict[str, Any]:
         pairs.append(rates["averaging"][-1] / rates["plain"][-1])
     s_per_step = {name: [world_size / rate for rate in values] for name, values in rates.items()}
     added_s = statistics.median(s_per_step["averaging"]) - statistics.median(s_per_step["plain"])
-    return {"retention": spread(pairs), "s_per_step": s_per_step, "added_s_per_step": added_s, "ranks": world_size}
+    return {
+        "retention": spread(pairs),
+        "s_per_step": s_per_step,
+        "added_s_per_step": added_s,
+        "ranks": world_size,
+    }
 
 
 def peak_bytes(work: Workload, fragments: int | None) -> int:
-    """Returns the peak device memory of one rank over several steps. `fragments=None` disables averaging."""
+    """Returns the peak device memory of one rank over several steps.
+
+    `fragments=None` disables averaging.
+    """
     gc.collect()  # an averaging and its optimizer's hooks refer to each other
     torch.cuda.synchronize(work.device)
     torch.cuda.empty_cache()
@@ -168,7 +190,9 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
                 synchronize_stream(work.device)
                 steps += 1
                 if time.monotonic() > deadline_s:
-                    raise RuntimeError(f"only {averaging.counters.staleness.merges} merges in {steps} steps")
+                    raise RuntimeError(
+                        f"only {averaging.counters.staleness.merges} merges in {steps} steps"
+                    )
 
     run_ranks(1, work.device, body)
     torch.cuda.synchronize(work.device)
@@ -226,23 +250,29 @@ def check_correctness(report: Report, device: torch.device, quick: bool) -> None
     stream_delay = correctness.StreamDelay(device)
     checks: dict[str, Callable[[], correctness.Outcome]] = {}
     for name, make in JOBS.items():
-        checks[f"one rank is plain training: {name}"] = lambda make=make: correctness.one_rank_is_plain_training(
-            make, device, steps
+        checks[f"one rank is plain training: {name}"] = lambda make=make: (
+            correctness.one_rank_is_plain_training(make, device, steps)
         )
-        checks[f"two ranks end identical: {name}"] = lambda make=make: correctness.two_ranks_end_identical(
-            make, device, steps
+        checks[f"two ranks end identical: {name}"] = lambda make=make: (
+            correctness.two_ranks_end_identical(make, device, steps)
         )
     for name, options in OPTIONS.items():
-        checks[f"two ranks end identical: {name}"] = lambda options=options: correctness.two_ranks_end_identical(
-            sgd, device, steps, **options
+        checks[f"two ranks end identical: {name}"] = lambda options=options: (
+            correctness.two_ranks_end_identical(sgd, device, steps, **options)
         )
-    checks["corrections cancel while the device lags behind"] = lambda: correctness.corrections_cancel(
-        device, stream_delay, steps
+    checks["corrections cancel while the device lags behind"] = lambda: (
+        correctness.corrections_cancel(device, stream_delay, steps)
     )
     checks["the boost is that of a CPU"] = lambda: correctness.boost_matches_cpu(device)
-    checks["fences keep the order"] = lambda: correctness.fences_keep_the_order(device, stream_delay)
-    checks["a rank that holds NaN recovers"] = lambda: correctness.unhealthy_rank_recovers(device, steps)
-    checks["nothing waits for the whole device"] = lambda: correctness.no_device_synchronization(device, stream_delay)
+    checks["fences keep the order"] = lambda: correctness.fences_keep_the_order(
+        device, stream_delay
+    )
+    checks["a rank that holds NaN recovers"] = lambda: correctness.unhealthy_rank_recovers(
+        device, steps
+    )
+    checks["nothing waits for the whole device"] = lambda: correctness.no_device_synchronization(
+        device, stream_delay
+    )
     for name, check in checks.items():
         try:
             holds, figures = check()
@@ -264,20 +294,34 @@ def check_cost(report: Report, device: torch.device, quick: bool) -> None:
         ):
             report.add(bar)
     if device.type != "cuda":
-        report.notes.append("device memory and synchronization calls are measured on a CUDA device only")
+        report.notes.append(
+            "device memory and synchronization calls are measured on a CUDA device only"
+        )
         return
     baseline, model_bytes = peak_bytes(work, None), parameter_bytes(seeded_resnet50(0))
     for fragments in (1, 5):
         extra = peak_bytes(work, fragments) - baseline
-        report.figures[f"device memory, F = {fragments}"] = {"extra_bytes": extra, "parameter_bytes": model_bytes}
+        report.figures[f"device memory, F = {fragments}"] = {
+            "extra_bytes": extra,
+            "parameter_bytes": model_bytes,
+        }
         allowed = (1 + 2 / fragments) * model_bytes + ALLOWANCE_BYTES
         report.add(
-            Bar(f"device memory, F = {fragments}", round(extra / MB, 1), at_most=round(allowed / MB, 1), unit=" MB")
+            Bar(
+                f"device memory, F = {fragments}",
+                round(extra / MB, 1),
+                at_most=round(allowed / MB, 1),
+                unit=" MB",
+            )
         )
     # The profiler itself synchronises the device when it starts and stops, hence the comparison.
-    calls = {name: runtime_calls(device, name == "averaging", 200) for name in ("plain", "averaging")}
+    calls = {
+        name: runtime_calls(device, name == "averaging", 200) for name in ("plain", "averaging")
+    }
     report.figures["runtime calls in a trace"] = calls
-    extra_calls = calls["averaging"]["cudaDeviceSynchronize"] - calls["plain"]["cudaDeviceSynchronize"]
+    extra_calls = (
+        calls["averaging"]["cudaDeviceSynchronize"] - calls["plain"]["cudaDeviceSynchronize"]
+    )
     has_averaged = calls["averaging"]["rounds"] >= 5
     what = "device-wide synchronizations that averaging adds to a trace"
     report.add(Bar(what, extra_calls if has_averaged else None, at_most=0))
@@ -292,14 +336,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     report = Report("gpu_check", run_card(settings, [arguments.seed]))
     if arguments.device == "cuda" and not torch.cuda.is_available():
         note = (
-            "PyTorch finds no CUDA device here, so nothing was checked. On one, this command would compare averaged "
-            "with plain training bit for bit, force the overlaps of snapshot, merge and correction, and measure "
-            "retention, device memory and synchronization. `--device cpu` tries the checks that a CPU allows."
+            "PyTorch finds no CUDA device here, so nothing was checked. On one, this command would "
+            "compare averaged with plain training bit for bit, force the overlaps of snapshot, "
+            "merge and correction, and measure retention, device memory and synchronization. "
+            "`--device cpu` tries the checks that a CPU allows."
         )
         print(note)
         report.notes.append(note)
         return report.finish(arguments.out)
-    device = torch.device("cpu") if arguments.device == "cpu" else torch.device("cuda", torch.cuda.current_device())
+    device = (
+        torch.device("cpu")
+        if arguments.device == "cpu"
+        else torch.device("cuda", torch.cuda.current_device())
+    )
     if device.type == "cuda":
         report.card["device"] = torch.cuda.get_device_name(device)
         report.card["cuda"] = torch.version.cuda

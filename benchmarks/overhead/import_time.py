@@ -1,7 +1,8 @@
 """Measures the time that importing lasgd adds to a program that already imports torch.
 
-Fresh processes import torch and lasgd and then access `lasgd.attach`, which loads the runtime. CPU time is measured: it
-equals the elapsed time once the files are cached, and is less sensitive to other load.
+Fresh processes import torch and lasgd and then access `lasgd.attach`, which loads the runtime. CPU
+time is measured: it equals the elapsed time once the files are cached, and is less sensitive to
+other load.
 
     python benchmarks/overhead/import_time.py            25 processes, about a minute
     python benchmarks/overhead/import_time.py --quick    smoke test
@@ -32,7 +33,9 @@ print(json.dumps([end_s - begin_s for begin_s, end_s in zip(times_s, times_s[1:]
 
 def times_s() -> list[float]:
     """Returns the CPU time of each statement in `STEPS`, executed in a fresh process."""
-    process = subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=120, stdout=subprocess.PIPE)
+    process = subprocess.run(
+        [sys.executable, "-c", PROGRAM], check=True, timeout=120, stdout=subprocess.PIPE
+    )
     return json.loads(process.stdout)
 
 

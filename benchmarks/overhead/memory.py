@@ -1,7 +1,9 @@
-"""Measures the memory overhead of averaging and the time spent at step boundaries, with 25 million parameters.
+"""Measures the memory overhead of averaging and the time spent at step boundaries, with 25 million
+parameters.
 
-Two fresh processes average over Gloo. They only run the optimizer, on constant gradients that differ between the ranks.
-This produces real corrections without activations, which would obscure the measurement. F is the number of fragments.
+Two fresh processes average over Gloo. They only run the optimizer, on constant gradients that
+differ between the ranks. This produces real corrections without activations, which would obscure
+the measurement. F is the number of fragments.
 
     extra memory     resident set with averaging minus without        <= (1 + 2/F) parameter bytes + 16 MB
                      with outer momentum, which stores the mean       <= (2 + 2/F) parameter bytes + 16 MB
@@ -48,11 +50,13 @@ RANKS = 2
 ALLOWANCE_BYTES = 16 * MB
 MAX_BOUNDARY_COPIES = 2.0
 MAX_QUANTIZED_COPIES = 3.0
-"""The allowed extra memory with a quantized wire format, which needs additional buffers, in parameter copies."""
+"""The allowed extra memory with a quantized wire format, which needs additional buffers, in
+parameter copies."""
 SMALL_BYTES = 1024
 """Tensors up to this size, such as the result of a NaN check, do not count as allocations."""
 MAX_GROWTH_BYTES = 10 * MB
-"""Half of the smallest fragment, so one leaked buffer exceeds it. Gloo holds a few MB during a round."""
+"""Half of the smallest fragment, so one leaked buffer exceeds it. Gloo holds a few MB during a
+round."""
 RANK_TIMEOUT_S = 1800
 
 
@@ -69,14 +73,19 @@ class Cell:
     def parse(cls, text: str) -> Cell:
         """Parses `FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]`."""
         fragments, *more = text.split(":")
-        return cls(int(fragments), *(convert(word) for convert, word in zip((float, str, float), more, strict=False)))
+        return cls(
+            int(fragments),
+            *(convert(word) for convert, word in zip((float, str, float), more, strict=False)),
+        )
 
     @property
     def name(self) -> str:
         """The label of this configuration in the report."""
         momentum = f", outer momentum {self.outer_momentum:g}" if self.outer_momentum else ""
         boost = f", boost {self.boost:g}" if self.boost else ""
-        return f"F = {self.fragments}{momentum}{boost}" + (f", {self.wire}" if self.is_quantized else "")
+        return f"F = {self.fragments}{momentum}{boost}" + (
+            f", {self.wire}" if self.is_quantized else ""
+        )
 
     @property
     def is_quantized(self) -> bool:
@@ -85,14 +94,18 @@ class Cell:
 
     @property
     def allowed_copies(self) -> float:
-        """The allowed extra memory in copies of the parameters, excluding the fixed allowance of 16 MB."""
+        """The allowed extra memory in copies of the parameters, excluding the fixed allowance of 16
+        MB.
+        """
         if self.is_quantized:
             return MAX_QUANTIZED_COPIES
         return (2 if self.outer_momentum else 1) + 2 / self.fragments
 
 
 class StepTimer:
-    """Times everything in `optimizer.step()` except the update of the parameters, which leaves the hooks."""
+    """Times everything in `optimizer.step()` except the update of the parameters, which leaves the
+    hooks.
+    """
 
     def __init__(self, optimizer: torch.optim.SGD) -> None:
         self._optimizer = optimizer
@@ -138,7 +151,9 @@ class AllocationCounter(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        input_addresses = {_address(tensor) for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, Tensor)}
+        input_addresses = {
+            _address(tensor) for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, Tensor)
+        }
         for tensor in tree_leaves(result):
             if (
                 isinstance(tensor, Tensor)
@@ -153,7 +168,9 @@ class AllocationCounter(TorchDispatchMode):
 
 
 class RoundAllocationCounter:
-    """A timeline callback that counts the communicator thread's allocations over whole rounds while enabled."""
+    """A timeline callback that counts the communicator thread's allocations over whole rounds while
+    enabled.
+    """
 
     def __init__(self) -> None:
         self.is_enabled = False
@@ -202,7 +219,8 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // RANKS))
     model = seeded_resnet50(seed)
     parameters = list(model.parameters())
-    momentum = 0.5 if cell.outer_momentum else 0.9  # the momenta compound; the buffer size is the same
+    # the momenta compound; the buffer size is the same
+    momentum = 0.5 if cell.outer_momentum else 0.9
     optimizer = torch.optim.SGD(parameters, lr=1e-3, momentum=momentum)
     generator = torch.Generator().manual_seed(1000 * seed + rank)
     for parameter in parameters:
@@ -213,7 +231,8 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
     for _ in range(10):
         clock.step()
     baseline_tensors, baseline = tensor_bytes(), resident_bytes()
-    if cell.boost:  # the boost replaces the optimizer's momentum, so a real run never allocates that buffer
+    # the boost replaces the optimizer's momentum, so a real run never allocates that buffer
+    if cell.boost:
         optimizer.param_groups[0]["momentum"] = 0.0
         optimizer.state.clear()
 
@@ -235,9 +254,14 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
     averaging.on_record(on_round)
     with averaging:
         if rank == 0:
-            figures = measure(averaging, clock, on_round, copies, parameters, rounds, cycles, baseline)
+            figures = measure(
+                averaging, clock, on_round, copies, parameters, rounds, cycles, baseline
+            )
             extra_tensors = figures.pop("tensor_bytes") - baseline_tensors
-            figures |= {"parameter_bytes": parameter_bytes(model), "extra_tensor_bytes": extra_tensors}
+            figures |= {
+                "parameter_bytes": parameter_bytes(model),
+                "extra_tensor_bytes": extra_tensors,
+            }
             figures |= {"parameter_tensors": len(parameters), "threads": torch.get_num_threads()}
             Path(folder, "figures.json").write_text(json.dumps(figures))
             averaging.stop()
@@ -293,7 +317,9 @@ def measure(
 
 
 def time_cycle_s(averaging: Averaging, clock: StepTimer) -> list[float]:
-    """Steps until every fragment has been corrected once, and returns the time in the hooks of each step."""
+    """Steps until every fragment has been corrected once, and returns the time in the hooks of each
+    step.
+    """
     staleness, times_s = averaging.counters.staleness, []
     end = staleness.merges + len(averaging.replica.fragments)
     while staleness.merges < end:
@@ -324,10 +350,18 @@ def make_bars(cell: Cell, figures: dict[str, Any]) -> list[Bar]:
     largest_bytes = figures["allocated_per_round"]["largest_bytes"]
     # Quantized formats are exempt, because encoding allocates the scales of its blocks.
     without_allocation = Bar(
-        f"{name}: largest tensor allocated per round", largest_bytes, at_most=SMALL_BYTES, unit=" bytes"
+        f"{name}: largest tensor allocated per round",
+        largest_bytes,
+        at_most=SMALL_BYTES,
+        unit=" bytes",
     )
     return [
-        Bar(f"{name}: extra memory", round(extra / MB, 1), at_most=round(allowed / MB, 1), unit=" MB"),
+        Bar(
+            f"{name}: extra memory",
+            round(extra / MB, 1),
+            at_most=round(allowed / MB, 1),
+            unit=" MB",
+        ),
         Bar(
             f"{name}: time in the hooks per step",
             figures["boundary_in_copies"],
@@ -345,17 +379,24 @@ def make_bars(cell: Cell, figures: dict[str, Any]) -> list[Bar]:
 
 
 def run_ranks(cell: Cell, rounds: int, cycles: int, seed: int) -> dict[str, Any]:
-    """Starts the ranks as fresh processes; returns rank 0's figures. Raises SystemExit if one of them fails."""
+    """Starts the ranks as fresh processes; returns rank 0's figures.
+
+    Raises SystemExit if one of them fails.
+    """
     context = multiprocessing.get_context("spawn")
     with tempfile.TemporaryDirectory(prefix="lasgd-memory-") as folder:
         ranks = [
-            context.Process(target=rank_main, args=(rank, cell, rounds, cycles, seed, folder), daemon=True)
+            context.Process(
+                target=rank_main, args=(rank, cell, rounds, cycles, seed, folder), daemon=True
+            )
             for rank in range(RANKS)
         ]
         for process in ranks:
             process.start()
         deadline_s = time.monotonic() + RANK_TIMEOUT_S
-        while any(process.is_alive() for process in ranks) and not any(process.exitcode for process in ranks):
+        while any(process.is_alive() for process in ranks) and not any(
+            process.exitcode for process in ranks
+        ):
             ranks[0].join(0.2)
             if time.monotonic() > deadline_s:
                 break
@@ -374,12 +415,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--fragments",
         default="1,5,4:0.8,4:0.8:int8,4:0.8:fp32:3,4:0.8:int8:3",
-        help="comma-separated list of FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]; default %(default)s",
+        help=(
+            "comma-separated list of FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]; default %(default)s"
+        ),
     )
-    parser.add_argument("--rounds", type=int, help="rounds over which growth is measured; default 200")
+    parser.add_argument(
+        "--rounds", type=int, help="rounds over which growth is measured; default 200"
+    )
     arguments = parser.parse_args(argv)
     if not Path("/proc/self/smaps_rollup").exists():
-        raise SystemExit("memory: reads /proc/self/smaps_rollup, which this system does not have; run it on Linux")
+        raise SystemExit(
+            "memory: reads /proc/self/smaps_rollup, which this system does not have; run it on "
+            "Linux"
+        )
     try:
         cells = [Cell.parse(text) for text in arguments.fragments.split(",")]
     except ValueError:

@@ -1,9 +1,10 @@
-"""Measures the overhead of recording: a run folder, TensorBoard, and logging the loss at every step.
+"""Measures the overhead of recording: a run folder, TensorBoard, and logging the loss at every
+step.
 
-Recording adds work to every step, and a writer thread that runs once per second. Both are measured in CPU time: the
-former as the difference between runs of a tiny model with and without recording, the latter on the thread itself. Other
-load only adds time, so the minimum over all runs is used. The sum is compared with one step of `cnn4`, which is shorter
-than the step of most models.
+Recording adds work to every step, and a writer thread that runs once per second. Both are measured
+in CPU time: the former as the difference between runs of a tiny model with and without recording,
+the latter on the thread itself. Other load only adds time, so the minimum over all runs is used.
+The sum is compared with one step of `cnn4`, which is shorter than the step of most models.
 
     python benchmarks/overhead/recording_overhead.py            ten pairs of runs, about a minute
     python benchmarks/overhead/recording_overhead.py --quick    smoke test
@@ -46,14 +47,22 @@ class CpuCost:
 
 
 def run(seconds: float, out: Path | None) -> CpuCost:
-    """Trains a tiny model on one rank and returns its CPU time. The run is recorded in `out`, if given."""
+    """Trains a tiny model on one rank and returns its CPU time.
+
+    The run is recorded in `out`, if given.
+    """
 
     def body(rank: int, group: GlooTransport) -> CpuCost:
         model = nn.Linear(8, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         options = {} if out is None else {"run": out, "trackers": ["tensorboard"]}
         averaging = lasgd.attach(
-            model, optimizer, seconds=seconds, batch_size=1, group=group, **attach_arguments(**options)
+            model,
+            optimizer,
+            seconds=seconds,
+            batch_size=1,
+            group=group,
+            **attach_arguments(**options),
         )
         x = torch.ones(1, 8)
         with averaging:
@@ -66,7 +75,9 @@ def run(seconds: float, out: Path | None) -> CpuCost:
                 if out is not None:
                     averaging.log(loss=loss)
             end_s = time.thread_time()
-            writing_s = sum(thread_cpu_s(t) for t in threading.enumerate() if t.name == "lasgd-metrics")
+            writing_s = sum(
+                thread_cpu_s(t) for t in threading.enumerate() if t.name == "lasgd-metrics"
+            )
         return CpuCost((end_s - begin_s) / averaging.counters.local_steps, writing_s / seconds)
 
     [cost] = run_ranks(1, torch.device("cpu"), body)
@@ -108,7 +119,9 @@ def main() -> int:
         run(1.0, Path(folder, "first"))  # imports TensorBoard
         for pair in range(pairs):
             for is_recorded in (True, False) if pair % 2 else (False, True):
-                costs[is_recorded].append(run(seconds, Path(folder, str(pair)) if is_recorded else None))
+                costs[is_recorded].append(
+                    run(seconds, Path(folder, str(pair)) if is_recorded else None)
+                )
 
     settings = {"pairs": pairs, "seconds": seconds, "model": "cnn4", "batch_size": BATCH_SIZE}
     report = Report("recording_overhead", run_card(settings, [arguments.seed]))
@@ -123,7 +136,13 @@ def main() -> int:
         "writing, s per s": writing,
     }
     added = (with_recording["min"] - baseline["min"]) / step_s
-    report.add(Bar("recording overhead as a fraction of a step", added + writing["min"], at_most=MAX_OVERHEAD))
+    report.add(
+        Bar(
+            "recording overhead as a fraction of a step",
+            added + writing["min"],
+            at_most=MAX_OVERHEAD,
+        )
+    )
     return report.finish(result_path("recording_overhead", arguments))
 
 

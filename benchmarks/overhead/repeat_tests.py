@@ -1,8 +1,10 @@
-"""Runs a test command many times in a row, to measure how long it takes and whether it always passes.
+"""Runs a test command many times in a row, to measure how long it takes and whether it always
+passes.
 
-Every second run of `make test` shares the machine with a process that keeps one core busy. No run is retried. Install
-the command's dependencies first, by running it once. With --busy-pid, a long single-threaded job that is running anyway
-serves as that process, and is suspended during the other runs.
+Every second run of `make test` shares the machine with a process that keeps one core busy. No run
+is retried. Install the command's dependencies first, by running it once. With --busy-pid, a long
+single-threaded job that is running anyway serves as that process, and is suspended during the other
+runs.
 
     python benchmarks/overhead/repeat_tests.py                      `make test`, 20 times
     python benchmarks/overhead/repeat_tests.py --target test-all    `make test-all`, 3 times
@@ -59,14 +61,20 @@ class Outcome:
 @contextlib.contextmanager
 def busy_process() -> Iterator[None]:
     """Keeps one core busy until the end of the block."""
-    # Linux shares the cores between sessions first, so in this session it would get only a part of one.
-    with subprocess.Popen([sys.executable, "-c", BUSY_PROGRAM], stdin=subprocess.PIPE, start_new_session=True):
+    # Linux shares the cores between sessions first, so in this session it would get only a part of
+    # one.
+    with subprocess.Popen(
+        [sys.executable, "-c", BUSY_PROGRAM], stdin=subprocess.PIPE, start_new_session=True
+    ):
         yield
 
 
 @contextlib.contextmanager
 def machine_load(is_busy: bool, job: psutil.Process | None) -> Iterator[None]:
-    """Keeps one core busy, or none, until the end of the block. The `job` is the load for as long as it runs."""
+    """Keeps one core busy, or none, until the end of the block.
+
+    The `job` is the load for as long as it runs.
+    """
     with contextlib.ExitStack() as stack:
         if job is None or not job.is_running() or job.status() == psutil.STATUS_ZOMBIE:
             if is_busy:
@@ -78,13 +86,22 @@ def machine_load(is_busy: bool, job: psutil.Process | None) -> Iterator[None]:
 
 
 def wait_run(
-    command: Sequence[str], is_busy: bool, log: Path, timeout_s: float, job: psutil.Process | None = None
+    command: Sequence[str],
+    is_busy: bool,
+    log: Path,
+    timeout_s: float,
+    job: psutil.Process | None = None,
 ) -> Outcome:
     """Runs `command` in the repository's root, and writes its output to `log`."""
     with machine_load(is_busy, job), log.open("w") as output:
         begin_s = time.monotonic()
         process = subprocess.Popen(
-            command, cwd=FOLDER.parent, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
+            command,
+            cwd=FOLDER.parent,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            process_group=0,
         )
         try:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -97,7 +114,9 @@ def wait_run(
 
     text = log.read_text(errors="replace")
     passed = sum(map(int, re.findall(r"^=+ .*?(\d+) passed.* in [\d.]+s", text, re.MULTILINE)))
-    failed = re.findall(r"^(?:FAILED|ERROR) (\S+\.py[:\w]*(?:\[.*?\])?)(?: - |$)", text, re.MULTILINE)
+    failed = re.findall(
+        r"^(?:FAILED|ERROR) (\S+\.py[:\w]*(?:\[.*?\])?)(?: - |$)", text, re.MULTILINE
+    )
     return Outcome(is_busy, duration_s, process.returncode, passed, failed)
 
 
@@ -109,7 +128,9 @@ def bars(target: str, outcomes: Sequence[Outcome]) -> list[Bar]:
         idle_s = [outcome.duration_s for outcome in outcomes if not outcome.is_busy]
         value_range = (min(idle_s), max(idle_s))
         what = "longest run on an idle machine"
-        result.append(Bar(what, max(idle_s), at_most=MAX_TEST_S, unit=" s", value_range=value_range))
+        result.append(
+            Bar(what, max(idle_s), at_most=MAX_TEST_S, unit=" s", value_range=value_range)
+        )
     return result
 
 
@@ -122,7 +143,9 @@ def main() -> int:
     job = None
     if arguments.busy_pid is not None:
         if not psutil.pid_exists(arguments.busy_pid):
-            parser.error(f"--busy-pid should be the ID of a running process, got {arguments.busy_pid}")
+            parser.error(
+                f"--busy-pid should be the ID of a running process, got {arguments.busy_pid}"
+            )
         job = psutil.Process(arguments.busy_pid)
     runs = arguments.runs
     if runs is None:
@@ -137,7 +160,9 @@ def main() -> int:
     outcomes = []
     for number in range(1, runs + 1):
         is_busy = arguments.target == "test" and number % 2 == 0
-        outcome = wait_run(["make", arguments.target], is_busy, logs / f"{number}.log", TIMEOUT_S, job)
+        outcome = wait_run(
+            ["make", arguments.target], is_busy, logs / f"{number}.log", TIMEOUT_S, job
+        )
         outcomes.append(outcome)
         print(f"run {number} of {runs}: {outcome}", flush=True)
 

@@ -5,9 +5,10 @@
     c   straggler=3:4x+step=100ms, 4 ranks, cnn4     a straggler
     d   link=500kbit+step=100ms, 4 ranks, cnn4       a link that needs sparse rounds
 
-Retention is the local steps per second of `lasgd` divided by those of `independent`, which never communicates, under
-the same condition. The two runs of a pair are consecutive, in alternating order. Cell c also runs `lasgd` without the
-straggler to compare the round interval. `--elastic` enables elastic membership without injecting faults.
+Retention is the local steps per second of `lasgd` divided by those of `independent`, which never
+communicates, under the same condition. The two runs of a pair are consecutive, in alternating
+order. Cell c also runs `lasgd` without the straggler to compare the round interval. `--elastic`
+enables elastic membership without injecting faults.
 
     python benchmarks/overhead/retention.py                     all cells, about 20 minutes
     python benchmarks/overhead/retention.py --elastic           elastic runs
@@ -37,7 +38,8 @@ from shared.reporting import Bar, Report, make_parser, result_path, retention_ba
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
 
 BATCH_SIZE, PADDED_BATCH_SIZE = 16, 4
-"""Padded steps have a smaller batch, so that four ranks do not saturate two cores even if they never communicate."""
+"""Padded steps have a smaller batch, so that four ranks do not saturate two cores even if they
+never communicate."""
 MAX_WAIT_FRACTION = 0.005
 MAX_ROUND_GROWTH = 0.10
 
@@ -62,7 +64,9 @@ class Cell:
 
     @property
     def is_padded(self) -> bool:
-        """Whether steps are padded, so that each rank emulates a machine and can be checked individually."""
+        """Whether steps are padded, so that each rank emulates a machine and can be checked
+        individually.
+        """
         return parse_condition(self.condition).step_s is not None
 
     @property
@@ -74,7 +78,15 @@ class Cell:
 CELLS = {
     cell.key: cell
     for cell in (
-        Cell("a", "cnn4", 4, "link=20mbit+step=100ms", 0.1, retention=0.97, checked_ranks=(0, 1, 2, 3)),
+        Cell(
+            "a",
+            "cnn4",
+            4,
+            "link=20mbit+step=100ms",
+            0.1,
+            retention=0.97,
+            checked_ranks=(0, 1, 2, 3),
+        ),
         Cell("b", "resnet20", 2, "fast", 0.06, retention=0.90, checked_ranks=(0, 1), cores=2),
         Cell(
             "c",
@@ -86,7 +98,15 @@ CELLS = {
             checked_ranks=(0, 1, 2),
             without_straggler="step=100ms",
         ),
-        Cell("d", "cnn4", 4, "link=500kbit+step=100ms", 0.1, retention=0.97, checked_ranks=(0, 1, 2, 3)),
+        Cell(
+            "d",
+            "cnn4",
+            4,
+            "link=500kbit+step=100ms",
+            0.1,
+            retention=0.97,
+            checked_ranks=(0, 1, 2, 3),
+        ),
     )
 }
 
@@ -95,7 +115,9 @@ Run = tuple[str, str]
 
 
 def plan(cell: Cell, repeats: int) -> list[list[Run]]:
-    """Returns the runs of each repetition, in alternating order so that changes in machine load cancel."""
+    """Returns the runs of each repetition, in alternating order so that changes in machine load
+    cancel.
+    """
     runs = [("independent", cell.condition), ("lasgd", cell.condition)]
     if cell.without_straggler:
         runs.append(("lasgd", cell.without_straggler))
@@ -105,11 +127,14 @@ def plan(cell: Cell, repeats: int) -> list[list[Run]]:
 def samples_for(cell: Cell, algorithm: str, condition: str, seconds: float) -> int:
     """Returns the total sample budget that takes about `seconds`.
 
-    Independent ranks each process an equal number of samples, so a straggler finishes last. The budget is reduced so
-    that it takes at most twice `seconds`.
+    Independent ranks each process an equal number of samples, so a straggler finishes last. The
+    budget is reduced so that it takes at most twice `seconds`.
     """
     parsed = parse_condition(condition)
-    step_s = [(parsed.step_s or cell.step_s) * parsed.factor(rank, cell.ranks) for rank in range(cell.ranks)]
+    step_s = [
+        (parsed.step_s or cell.step_s) * parsed.factor(rank, cell.ranks)
+        for rank in range(cell.ranks)
+    ]
     if algorithm == "independent":
         steps = min(seconds / min(step_s), 2 * seconds / max(step_s)) * cell.ranks
     else:
@@ -120,20 +145,27 @@ def samples_for(cell: Cell, algorithm: str, condition: str, seconds: float) -> i
 def steps_per_s(run: RunRecord, rank: int) -> float:
     """Returns the local steps per second of one rank while it was training.
 
-    `compute_s` sums the time between step boundaries, including data loading, merges and waits. It is the right divisor
-    for independent ranks, which stop at different times. With averaging, all ranks train until the end of the run, so
-    `wall_s` is used if it is longer. Unaccounted time then counts against the averaging.
+    `compute_s` sums the time between step boundaries, including data loading, merges and waits. It
+    is the right divisor for independent ranks, which stop at different times. With averaging, all
+    ranks train until the end of the run, so `wall_s` is used if it is longer. Unaccounted time then
+    counts against the averaging.
     """
     record = run.ranks[rank]
-    stepping_s = record.compute_s if run.algorithm == "independent" else max(record.compute_s, run.wall_s)
+    stepping_s = (
+        record.compute_s if run.algorithm == "independent" else max(record.compute_s, run.wall_s)
+    )
     return record.local_steps / stepping_s if stepping_s > 0 else math.nan
 
 
-def retentions(independent: RunRecord, lasgd: RunRecord, ranks: Sequence[int]) -> tuple[float, dict[int, float]]:
+def retentions(
+    independent: RunRecord, lasgd: RunRecord, ranks: Sequence[int]
+) -> tuple[float, dict[int, float]]:
     """Returns the combined and the per-rank throughput retention for one pair of runs."""
     before = {rank: steps_per_s(independent, rank) for rank in ranks}
     after = {rank: steps_per_s(lasgd, rank) for rank in ranks}
-    return sum(after.values()) / sum(before.values()), {rank: after[rank] / before[rank] for rank in ranks}
+    return sum(after.values()) / sum(before.values()), {
+        rank: after[rank] / before[rank] for rank in ranks
+    }
 
 
 def s_per_round(run: RunRecord) -> float:
@@ -143,16 +175,25 @@ def s_per_round(run: RunRecord) -> float:
 
 
 def wait_fraction(run: RunRecord) -> float:
-    """Returns the largest fraction of the wall time for which any rank's training thread was blocked."""
+    """Returns the largest fraction of the wall time for which any rank's training thread was
+    blocked.
+    """
     return max(record.waited_s for record in run.ranks) / run.wall_s if run.wall_s else math.nan
 
 
-def evaluate(cell: Cell, repeats: Sequence[dict[Run, RunRecord]]) -> tuple[dict[str, Any], list[Bar]]:
+def evaluate(
+    cell: Cell, repeats: Sequence[dict[Run, RunRecord]]
+) -> tuple[dict[str, Any], list[Bar]]:
     """Returns the measurements and bars of one cell from its run records."""
     independent, lasgd = ("independent", cell.condition), ("lasgd", cell.condition)
     pairs = [retentions(runs[independent], runs[lasgd], cell.checked_ranks) for runs in repeats]
-    rank_retention = {rank: statistics.median(per_rank[rank] for _, per_rank in pairs) for rank in cell.checked_ranks}
-    lasgd_runs = [run for runs in repeats for (algorithm, _), run in runs.items() if algorithm == "lasgd"]
+    rank_retention = {
+        rank: statistics.median(per_rank[rank] for _, per_rank in pairs)
+        for rank in cell.checked_ranks
+    }
+    lasgd_runs = [
+        run for runs in repeats for (algorithm, _), run in runs.items() if algorithm == "lasgd"
+    ]
     all_runs = [run for runs in repeats for run in runs.values()]
     figures: dict[str, Any] = {
         "condition": cell.condition,
@@ -161,11 +202,15 @@ def evaluate(cell: Cell, repeats: Sequence[dict[Run, RunRecord]]) -> tuple[dict[
         "retention": spread([combined for combined, _ in pairs]),
         "retention_of_rank": rank_retention,
         "steps_per_s": {
-            run[0]: [[steps_per_s(runs[run], rank) for rank in range(cell.ranks)] for runs in repeats]
+            run[0]: [
+                [steps_per_s(runs[run], rank) for rank in range(cell.ranks)] for runs in repeats
+            ]
             for run in (independent, lasgd)
         },
         "s_per_round": spread([s_per_round(runs[lasgd]) for runs in repeats]),
-        "staleness_steps": [[r.staleness_steps.mean for r in runs[lasgd].ranks] for runs in repeats],
+        "staleness_steps": [
+            [r.staleness_steps.mean for r in runs[lasgd].ranks] for runs in repeats
+        ],
         "fragments": [runs[lasgd].fragments for runs in repeats],
         "waited_share": max(wait_fraction(run) for run in lasgd_runs),
         "padding_overrun": max(run.padding_overrun for run in all_runs),
@@ -175,19 +220,33 @@ def evaluate(cell: Cell, repeats: Sequence[dict[Run, RunRecord]]) -> tuple[dict[
     bars = retention_bars(f"{name}: retention", figures["retention"], cell.retention)
     if cell.is_padded:
         bars.append(
-            Bar(f"{name}: retention of the slowest checked rank", min(rank_retention.values()), at_least=cell.retention)
+            Bar(
+                f"{name}: retention of the slowest checked rank",
+                min(rank_retention.values()),
+                at_least=cell.retention,
+            )
         )
         bars.append(
-            Bar(f"{name}: steps that outlast their padding", figures["padding_overrun"], at_most=MAX_PADDING_OVERRUN)
+            Bar(
+                f"{name}: steps that outlast their padding",
+                figures["padding_overrun"],
+                at_most=MAX_PADDING_OVERRUN,
+            )
         )
     if cell.without_straggler:
         other = ("lasgd", cell.without_straggler)
         growth = [s_per_round(runs[lasgd]) / s_per_round(runs[other]) - 1 for runs in repeats]
         figures["round_growth"] = spread(growth)
         what, value_range = f"{name}: growth of the time per round", (min(growth), max(growth))
-        bars.append(Bar(what, statistics.median(growth), at_most=MAX_ROUND_GROWTH, value_range=value_range))
+        bars.append(
+            Bar(what, statistics.median(growth), at_most=MAX_ROUND_GROWTH, value_range=value_range)
+        )
     bars.append(
-        Bar(f"{name}: waited_s / wall_s, worst rank and run", figures["waited_share"], at_most=MAX_WAIT_FRACTION)
+        Bar(
+            f"{name}: waited_s / wall_s, worst rank and run",
+            figures["waited_share"],
+            at_most=MAX_WAIT_FRACTION,
+        )
     )
     if any(run.settings.get("elastic") for run in lasgd_runs):
         changes = sum(len(run.members) for run in lasgd_runs)
@@ -197,8 +256,12 @@ def evaluate(cell: Cell, repeats: Sequence[dict[Run, RunRecord]]) -> tuple[dict[
     return figures, bars
 
 
-def train(cell: Cell, run: Run, seconds: float, data: Path, seed: int, out: Path, is_elastic: bool) -> RunRecord:
-    """Runs `lasgd train` and returns its record. Raises SystemExit with the end of its output on failure.
+def train(
+    cell: Cell, run: Run, seconds: float, data: Path, seed: int, out: Path, is_elastic: bool
+) -> RunRecord:
+    """Runs `lasgd train` and returns its record.
+
+    Raises SystemExit with the end of its output on failure.
 
     `is_elastic` does not apply to independent ranks.
     """
@@ -218,24 +281,39 @@ def train(cell: Cell, run: Run, seconds: float, data: Path, seed: int, out: Path
         "device": "cpu",
         "out": out,
     }
-    command = [sys.executable, "-m", "lasgd", "train", *(f"--{key}={value}" for key, value in options.items())]
+    command = [
+        sys.executable,
+        "-m",
+        "lasgd",
+        "train",
+        *(f"--{key}={value}" for key, value in options.items()),
+    ]
     command += ["--elastic"] if is_elastic and algorithm == "lasgd" else []
     process = subprocess.run(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300 + 10 * seconds
+        command,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=300 + 10 * seconds,
     )
     if process.returncode != 0:
         raise SystemExit(
-            f"cell {cell.key}: {algorithm} at {condition} ended with {process.returncode}:\n{process.stdout[-4000:]}"
+            f"cell {cell.key}: {algorithm} at {condition} ended with {process.returncode}:\n"
+            f"{process.stdout[-4000:]}"
         )
     record = read_run(out)
     if record.status != "finished":
-        raise SystemExit(f"cell {cell.key}: {algorithm} at {condition} is {record.status}: {record.error}")
+        raise SystemExit(
+            f"cell {cell.key}: {algorithm} at {condition} is {record.status}: {record.error}"
+        )
     return record
 
 
 @contextlib.contextmanager
 def limit_cores(count: int | None) -> Iterator[None]:
-    """Restricts this process and its children to `count` cores, if the platform supports CPU affinity."""
+    """Restricts this process and its children to `count` cores, if the platform supports CPU
+    affinity.
+    """
     if count is None or not hasattr(os, "sched_setaffinity"):
         yield
         return
@@ -248,7 +326,13 @@ def limit_cores(count: int | None) -> Iterator[None]:
 
 
 def measure(
-    cell: Cell, repeats: int, seconds: float, data: Path, seed: int, folder: Path, is_elastic: bool = False
+    cell: Cell,
+    repeats: int,
+    seconds: float,
+    data: Path,
+    seed: int,
+    folder: Path,
+    is_elastic: bool = False,
 ) -> list[dict[Run, RunRecord]]:
     """Executes all runs of one cell and returns their records, by repetition."""
     results = []
@@ -257,11 +341,14 @@ def measure(
             records = {}
             for algorithm, condition in runs:
                 out = folder / f"{cell.key}-{number}-{len(records)}"
-                record = train(cell, (algorithm, condition), seconds, data, seed + number, out, is_elastic)
+                record = train(
+                    cell, (algorithm, condition), seconds, data, seed + number, out, is_elastic
+                )
                 records[algorithm, condition] = record
                 rates = ", ".join(f"{steps_per_s(record, rank):.2f}" for rank in range(cell.ranks))
                 print(
-                    f"cell {cell.key}, pair {number + 1} of {repeats}: {algorithm:11} {condition}: {rates} steps/s",
+                    f"cell {cell.key}, pair {number + 1} of {repeats}: {algorithm:11} {condition}: "
+                    f"{rates} steps/s",
                     flush=True,
                 )
             results.append(records)
@@ -271,11 +358,15 @@ def measure(
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the chosen cells; returns the exit code."""
     parser = make_parser("retention", __doc__)
-    parser.add_argument("--cell", type=_cells, default=tuple(CELLS), help="some of a,b,c,d; default all")
+    parser.add_argument(
+        "--cell", type=_cells, default=tuple(CELLS), help="some of a,b,c,d; default all"
+    )
     parser.add_argument("--elastic", action="store_true", help="with elastic runs of lasgd")
     parser.add_argument("--repeats", type=int, help="pairs of runs per cell; default 3")
     parser.add_argument("--seconds", type=float, help="length of a run; default 30")
-    parser.add_argument("--data", type=Path, help="a folder or archive of 32x32 images; default: random noise")
+    parser.add_argument(
+        "--data", type=Path, help="a folder or archive of 32x32 images; default: random noise"
+    )
     arguments = parser.parse_args(argv)
     repeats = arguments.repeats or (1 if arguments.quick else 3)
     seconds = arguments.seconds or (5.0 if arguments.quick else 30.0)
@@ -289,14 +380,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         "batch_size": [CELLS[key].batch_size for key in arguments.cell],
         "data": arguments.data.name if arguments.data else "random noise, 32x32 JPEG, 10 classes",
     }
-    report = Report(name, run_card(settings, [arguments.seed + number for number in range(repeats)]))
+    report = Report(
+        name, run_card(settings, [arguments.seed + number for number in range(repeats)])
+    )
     with tempfile.TemporaryDirectory(prefix="lasgd-retention-") as temporary:
         folder = Path(temporary)
         data = arguments.data or make_images(folder / "data")
         for key in arguments.cell:
             cell = CELLS[key]
             figures, bars = evaluate(
-                cell, measure(cell, repeats, seconds, data, arguments.seed, folder, arguments.elastic)
+                cell,
+                measure(cell, repeats, seconds, data, arguments.seed, folder, arguments.elastic),
             )
             report.figures[key] = figures
             for bar in bars:
@@ -307,7 +401,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _cells(text: str) -> tuple[str, ...]:
     keys = tuple(dict.fromkeys(text.split(",")))
     if unknown := [key for key in keys if key not in CELLS]:
-        raise argparse.ArgumentTypeError(f"cell {unknown[0]!r} is not known; known: {', '.join(CELLS)}")
+        raise argparse.ArgumentTypeError(
+            f"cell {unknown[0]!r} is not known; known: {', '.join(CELLS)}"
+        )
     return keys
 
 

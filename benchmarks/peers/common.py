@@ -1,4 +1,5 @@
-"""The harness for all peers: the data, model, emulated conditions, timing and run folder of `lasgd train`.
+"""The harness for all peers: the data, model, emulated conditions, timing and run folder of `lasgd
+train`.
 
 A peer's module contains only its training loop:
 
@@ -7,7 +8,8 @@ A peer's module contains only its training loop:
         run.update(optimizer)                     learning rate schedule, step and zero_grad
         run.record_step()                         counts the step and takes a snapshot if an evaluation is due
 
-Snapshots stay in memory during the run. Rank 0 averages and evaluates them afterwards, so evaluation is not timed.
+Snapshots stay in memory during the run. Rank 0 averages and evaluates them afterwards, so
+evaluation is not timed.
 """
 
 from __future__ import annotations
@@ -46,8 +48,11 @@ FINISH_TIMEOUT_S = 3600.0
 """How long ranks wait for the slowest rank at the end of the run."""
 
 
-def steps_for(samples: int, global_batch_size: int, *, sync_every: int = 1, first_sync: int = 1) -> int:
-    """Returns the number of local steps per rank that covers `samples` and ends with a synchronization.
+def steps_for(
+    samples: int, global_batch_size: int, *, sync_every: int = 1, first_sync: int = 1
+) -> int:
+    """Returns the number of local steps per rank that covers `samples` and ends with a
+    synchronization.
 
     Ranks synchronize after `first_sync` steps and then every `sync_every` steps.
     """
@@ -79,7 +84,10 @@ class PeerRun:
     """The training harness of one rank of a peer. Only the training thread may use it."""
 
     def __init__(self, settings: TrainSettings, out: Path, link_emulation: LinkEmulation):
-        """Connects to the other ranks and builds the dataset and model. Raises LasgdError on failure."""
+        """Connects to the other ranks and builds the dataset and model.
+
+        Raises LasgdError on failure.
+        """
         self.process_s = time.monotonic()
         self.settings, self.out, self.link_emulation = settings, out, link_emulation
         self.group = wait_transport(settings.start_timeout_s)
@@ -92,7 +100,11 @@ class PeerRun:
         self.counts = PeerCounters()
         self.timeline = Timeline(self.rank)
         self.padding = SlowStepEmulator(
-            settings.condition, self.rank, self.world_size, settings.seed, waited_s=lambda: self._waited_in_passes_s
+            settings.condition,
+            self.rank,
+            self.world_size,
+            settings.seed,
+            waited_s=lambda: self._waited_in_passes_s,
         )
         self.snapshots: dict[int, ReplicaSnapshot] = {}
         """Copies of the replica, by the number of the evaluation that they are for."""
@@ -112,7 +124,9 @@ class PeerRun:
 
     def wait_broadcast(self, rank: int, topic: str, text: str = "") -> str:
         """Broadcasts `text` from `rank` and returns it on all ranks."""
-        return self.group.wait_exchange(topic, text.encode(), self.settings.start_timeout_s)[rank].decode()
+        return self.group.wait_exchange(topic, text.encode(), self.settings.start_timeout_s)[
+            rank
+        ].decode()
 
     @property
     def global_batch_size(self) -> int:
@@ -126,7 +140,10 @@ class PeerRun:
     # The loop
 
     def batches(self) -> Iterator[Batch]:
-        """Yields this rank's batches indefinitely. Timing starts when every rank has loaded its first batch."""
+        """Yields this rank's batches indefinitely.
+
+        Timing starts when every rank has loaded its first batch.
+        """
         torch.manual_seed(rank_seed(self.settings, self.rank))
         source = training_batches(
             self.data,
@@ -158,25 +175,32 @@ class PeerRun:
             self._waited_in_passes_s += passes_s - waits_from_s
             self._record_wait(waits_from_s, passes_s)
         self.padding.wait_step_end()
-        self.timeline.add("compute", begin_s, time.monotonic() if waits_from_s is None else waits_from_s)
+        self.timeline.add(
+            "compute", begin_s, time.monotonic() if waits_from_s is None else waits_from_s
+        )
 
     def update(self, optimizer: torch.optim.Optimizer) -> None:
-        """Takes an optimizer step at the scheduled learning rate. Assumes that all ranks take equally many steps."""
+        """Takes an optimizer step at the scheduled learning rate.
+
+        Assumes that all ranks take equally many steps.
+        """
         local_step.step_optimizer(optimizer, self.settings, self.progress)
 
     @property
     def progress(self) -> float:
         """The fraction of the budget that was processed before the latest step.
 
-        It lags by one step as in `sync_sgd`, so that both use the same learning rates and end with the same weights.
+        It lags by one step as in `sync_sgd`, so that both use the same learning rates and end with
+        the same weights.
         """
         return min(1.0, max(0, self.counts.local_steps - 1) * self.global_batch_size / self.budget)
 
     def record_step(self, progress: float | None = None, may_snapshot: bool = True) -> None:
-        """Counts a local step, and takes a snapshot if an evaluation is due and `may_snapshot` is true.
+        """Counts a local step, and takes a snapshot if an evaluation is due and `may_snapshot` is
+        true.
 
-        `progress` is the processed fraction of the budget. By default, all ranks are assumed to take equally many
-        steps.
+        `progress` is the processed fraction of the budget. By default, all ranks are assumed to
+        take equally many steps.
         """
         self.counts.local_steps += 1
         self.end_s = time.monotonic()
@@ -196,9 +220,13 @@ class PeerRun:
             self._record_wait(begin_s, time.monotonic())
 
     def padded_hook(self, hook: Callable[..., Any]) -> Callable[..., Any]:
-        """Wraps a DDP communication hook so that each bucket starts when the emulated machine would have filled it."""
+        """Wraps a DDP communication hook so that each bucket starts when the emulated machine would
+        have filled it.
+        """
 
-        def padded(state, bucket):  # DDP compares annotations with classes; here they would be strings
+        def padded(
+            state, bucket
+        ):  # DDP compares annotations with classes; here they would be strings
             self.padding.wait_gradient_ready()
             if bucket.is_last():
                 self._last_bucket_s = time.monotonic()
@@ -213,7 +241,9 @@ class PeerRun:
     def _replica(self) -> ReplicaSnapshot:
         tensors = [entry.tensor().detach().reshape(-1) for entry in self.layout.slots]
         vector = torch.cat([tensor.to("cpu", self.layout.dtype) for tensor in tensors])
-        return ReplicaSnapshot(vector, self.counts.local_steps * self.settings.batch_size, self.end_s)
+        return ReplicaSnapshot(
+            vector, self.counts.local_steps * self.settings.batch_size, self.end_s
+        )
 
     # After the last step
 
@@ -223,11 +253,17 @@ class PeerRun:
         self._bytes_sent = _link_bytes_sent() - self._bytes_before
 
     def finish(self, options: Mapping[str, Any]) -> RunRecord | None:
-        """Gathers all ranks' replicas and reports; rank 0 evaluates, writes the run folder and returns its record."""
+        """Gathers all ranks' replicas and reports; rank 0 evaluates, writes the run folder and
+        returns its record.
+        """
         replicas = self.snapshots | {self.settings.evaluations: self._replica()}
         _write_replicas(self.out, self.rank, self.begin_s, replicas)
-        reports = self.group.wait_exchange("report", self._report().model_dump_json().encode(), FINISH_TIMEOUT_S)
-        timelines = self.group.wait_exchange("timeline", self.timeline.to_bytes(), self.settings.timeout_s)
+        reports = self.group.wait_exchange(
+            "report", self._report().model_dump_json().encode(), FINISH_TIMEOUT_S
+        )
+        timelines = self.group.wait_exchange(
+            "timeline", self.timeline.to_bytes(), self.settings.timeout_s
+        )
         self.group.leave()
         if self.rank != 0:
             return None
@@ -237,7 +273,11 @@ class PeerRun:
         for group_snapshots in by_evaluation.values():
             wall_s = max(r.at_s for r in group_snapshots) - begin_s
             means.save(
-                EvalSnapshot(average_snapshots(group_snapshots), sum(r.samples for r in group_snapshots), wall_s)
+                EvalSnapshot(
+                    average_snapshots(group_snapshots),
+                    sum(r.samples for r in group_snapshots),
+                    wall_s,
+                )
             )
         self.model.load_state_dict(self.layout.state_dict(self.model, average_snapshots(final)))
         end_s = max(replica.at_s for replica in final)
@@ -253,12 +293,19 @@ class PeerRun:
             start_s=begin_s - self.process_s,
             wall_s=end_s - begin_s,
             finish_s=time.monotonic() - end_s,
-            replicas_identical=all(torch.equal(replica.vector, final[0].vector) for replica in final),
+            replicas_identical=all(
+                torch.equal(replica.vector, final[0].vector) for replica in final
+            ),
         )
         writer = ResultWriter(self.out, self.settings, self.data, [self.model])
-        writer.write(record, [Timeline.from_bytes(timeline) for timeline in timelines], wall_s=record.wall_s)
-        # Some peers end with different replicas by design, which the summary would report as an error.
-        print_summary(record.model_dump(mode="json") | {"replicas_identical": None}, out=str(self.out))
+        writer.write(
+            record, [Timeline.from_bytes(timeline) for timeline in timelines], wall_s=record.wall_s
+        )
+        # Some peers end with different replicas by design, which the summary would report as an
+        # error.
+        print_summary(
+            record.model_dump(mode="json") | {"replicas_identical": None}, out=str(self.out)
+        )
         return record
 
     def _report(self) -> RankReport:
@@ -289,7 +336,9 @@ def average_snapshots(replicas: Sequence[ReplicaSnapshot]) -> Tensor:
 
 
 def _link_bytes_sent() -> int:
-    """Returns the bytes sent over this rank's emulated link, including headers, or 0 without such a link."""
+    """Returns the bytes sent over this rank's emulated link, including headers, or 0 without such a
+    link.
+    """
     device = os.environ.get("GLOO_SOCKET_IFNAME", "")
     counters = psutil.net_io_counters(pernic=True).get(device)
     return 0 if counters is None or device.startswith("lo") else counters.bytes_sent
@@ -299,17 +348,27 @@ def _folder(out: Path) -> Path:
     return out / "replicas"
 
 
-def _write_replicas(out: Path, rank: int, begin_s: float, replicas: Mapping[int, ReplicaSnapshot]) -> None:
+def _write_replicas(
+    out: Path, rank: int, begin_s: float, replicas: Mapping[int, ReplicaSnapshot]
+) -> None:
     _folder(out).mkdir(exist_ok=True)
     metadata = {"begin_s": repr(begin_s)}
     for number, replica in replicas.items():
-        metadata |= {f"samples {number}": str(replica.samples), f"at_s {number}": repr(replica.at_s)}
+        metadata |= {
+            f"samples {number}": str(replica.samples),
+            f"at_s {number}": repr(replica.at_s),
+        }
     tensors = {str(number): replica.vector for number, replica in replicas.items()}
-    safetensors.torch.save_file(tensors, _folder(out) / f"rank-{rank}.safetensors", metadata=metadata)
+    safetensors.torch.save_file(
+        tensors, _folder(out) / f"rank-{rank}.safetensors", metadata=metadata
+    )
 
 
 def _read_replicas(out: Path, world_size: int) -> tuple[float, dict[int, list[ReplicaSnapshot]]]:
-    """Returns the earliest start time and the snapshots that all ranks took, by evaluation. Deletes the files."""
+    """Returns the earliest start time and the snapshots that all ranks took, by evaluation.
+
+    Deletes the files.
+    """
     begin_s, by_rank = math.inf, []
     for rank in range(world_size):
         path = _folder(out) / f"rank-{rank}.safetensors"
@@ -319,7 +378,9 @@ def _read_replicas(out: Path, world_size: int) -> tuple[float, dict[int, list[Re
             by_rank.append(
                 {
                     int(number): ReplicaSnapshot(
-                        file.get_tensor(number), int(metadata[f"samples {number}"]), float(metadata[f"at_s {number}"])
+                        file.get_tensor(number),
+                        int(metadata[f"samples {number}"]),
+                        float(metadata[f"at_s {number}"]),
                     )
                     for number in file.keys()  # noqa: SIM118 not a dict
                 }
@@ -327,4 +388,6 @@ def _read_replicas(out: Path, world_size: int) -> tuple[float, dict[int, list[Re
         path.unlink()
     _folder(out).rmdir()
     common = set.intersection(*(set(rank_snapshots) for rank_snapshots in by_rank))
-    return begin_s, {number: [rank_snapshots[number] for rank_snapshots in by_rank] for number in sorted(common)}
+    return begin_s, {
+        number: [rank_snapshots[number] for rank_snapshots in by_rank] for number in sorted(common)
+    }

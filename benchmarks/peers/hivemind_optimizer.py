@@ -1,9 +1,11 @@
-"""hivemind's Optimizer: local steps, with parameters averaged in the background by dynamically formed groups.
+"""hivemind's Optimizer: local steps, with parameters averaged in the background by dynamically
+formed groups.
 
-Follows hivemind's quick start, with `use_local_updates=True` and `delay_state_averaging`. Ranks discover each other
-through a DHT and average every `target_batch_size` samples, which hivemind calls an epoch. Its defaults assume that
-this takes minutes. With intervals of seconds, progress must be refreshed more often, or ranks fall behind and spend
-most of their time in matchmaking. The learning rate follows the global sample count at every step.
+Follows hivemind's quick start, with `use_local_updates=True` and `delay_state_averaging`. Ranks
+discover each other through a DHT and average every `target_batch_size` samples, which hivemind
+calls an epoch. Its defaults assume that this takes minutes. With intervals of seconds, progress
+must be refreshed more often, or ranks fall behind and spend most of their time in matchmaking. The
+learning rate follows the global sample count at every step.
 """
 
 from __future__ import annotations
@@ -28,9 +30,11 @@ class Options:
     sync_every: int = 20
     """The steps of all ranks between two averages, which determines `target_batch_size`."""
     local_updates: bool = True
-    """Whether ranks apply their own gradients. Otherwise they take one delayed step per `target_batch_size`."""
+    """Whether ranks apply their own gradients. Otherwise they take one delayed step per
+    `target_batch_size`."""
     matchmaking_s: float = 3.0
-    """How long an incomplete group waits for more ranks (`matchmaking_time`); 3 to 5 s suit small local runs."""
+    """How long an incomplete group waits for more ranks (`matchmaking_time`); 3 to 5 s suit small
+    local runs."""
     averaging_timeout_s: float = 30.0
     """The timeout of one average (`averaging_timeout`)."""
     float16: bool = True
@@ -58,7 +62,11 @@ def train(run: PeerRun, options: Options) -> None:
         target_batch_size=target,
         params=list(run.model.parameters()),
         optimizer=lambda params: torch.optim.SGD(
-            params, lr=settings.lr, momentum=settings.momentum, weight_decay=settings.weight_decay, fused=True
+            params,
+            lr=settings.lr,
+            momentum=settings.momentum,
+            weight_decay=settings.weight_decay,
+            fused=True,
         ),
         use_local_updates=options.local_updates,
         delay_state_averaging=True,
@@ -66,10 +74,14 @@ def train(run: PeerRun, options: Options) -> None:
         delay_optimizer_step=not options.local_updates,
         matchmaking_time=options.matchmaking_s,
         averaging_timeout=options.averaging_timeout_s,
-        next_chunk_timeout=options.averaging_timeout_s,  # its default, matchmaking_time, is for faster links
+        # its default, matchmaking_time, is for faster links
+        next_chunk_timeout=options.averaging_timeout_s,
         grad_compression=compression,
         state_averaging_compression=compression,
-        averager_opts={"target_group_size": run.world_size, "request_timeout": options.matchmaking_s / 2},
+        averager_opts={
+            "target_group_size": run.world_size,
+            "request_timeout": options.matchmaking_s / 2,
+        },
         tracker_opts={
             "min_refresh_period": options.refresh_s,
             "default_refresh_period": options.refresh_s,
@@ -108,22 +120,28 @@ def train(run: PeerRun, options: Options) -> None:
 def _join_dht(run: PeerRun) -> Any:
     """Returns this rank's DHT node after all ranks have joined.
 
-    Each rank receives the addresses of all lower ranks, because libp2p does not forward addresses that it considers
-    unroutable, such as those of emulated links.
+    Each rank receives the addresses of all lower ranks, because libp2p does not forward addresses
+    that it considers unroutable, such as those of emulated links.
     """
     import hivemind
 
     dht, initial_peers = None, []
     for rank in range(run.world_size):
         if rank == run.rank:
-            dht = hivemind.DHT(host_maddrs=[f"/ip4/{run.address}/tcp/0"], initial_peers=initial_peers, start=True)
+            dht = hivemind.DHT(
+                host_maddrs=[f"/ip4/{run.address}/tcp/0"], initial_peers=initial_peers, start=True
+            )
         addresses = map(str, dht.get_visible_maddrs()) if dht else ()
-        initial_peers += run.wait_broadcast(rank, f"addresses of rank {rank}", " ".join(addresses)).split()
+        initial_peers += run.wait_broadcast(
+            rank, f"addresses of rank {rank}", " ".join(addresses)
+        ).split()
     return dht
 
 
 class _GroupSizeHandler(logging.Handler):
-    """Records the size of each averaging group by parsing hivemind's log, the only place where it is reported."""
+    """Records the size of each averaging group by parsing hivemind's log, the only place where it
+    is reported.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -141,5 +159,7 @@ class _GroupSizeHandler(logging.Handler):
         self.failures += "failed" in text
 
     def __str__(self) -> str:
-        sizes = ", ".join(f"{times} in a group of {size}" for size, times in sorted(Counter(self.groups).items()))
+        sizes = ", ".join(
+            f"{times} in a group of {size}" for size, times in sorted(Counter(self.groups).items())
+        )
         return f"averages: {sizes or 'none'}; {self.failures} failed"

@@ -1,4 +1,6 @@
-"""Trains one rank with a peer: `python -m peers.rank PEER OPTIONS OUT --link-emulation X`, as run.py starts it."""
+"""Trains one rank with a peer: `python -m peers.rank PEER OPTIONS OUT --link-emulation X`, as
+run.py starts it.
+"""
 
 from __future__ import annotations
 

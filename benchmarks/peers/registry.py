@@ -43,14 +43,19 @@ def installed_version(package: str) -> str | None:
 
 
 def unavailable_reason(name: str) -> str | None:
-    """Returns why a peer cannot run here, or None if it can. Raises ConfigurationError for an unknown name."""
+    """Returns why a peer cannot run here, or None if it can.
+
+    Raises ConfigurationError for an unknown name.
+    """
     if name not in PEERS:
         raise unknown_name_error("peer", name, PEERS)
     peer = PEERS[name]
     version = installed_version(peer.package)
     if peer.version is None or version == peer.version:
         return None
-    problem = "which is not installed here" if version is None else f"and {version} is installed here"
+    problem = (
+        "which is not installed here" if version is None else f"and {version} is installed here"
+    )
     return (
         f"peer {name} is {peer.package} {peer.version}, {problem}. Install it: "
         "pip install -c constraints.txt -r benchmarks/peers/requirements.txt"
@@ -58,7 +63,10 @@ def unavailable_reason(name: str) -> str | None:
 
 
 def load(name: str) -> ModuleType:
-    """Imports a peer's module, which defines `Options` and `train`. Raises ConfigurationError if it cannot run."""
+    """Imports a peer's module, which defines `Options` and `train`.
+
+    Raises ConfigurationError if it cannot run.
+    """
     if (reason := unavailable_reason(name)) is not None:
         raise ConfigurationError(reason)
     return importlib.import_module(f"peers.{name}")

@@ -1,14 +1,17 @@
-"""Trains with another library (a peer), using the data, model, schedule, conditions and run folder of `lasgd train`.
+"""Trains with another library (a peer), using the data, model, schedule, conditions and run folder
+of `lasgd train`.
 
     python benchmarks/peers/run.py torch_ddp --samples 4000 --ranks 2 --out runs/ddp
     python benchmarks/peers/run.py torchft_diloco --data cifar10.tar.xz --model cnn4 --batch-size 16 --lr 0.05 \\
         --samples 60000 --condition slow --sync-every 10 --out runs/diloco
     python benchmarks/peers/run.py hivemind_optimizer --help
 
-Emulated links need network namespaces and therefore root, because a peer's traffic cannot be shaped in user space.
+Emulated links need network namespaces and therefore root, because a peer's traffic cannot be shaped
+in user space.
 
-Peers need a fixed number of steps, because all ranks must join every synchronization. With `--seconds`, a short run
-first measures the throughput, which converts the time budget into a sample budget.
+Peers need a fixed number of steps, because all ranks must join every synchronization. With
+`--seconds`, a short run first measures the throughput, which converts the time budget into a sample
+budget.
 """
 
 from __future__ import annotations
@@ -45,8 +48,29 @@ PROBE_FOLDER = "probe"
 PROBE_STEPS = 40
 PROBE_SYNCS = 3
 SHARED = (
-    *("data", "image_size", "workers", "model", "norm", "ranks", "samples", "epochs", "seconds", "batch_size", "lr"),
-    *("momentum", "weight_decay", "warmup", "seed", "condition", "evaluations", "timeout_s", "start_timeout_s"),
+    *(
+        "data",
+        "image_size",
+        "workers",
+        "model",
+        "norm",
+        "ranks",
+        "samples",
+        "epochs",
+        "seconds",
+        "batch_size",
+        "lr",
+    ),
+    *(
+        "momentum",
+        "weight_decay",
+        "warmup",
+        "seed",
+        "condition",
+        "evaluations",
+        "timeout_s",
+        "start_timeout_s",
+    ),
 )
 """The settings of `lasgd train` that also apply to peers."""
 
@@ -54,19 +78,28 @@ SHARED = (
 def parser_for(options: type) -> argparse.ArgumentParser:
     """Returns the argument parser for a peer with the given options dataclass."""
     parser = argparse.ArgumentParser(
-        prog="benchmarks/peers/run.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="benchmarks/peers/run.py",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("peer", choices=tuple(registry.PEERS), metavar="PEER", help=", ".join(registry.PEERS))
+    parser.add_argument(
+        "peer", choices=tuple(registry.PEERS), metavar="PEER", help=", ".join(registry.PEERS)
+    )
     parser.add_argument("--out", type=Path, required=True, help="the run folder, new or empty")
     common_group = parser.add_argument_group("options of `lasgd train`")
     for name in SHARED:
-        common_group.add_argument(f"--{name.replace('_', '-')}", default=argparse.SUPPRESS, dest=name)
+        common_group.add_argument(
+            f"--{name.replace('_', '-')}", default=argparse.SUPPRESS, dest=name
+        )
     peer_group = parser.add_argument_group("options of the peer")
     for option in fields(options):
         kind = type(option.default)
         keywords = {"action": argparse.BooleanOptionalAction} if kind is bool else {"type": kind}
         peer_group.add_argument(
-            f"--{option.name.replace('_', '-')}", default=option.default, dest=option.name, **keywords
+            f"--{option.name.replace('_', '-')}",
+            default=option.default,
+            dest=option.name,
+            **keywords,
         )
     return parser
 
@@ -77,15 +110,16 @@ def check_condition(settings: TrainSettings, ranks: int) -> None:
     condition.check(ranks)
     if condition.round_s is not None:
         raise ConfigurationError(
-            f"condition '{condition}': round= is emulated in lasgd's transport, which a peer does not use. "
-            "Use link=, which slows down every program's traffic."
+            f"condition '{condition}': round= is emulated in lasgd's transport, which a peer does "
+            "not use. Use link=, which slows down every program's traffic."
         )
     if condition.bandwidth_bytes_per_s is not None and ranks > 1:
         reason = network_namespaces.namespaces_unavailable_reason(condition.links(ranks))
         if reason is not None:
             raise ConfigurationError(
-                f"condition '{condition}': a peer's traffic is slowed down by network namespaces only, "
-                f"not in user space: {reason}. Leave link= out, or run this where it works (Linux, as root)."
+                f"condition '{condition}': a peer's traffic is slowed down by network namespaces "
+                f"only, not in user space: {reason}. Leave link= out, or run this where it works "
+                "(Linux, as root)."
             )
 
 
@@ -99,7 +133,9 @@ def run(argv: Sequence[str]) -> int:
     options = {option.name: arguments[option.name] for option in fields(peer.Options)}
     try:
         settings = TrainSettings.model_validate(
-            {"ranks": RANKS, "checkpoints": 0, "device": "cpu"} | values | {"algorithm": f"peer:{name}"}
+            {"ranks": RANKS, "checkpoints": 0, "device": "cpu"}
+            | values
+            | {"algorithm": f"peer:{name}"}
         )
     except ValidationError as error:
         first = error.errors()[0]
@@ -113,25 +149,44 @@ def run(argv: Sequence[str]) -> int:
     out = arguments["out"]
     with prepare_run_folder(out, None):
         print(
-            f"training {settings.model} on {settings.data} with {settings.algorithm}: {ranks} ranks, condition "
-            f"{settings.condition}; results go to {out}",
+            f"training {settings.model} on {settings.data} with {settings.algorithm}: {ranks} "
+            f"ranks, condition {settings.condition}; results go to {out}",
             flush=True,
         )
         return train(name, settings, out, ranks, options)
 
 
-def train(name: str, settings: TrainSettings, out: Path, ranks: int, options: Mapping[str, Any]) -> int:
-    """Launches the ranks and returns the exit code. A time budget is first converted into samples."""
+def train(
+    name: str, settings: TrainSettings, out: Path, ranks: int, options: Mapping[str, Any]
+) -> int:
+    """Launches the ranks and returns the exit code.
+
+    A time budget is first converted into samples.
+    """
     paths = (str(FOLDER.parent), os.environ.get("PYTHONPATH", ""))
-    os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)  # where the ranks find `peers`
-    command = ("-m", "lasgd.launcher.processes.rank_process", "peers.rank", name, json.dumps(options))
-    with report_unexpected_errors(out), raise_on_sigint():  # an emulated network is removed in any case
+    # where the ranks find `peers`
+    os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)
+    command = (
+        "-m",
+        "lasgd.launcher.processes.rank_process",
+        "peers.rank",
+        name,
+        json.dumps(options),
+    )
+    # an emulated network is removed in any case
+    with report_unexpected_errors(out), raise_on_sigint():
         if (budget_s := settings.seconds) is not None:
-            throughput = measure_throughput(settings, out / PROBE_FOLDER, ranks, command, options.get("sync_every", 1))
+            throughput = measure_throughput(
+                settings, out / PROBE_FOLDER, ranks, command, options.get("sync_every", 1)
+            )
             if throughput is None:
                 return 1
             settings = with_sample_budget(settings, budget_s, throughput, ranks)
-            print(f"{throughput:.0f} samples/s, so {settings.samples:,} samples take {budget_s:g} seconds", flush=True)
+            print(
+                f"{throughput:.0f} samples/s, so {settings.samples:,} samples take {budget_s:g} "
+                "seconds",
+                flush=True,
+            )
         return launch(settings, out, None, command=command)
 
 
@@ -153,10 +208,16 @@ def measure_throughput(
         shutil.rmtree(out, ignore_errors=True)
 
 
-def with_sample_budget(settings: TrainSettings, seconds: float, samples_per_s: float, ranks: int) -> TrainSettings:
-    """Returns the settings with the sample budget that fits into `seconds`, at least one step per rank."""
+def with_sample_budget(
+    settings: TrainSettings, seconds: float, samples_per_s: float, ranks: int
+) -> TrainSettings:
+    """Returns the settings with the sample budget that fits into `seconds`, at least one step per
+    rank.
+    """
     min_samples = ranks * settings.batch_size
-    return settings.model_copy(update={"seconds": None, "samples": max(min_samples, round(seconds * samples_per_s))})
+    return settings.model_copy(
+        update={"seconds": None, "samples": max(min_samples, round(seconds * samples_per_s))}
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -1,7 +1,8 @@
-"""PyTorch's DistributedDataParallel: every step waits for a gradient all-reduce that overlaps with the backward pass.
+"""PyTorch's DistributedDataParallel: every step waits for a gradient all-reduce that overlaps with
+the backward pass.
 
-If the condition pads steps, `allreduce_hook`, which is equivalent to DDP's default, starts each bucket when the
-emulated machine would have filled it.
+If the condition pads steps, `allreduce_hook`, which is equivalent to DDP's default, starts each
+bucket when the emulated machine would have filled it.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 from peers.common import PeerRun, steps_for
 
 _groups: list[Any] = []
-"""Keeps process groups alive. A hook's callback could otherwise drop the last reference on one of Gloo's own threads,
-which would then try to join itself and abort the process."""
+"""Keeps process groups alive. A hook's callback could otherwise drop the last reference on one of
+Gloo's own threads, which would then try to join itself and abort the process."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,10 @@ def train(run: PeerRun, options: Options) -> None:
 
 
 def train_with_hook(
-    run: PeerRun, hook: Callable[..., Any] | None, state: object = None, bucket_cap_mb: int | None = None
+    run: PeerRun,
+    hook: Callable[..., Any] | None,
+    state: object = None,
+    bucket_cap_mb: int | None = None,
 ) -> None:
     """Trains with DDP and an optional communication hook, which receives `state`."""
     dist.init_process_group("gloo")
@@ -48,7 +52,10 @@ def train_with_hook(
         run.record_step()
     run.stop_clock()
     if hook is None:
-        run.counts.notes.append("waited_s was not measured: DDP without a hook does not report when a bucket is full")
+        run.counts.notes.append(
+            "waited_s was not measured: DDP without a hook does not report when a bucket is full"
+        )
     _groups.append(dist.group.WORLD)
-    del model  # must precede the group: DDP would join Gloo's threads while holding a lock that callbacks need
+    # must precede the group: DDP would join Gloo's threads while holding a lock that callbacks need
+    del model
     dist.destroy_process_group()

@@ -1,7 +1,8 @@
-"""PyTorch's post-local SGD: DDP during the warm-up, then a blocking parameter average every `sync_every` steps.
+"""PyTorch's post-local SGD: DDP during the warm-up, then a blocking parameter average every
+`sync_every` steps.
 
-Follows the docstring of `PostLocalSGDOptimizer`. Every rank represents a separate machine, so no gradients are averaged
-after the warm-up (`post_local_gradient_allreduce=False`).
+Follows the docstring of `PostLocalSGDOptimizer`. Every rank represents a separate machine, so no
+gradients are averaged after the warm-up (`post_local_gradient_allreduce=False`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ from dataclasses import dataclass
 from itertools import islice
 
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
+    PostLocalSGDState,
+    post_localSGD_hook,
+)
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
@@ -26,7 +30,8 @@ class Options:
     sync_every: int = 10
     """Local steps between two averages (`period`)."""
     ddp_share: float = 0.05
-    """The fraction of the budget that is trained with DDP. The default matches the learning rate warm-up."""
+    """The fraction of the budget that is trained with DDP. The default matches the learning rate
+    warm-up."""
 
 
 def train(run: PeerRun, options: Options) -> None:
@@ -34,7 +39,9 @@ def train(run: PeerRun, options: Options) -> None:
     dist.init_process_group("gloo")
     ddp_steps = math.ceil(options.ddp_share * run.budget / run.global_batch_size)
     # The averager counts from 0 and averages in step ddp_steps, so after ddp_steps + 1 of them.
-    steps = steps_for(run.budget, run.global_batch_size, sync_every=options.sync_every, first_sync=ddp_steps + 1)
+    steps = steps_for(
+        run.budget, run.global_batch_size, sync_every=options.sync_every, first_sync=ddp_steps + 1
+    )
 
     model = DistributedDataParallel(run.model)
     state = PostLocalSGDState(
@@ -52,7 +59,8 @@ def train(run: PeerRun, options: Options) -> None:
         run.record_step(may_snapshot=averager.has_averaged or run.counts.local_steps < ddp_steps)
     run.stop_clock()
     run.counts.rounds = ddp_steps + averager.averages
-    del model  # must precede the group: DDP would join Gloo's threads while holding a lock that callbacks need
+    # must precede the group: DDP would join Gloo's threads while holding a lock that callbacks need
+    del model
     dist.destroy_process_group()
 
 

@@ -1,8 +1,9 @@
-"""DistributedDataParallel with PyTorch's PowerSGD hook: every step waits for a low-rank approximation of the gradient.
+"""DistributedDataParallel with PyTorch's PowerSGD hook: every step waits for a low-rank
+approximation of the gradient.
 
-Source: T. Vogels, S. P. Karimireddy, M. Jaggi, arXiv 1905.13727 (2019). Error feedback and warm start are enabled, as
-they are by default. Compression starts after two steps, the earliest that the hook allows, because an uncompressed step
-takes a second on a slow link.
+Source: T. Vogels, S. P. Karimireddy, M. Jaggi, arXiv 1905.13727 (2019). Error feedback and warm
+start are enabled, as they are by default. Compression starts after two steps, the earliest that the
+hook allows, because an uncompressed step takes a second on a slow link.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from peers.common import PeerRun
 from peers.torch_ddp import train_with_hook
 
 SINGLE_BUCKET_MB = 1024
-"""The hook starts all-reduces from callbacks. With several buckets, their order could differ between Gloo ranks."""
+"""The hook starts all-reduces from callbacks. With several buckets, their order could differ
+between Gloo ranks."""
 
 
 @dataclass(frozen=True)
@@ -28,5 +30,7 @@ class Options:
 
 def train(run: PeerRun, options: Options) -> None:
     """Runs the training loop until the budget is used."""
-    state = PowerSGDState(None, options.matrix_rank, start_powerSGD_iter=2, random_seed=run.settings.seed)
+    state = PowerSGDState(
+        None, options.matrix_rank, start_powerSGD_iter=2, random_seed=run.settings.seed
+    )
     train_with_hook(run, powerSGD_hook, state, bucket_cap_mb=SINGLE_BUCKET_MB)

@@ -1,7 +1,8 @@
-"""torchft's DiLoCo: an outer Nesterov optimizer uses the update of `sync_every` local steps as its gradient.
+"""torchft's DiLoCo: an outer Nesterov optimizer uses the update of `sync_every` local steps as its
+gradient.
 
-Follows torchft's train_diloco.py. With `fragments` and `delay` it is Streaming DiLoCo, which synchronizes one fragment
-at a time and overlaps its all-reduce with `delay` local steps.
+Follows torchft's train_diloco.py. With `fragments` and `delay` it is Streaming DiLoCo, which
+synchronizes one fragment at a time and overlaps its all-reduce with `delay` local steps.
 """
 
 from __future__ import annotations
@@ -19,16 +20,21 @@ from peers.torchft_manager import start_manager, time_step_hook
 
 @dataclass(frozen=True)
 class Options:
-    """The options of DiLoCo. The outer learning rate and momentum default to the values of the paper."""
+    """The options of DiLoCo.
+
+    The outer learning rate and momentum default to the values of the paper.
+    """
 
     sync_every: int = 20
     """Local steps in which every fragment is synchronised once."""
     fragments: int = 2
     """The number of model fragments, which are synchronized in turn."""
     delay: int = 5
-    """The local steps that overlap with a fragment's all-reduce (`fragment_sync_delay`); 0 blocks."""
+    """The local steps that overlap with a fragment's all-reduce (`fragment_sync_delay`); 0 blocks.
+    """
     alpha: float = 0.5
-    """The weight of the local parameters when a fragment's result is merged (`fragment_update_alpha`)."""
+    """The weight of the local parameters when a fragment's result is merged
+    (`fragment_update_alpha`)."""
     outer_lr: float = 0.7
     outer_momentum: float = 0.9
 
@@ -40,14 +46,22 @@ def train(run: PeerRun, options: Options) -> None:
     period = options.sync_every // len(groups)
     if options.sync_every % len(groups) or not 0 <= options.delay < period:
         raise ConfigurationError(
-            f"--sync-every {options.sync_every} --delay {options.delay} with {len(groups)} fragments: torchft needs "
-            "sync-every to be a multiple of the fragments' number, and delay to be less than sync-every divided by it."
+            f"--sync-every {options.sync_every} --delay {options.delay} with {len(groups)} "
+            "fragments: torchft needs sync-every to be a multiple of the fragments' number, and "
+            "delay to be less than sync-every divided by it."
         )
     outer = [
-        torch.optim.SGD(group.parameters(), lr=options.outer_lr, momentum=options.outer_momentum, nesterov=True)
+        torch.optim.SGD(
+            group.parameters(), lr=options.outer_lr, momentum=options.outer_momentum, nesterov=True
+        )
         for group in groups
     ]
-    steps = steps_for(run.budget, run.global_batch_size, sync_every=options.sync_every, first_sync=options.sync_every)
+    steps = steps_for(
+        run.budget,
+        run.global_batch_size,
+        sync_every=options.sync_every,
+        first_sync=options.sync_every,
+    )
     with start_manager(run, run.model, {"inner": optimizer}) as manager:
         from torchft.local_sgd import DiLoCo
 

@@ -1,4 +1,5 @@
-"""torchft's LocalSGD: every `sync_every` steps, all ranks wait for a quorum and average their parameters.
+"""torchft's LocalSGD: every `sync_every` steps, all ranks wait for a quorum and average their
+parameters.
 
 Follows torchft's documentation: a context manager around the loop registers hooks on the optimizer.
 """
@@ -23,7 +24,12 @@ class Options:
 def train(run: PeerRun, options: Options) -> None:
     """Runs the training loop until the budget is used, ending with an average."""
     optimizer = run.optimizer()
-    steps = steps_for(run.budget, run.global_batch_size, sync_every=options.sync_every, first_sync=options.sync_every)
+    steps = steps_for(
+        run.budget,
+        run.global_batch_size,
+        sync_every=options.sync_every,
+        first_sync=options.sync_every,
+    )
     with start_manager(run, run.model, {"optimizer": optimizer}) as manager:
         from torchft.local_sgd import LocalSGD
 

@@ -1,7 +1,8 @@
 """Starts the lighthouse and the per-rank manager that both torchft peers need.
 
-Every rank is a separate replica group. Users would start `torchft_lighthouse` once and torchrun on each machine. Here
-rank 0 hosts the lighthouse, and each rank hosts the store that torchrun would provide.
+Every rank is a separate replica group. Users would start `torchft_lighthouse` once and torchrun on
+each machine. Here rank 0 hosts the lighthouse, and each rank hosts the store that torchrun would
+provide.
 """
 
 from __future__ import annotations
@@ -23,22 +24,32 @@ JOIN_MS, TICK_MS = 10_000, 10
 
 
 @contextlib.contextmanager
-def start_manager(run: PeerRun, model: nn.Module, optimizers: dict[str, torch.optim.Optimizer]) -> Iterator[Any]:
-    """Yields this rank's torchft manager, which can send `model` and `optimizers` to a returning rank."""
-    os.environ.setdefault("RUST_LOG", "warn")  # read at import; the default logs many lines per quorum
+def start_manager(
+    run: PeerRun, model: nn.Module, optimizers: dict[str, torch.optim.Optimizer]
+) -> Iterator[Any]:
+    """Yields this rank's torchft manager, which can send `model` and `optimizers` to a returning
+    rank.
+    """
+    # read at import; the default logs many lines per quorum
+    os.environ.setdefault("RUST_LOG", "warn")
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
 
     lighthouse = None
     if run.rank == 0:
         lighthouse = LighthouseServer(
-            bind="[::]:0", min_replicas=run.world_size, join_timeout_ms=JOIN_MS, quorum_tick_ms=TICK_MS
+            bind="[::]:0",
+            min_replicas=run.world_size,
+            join_timeout_ms=JOIN_MS,
+            quorum_tick_ms=TICK_MS,
         )
     port = lighthouse.address().rpartition(":")[2] if lighthouse else ""
     lighthouse_address = run.wait_broadcast(0, "lighthouse", f"http://{run.address}:{port}")
 
     def state_dict() -> dict[str, Any]:
-        return {"model": model.state_dict()} | {name: optimizer.state_dict() for name, optimizer in optimizers.items()}
+        return {"model": model.state_dict()} | {
+            name: optimizer.state_dict() for name, optimizer in optimizers.items()
+        }
 
     def load_state_dict(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
@@ -52,7 +63,8 @@ def start_manager(run: PeerRun, model: nn.Module, optimizers: dict[str, torch.op
         load_state_dict=load_state_dict,
         state_dict=state_dict,
         min_replica_size=run.world_size,
-        use_async_quorum=False,  # DiLoCo demands it; LocalSGD needs the quorum in the same call anyway
+        # DiLoCo demands it; LocalSGD needs the quorum in the same call anyway
+        use_async_quorum=False,
         init_sync=False,  # all ranks begin with the same weights, from the same seed
         timeout=timeout,
         quorum_timeout=timeout,

@@ -1,10 +1,12 @@
-"""Tries Zenoh as the transport between sites: NAT, a frozen receiver, a deep buffer, a router restart and throughput.
+"""Tries Zenoh as the transport between sites: NAT, a frozen receiver, a deep buffer, a router
+restart and throughput.
 
     pip install eclipse-zenoh==1.10.2        # into an environment of its own
     python benchmarks/peers/zenoh_trial.py   # as root; needs ip, tc, nft and openssl; takes four minutes
 
-Everything runs in sealed network namespaces, with mutual TLS from one secret. Hosts a and b accept connections, and
-hosts x, y and z are behind a NAT each. A missed bar is a job that Zenoh leaves to the application.
+Everything runs in sealed network namespaces, with mutual TLS from one secret. Hosts a and b accept
+connections, and hosts x, y and z are behind a NAT each. A missed bar is a job that Zenoh leaves to
+the application.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 ROUTER, HOSTS = "tls/10.78.0.100:7447", "abxyz"
-PATIENT = {"lease": 120_000, "queue": {"congestion_control": {"block": {"wait_before_close": 120_000_000}}}}
+PATIENT = {
+    "lease": 120_000,
+    "queue": {"congestion_control": {"block": {"wait_before_close": 120_000_000}}},
+}
 CHUNK = 2**16
 
 
@@ -36,7 +41,10 @@ def shell(script):
 
 
 def build_network():
-    shell("mkdir -p /run/netns; mount -t tmpfs none /run/netns; ip link set lo up; ip link add net type bridge")
+    shell(
+        "mkdir -p /run/netns; mount -t tmpfs none /run/netns; ip link set lo up; ip link add net "
+        "type bridge"
+    )
     shell("ip addr add 10.78.0.100/24 dev net; ip link set net up")
     for number, host in enumerate(HOSTS, 1):
         outer = host if host in "ab" else f"nat{host}"
@@ -54,11 +62,19 @@ def build_network():
 
 
 def write_certificates(secret):
-    """Derives two Ed25519 keys from the secret. Python's standard library cannot issue the certificates for them."""
+    """Derives two Ed25519 keys from the secret.
+
+    Python's standard library cannot issue the certificates for them.
+    """
     for name in ("ca", "node"):
-        key = bytes.fromhex("302e020100300506032b657004220420") + hashlib.sha256(secret + name.encode()).digest()
+        key = (
+            bytes.fromhex("302e020100300506032b657004220420")
+            + hashlib.sha256(secret + name.encode()).digest()
+        )
         label = "PRIVATE KEY-----\n"
-        Path(f"{name}.key").write_text(f"-----BEGIN {label}{base64.b64encode(key).decode()}\n-----END {label}")
+        Path(f"{name}.key").write_text(
+            f"-----BEGIN {label}{base64.b64encode(key).decode()}\n-----END {label}"
+        )
     shell("""openssl req -x509 -key ca.key -subj /CN=ca -out ca.pem
         openssl req -x509 -key node.key -subj /CN=node -CA ca.pem -CAkey ca.key -out node.pem \
             -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:node""")
@@ -70,33 +86,59 @@ class Node:
     def __init__(self, name, mode, tx, socket_bytes):
         import zenoh
 
-        tls = {"root_ca_certificate": "ca.pem", "enable_mtls": True, "verify_name_on_connect": False}
+        tls = {
+            "root_ca_certificate": "ca.pem",
+            "enable_mtls": True,
+            "verify_name_on_connect": False,
+        }
         for side in ("listen", "connect"):
             tls |= {f"{side}_certificate": "node.pem", f"{side}_private_key": "node.key"}
         everyone = ["router", "peer"]
         config = {
             "mode": mode,
-            "listen": {"endpoints": [ROUTER] if name == "router" else [] if mode == "client" else ["tls/0.0.0.0:0"]},
-            "connect": {"endpoints": [] if name == "router" else [ROUTER], "timeout_ms": -1, "exit_on_failure": False},
-            "scouting": {"multicast": {"enabled": False}, "gossip": {"autoconnect": {"router": [], "peer": everyone}}},
+            "listen": {
+                "endpoints": [ROUTER]
+                if name == "router"
+                else []
+                if mode == "client"
+                else ["tls/0.0.0.0:0"]
+            },
+            "connect": {
+                "endpoints": [] if name == "router" else [ROUTER],
+                "timeout_ms": -1,
+                "exit_on_failure": False,
+            },
+            "scouting": {
+                "multicast": {"enabled": False},
+                "gossip": {"autoconnect": {"router": [], "peer": everyone}},
+            },
             "transport": {"shared_memory": {"enabled": False}, "link": {"tls": tls, "tx": tx}},
         }
         tls["so_sndbuf"] = socket_bytes
         if name == "router":
             config["id"] = "a1"
-        elif mode == "router":  # without the weight, any host that accepts connections may become the relay
-            config["routing"] = {"router": {"linkstate": {"transport_weights": [{"dst_zid": "a1", "weight": 60}]}}}
+        elif mode == "router":
+            # without the weight, any host that accepts connections may become the relay
+            config["routing"] = {
+                "router": {"linkstate": {"transport_weights": [{"dst_zid": "a1", "weight": 60}]}}
+            }
             config["scouting"]["gossip"]["autoconnect"]["router"] = ["router"]
-        self.zenoh, self.name, self.session = zenoh, name, zenoh.open(zenoh.Config.from_json5(json.dumps(config)))
+        self.zenoh = zenoh
+        self.name = name
+        self.session = zenoh.open(zenoh.Config.from_json5(json.dumps(config)))
         self.arrived, self.sent, self.pong = Counter(), Counter(), threading.Event()
         self.session.declare_subscriber(
             f"{name}/data", lambda sample: self.arrived.update(bytes=len(sample.payload.to_bytes()))
         )
-        self.session.declare_subscriber(f"{name}/ping", lambda sample: self.control(sample.payload.to_string(), "pong"))
+        self.session.declare_subscriber(
+            f"{name}/ping", lambda sample: self.control(sample.payload.to_string(), "pong")
+        )
         self.session.declare_subscriber(f"{name}/pong", lambda _: self.pong.set())
 
     def put(self, key, data, priority):
-        self.session.put(key, data, congestion_control=self.zenoh.CongestionControl.BLOCK, priority=priority)
+        self.session.put(
+            key, data, congestion_control=self.zenoh.CongestionControl.BLOCK, priority=priority
+        )
 
     def control(self, to, topic):
         self.put(f"{to}/{topic}", self.name, self.zenoh.Priority.REAL_TIME)
@@ -137,8 +179,16 @@ class Cluster(contextlib.ExitStack):
 
     def start(self, name, mode):
         prefix = [] if name == "router" else ["ip", "netns", "exec", name]
-        command = [*prefix, sys.executable, __file__, "node", json.dumps([name, mode, *self.options])]
-        self.processes[name] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        command = [
+            *prefix,
+            sys.executable,
+            __file__,
+            "node",
+            json.dumps([name, mode, *self.options]),
+        ]
+        self.processes[name] = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         self.callback(self.processes[name].wait)
         self.callback(self.processes[name].kill)
         self.call(name, "counts")
@@ -152,22 +202,37 @@ class Cluster(contextlib.ExitStack):
         return int(status.split(f"{field}:")[1].split()[0]) / 1000
 
     def route(self, source, target):
-        """Returns how data travels, judging by the bytes that the router's interface has received and sent."""
+        """Returns how data travels, judging by the bytes that the router's interface has received
+        and sent.
+        """
 
         def router_bytes():
-            return list(map(int, Path("/proc/self/net/dev").read_text().split(" net:")[1].split()[:9:8]))
+            return list(
+                map(int, Path("/proc/self/net/dev").read_text().split(" net:")[1].split()[:9:8])
+            )
 
         before, arrived = router_bytes(), self.call(target, "counts")["arrived"]
         self.call(source, "stream", target, 16, CHUNK)
         time.sleep(0.7)
         if self.call(target, "counts")["arrived"] == arrived:
             return "none"
-        has_received, has_sent = (now - then > 8 * CHUNK for now, then in zip(router_bytes(), before, strict=True))
-        return "relay" if has_sent else "direct with a copy to the router" if has_received else "direct"
+        has_received, has_sent = (
+            now - then > 8 * CHUNK for now, then in zip(router_bytes(), before, strict=True)
+        )
+        return (
+            "relay"
+            if has_sent
+            else "direct with a copy to the router"
+            if has_received
+            else "direct"
+        )
 
 
 def freeze(modes, tx, seconds):
-    """Streams from x to y, which is frozen, and to b and z. Returns lost MB, their pauses, and the router's growth."""
+    """Streams from x to y, which is frozen, and to b and z.
+
+    Returns lost MB, their pauses, and the router's growth.
+    """
     with Cluster(modes, tx) as cluster:
         before_mb = cluster.router_mb("VmRSS")
         cluster.processes["y"].send_signal(signal.SIGSTOP)
@@ -184,23 +249,39 @@ def freeze(modes, tx, seconds):
         sent = cluster.call("x", "counts")["y"]
         time.sleep(1)
         lost_mb = max(0, sent - cluster.call("y", "counts")["arrived"]) / 1e6
-        return lost_mb, [max(each.values()) for each in arrivals.values()], cluster.router_mb("VmHWM") - before_mb
+        return (
+            lost_mb,
+            [max(each.values()) for each in arrivals.values()],
+            cluster.router_mb("VmHWM") - before_mb,
+        )
 
 
 def measure(report, freeze_s):
     from shared.reporting import Bar
 
-    setups = {"peers": ["peer"] * 5, "NAT as clients": ["peer"] * 2 + ["client"] * 3, "routers": ["router"] * 5}
+    setups = {
+        "peers": ["peer"] * 5,
+        "NAT as clients": ["peer"] * 2 + ["client"] * 3,
+        "routers": ["router"] * 5,
+    }
     for label, modes in setups.items():
         with Cluster(modes) as cluster:
             routes = [cluster.route(*pair) for pair in ("ab", "xa", "xy")]
         report.figures[label] = routes
-        report.notes.append(f"With {label}, the routes a to b, x to a and x to y are: {', '.join(routes)}.")
+        report.notes.append(
+            f"With {label}, the routes a to b, x to a and x to y are: {', '.join(routes)}."
+        )
         report.add(
-            Bar(f"{label}: direct where possible, and relayed otherwise", routes == ["direct", "direct", "relay"])
+            Bar(
+                f"{label}: direct where possible, and relayed otherwise",
+                routes == ["direct", "direct", "relay"],
+            )
         )
     modes = setups["routers"]
-    for label, tx, seconds in (("default timeouts", {}, min(15, freeze_s)), ("long timeouts", PATIENT, freeze_s)):
+    for label, tx, seconds in (
+        ("default timeouts", {}, min(15, freeze_s)),
+        ("long timeouts", PATIENT, freeze_s),
+    ):
         lost_mb, pauses_s, grown_mb = freeze(modes, tx, seconds)
         what = f"receiver frozen for {seconds} s, {label}"
         report.add(Bar(f"{what}: lost without an error", lost_mb, at_most=0, unit=" MB"))
@@ -214,7 +295,10 @@ def measure(report, freeze_s):
             time.sleep(4)
             delay_s = statistics.median(cluster.call("a", "ping", "b", 8) for _ in range(3))
             shell("tc -n a qdisc del dev wan root")
-        what = f"urgent message at 1 Mbit/s behind a 2 s buffer, {label} socket buffer (8 s is the timeout)"
+        what = (
+            f"urgent message at 1 Mbit/s behind a 2 s buffer, {label} socket buffer (8 s is the "
+            "timeout)"
+        )
         report.add(Bar(what, delay_s, at_most=1, unit=" s"))
     with Cluster(modes) as cluster:
         cluster.call("x", "stream", "y", 100, CHUNK, 0.03)
@@ -225,7 +309,14 @@ def measure(report, freeze_s):
         begin_s = time.monotonic()
         while cluster.call("x", "ping", "y", 0.2) == 0.2 and time.monotonic() < begin_s + 30:
             pass
-        report.add(Bar("router restart: reconnected after", time.monotonic() - begin_s, at_most=10, unit=" s"))
+        report.add(
+            Bar(
+                "router restart: reconnected after",
+                time.monotonic() - begin_s,
+                at_most=10,
+                unit=" s",
+            )
+        )
         time.sleep(3)
         lost_mb = (cluster.call("x", "counts")["y"] - cluster.call("y", "counts")["arrived"]) / 1e6
         report.add(Bar("router restart: lost without an error", lost_mb, at_most=0, unit=" MB"))
@@ -233,7 +324,14 @@ def measure(report, freeze_s):
         cluster.call("a", "stream", "b", 1000, 4 * 10**6)
         time.sleep(3)
         rate = cluster.call("b", "counts")["arrived"] / 3e6
-        report.add(Bar("messages of 4 MB, with a busy Python thread in the receiver", rate, at_least=250, unit=" MB/s"))
+        report.add(
+            Bar(
+                "messages of 4 MB, with a busy Python thread in the receiver",
+                rate,
+                at_least=250,
+                unit=" MB/s",
+            )
+        )
 
 
 def main():
@@ -248,13 +346,20 @@ def main():
 
     arguments = make_parser("zenoh_trial", __doc__).parse_args()
     if os.getpid() != 1:  # the namespaces and all processes in them end with this one
-        os.execvp("unshare", ["unshare", "-nmpf", "--mount-proc", "--kill-child", sys.executable, *sys.argv])
-    report = Report("zenoh_trial", run_card({"zenoh": version("eclipse-zenoh"), "quick": arguments.quick}, []))
+        os.execvp(
+            "unshare",
+            ["unshare", "-nmpf", "--mount-proc", "--kill-child", sys.executable, *sys.argv],
+        )
+    report = Report(
+        "zenoh_trial", run_card({"zenoh": version("eclipse-zenoh"), "quick": arguments.quick}, [])
+    )
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         build_network()
         write_certificates(os.urandom(32))
         measure(report, 8 if arguments.quick else 60)
-    report.notes.append(f"The load average of the machine was {os.getloadavg()[1]:.0f}. Throughput suffers above 2.")
+    report.notes.append(
+        f"The load average of the machine was {os.getloadavg()[1]:.0f}. Throughput suffers above 2."
+    )
     return report.finish(result_path("zenoh_trial", arguments))
 
 

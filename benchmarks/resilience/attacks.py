@@ -1,9 +1,10 @@
 """Attacks training runs from an unauthenticated client, and floods one.
 
-Three real ranks train with `ad_psgd`, so the store, the point-to-point transport and Gloo all have open ports. A second
-run is elastic and encrypted, so the lighthouse with its relay and every rank's listener have. A local client without
-the secret attacks each port with random bytes, ZeroMQ handshakes, oversized, truncated and replayed messages, and idle
-connections. No attempt may succeed, the runs must finish, and their memory must stay bounded. Finally, all ports of an
+Three real ranks train with `ad_psgd`, so the store, the point-to-point transport and Gloo all have
+open ports. A second run is elastic and encrypted, so the lighthouse with its relay and every rank's
+listener have. A local client without the secret attacks each port with random bytes, ZeroMQ
+handshakes, oversized, truncated and replayed messages, and idle connections. No attempt may
+succeed, the runs must finish, and their memory must stay bounded. Finally, all ports of an
 unprivileged elastic run are flooded, which must evict no member.
 
     python benchmarks/resilience/attacks.py            1,000 attempts and a flood of 30 s, about three minutes
@@ -48,17 +49,23 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47)
 """The first bytes of a ZeroMQ CURVE handshake."""
 WAIT_S = 0.05
 FLOOD_CONNECTIONS = 900
-"""The connections that a flood holds open, which fit within the usual limit of 1,024 file descriptors."""
+"""The connections that a flood holds open, which fit within the usual limit of 1,024 file
+descriptors."""
 
 Address = tuple[str, int]
 
 
 def raw_attack(*chunks: bytes, pause_s: float = 0.0) -> Callable[[Address], bool]:
-    """Returns an attack that sends `chunks` over TCP and reports whether ZeroMQ accepted it with READY."""
+    """Returns an attack that sends `chunks` over TCP and reports whether ZeroMQ accepted it with
+    READY.
+    """
 
     def attempt(endpoint: Address) -> bool:
         response = b""
-        with contextlib.suppress(OSError), socket.create_connection(endpoint, timeout=WAIT_S) as connection:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection(endpoint, timeout=WAIT_S) as connection,
+        ):
             for chunk in chunks:
                 connection.sendall(chunk)
                 time.sleep(pause_s)
@@ -70,7 +77,9 @@ def raw_attack(*chunks: bytes, pause_s: float = 0.0) -> Callable[[Address], bool
 
 
 def zeromq_attack(secret: Secret | None) -> Callable[[Address], bool]:
-    """Returns an attack that attempts a ZeroMQ write with `secret` and reports whether the handshake succeeded."""
+    """Returns an attack that attempts a ZeroMQ write with `secret` and reports whether the
+    handshake succeeded.
+    """
 
     def attempt(endpoint: Address) -> bool:
         with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
@@ -79,7 +88,9 @@ def zeromq_attack(secret: Secret | None) -> Callable[[Address], bool]:
                 configure_client(dealer, secret)
             events = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
             dealer.connect(f"tcp://{endpoint[0]}:{endpoint[1]}")
-            dealer.send_multipart([REQUEST_HEADER.pack(os.urandom(16), 1000), b"set", b"attacker", b"was here"])
+            dealer.send_multipart(
+                [REQUEST_HEADER.pack(os.urandom(16), 1000), b"set", b"attacker", b"was here"]
+            )
             is_accepted = bool(events.poll(int(1000 * WAIT_S)))
             dealer.disable_monitor()
             events.close(0)
@@ -89,7 +100,9 @@ def zeromq_attack(secret: Secret | None) -> Callable[[Address], bool]:
 
 
 def relay_attack(secret: Secret | None) -> Callable[[Address], bool]:
-    """Returns an attack that sends a packet for another process with `secret` and reports whether anything replied."""
+    """Returns an attack that sends a packet for another process with `secret` and reports whether
+    anything replied.
+    """
 
     def attempt(endpoint: Address) -> bool:
         with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
@@ -97,7 +110,9 @@ def relay_attack(secret: Secret | None) -> Callable[[Address], bool]:
             if secret is not None:
                 configure_client(dealer, secret)
             dealer.connect(f"tcp://{endpoint[0]}:{endpoint[1]}")
-            dealer.send_multipart([ENVELOPE.pack(DATA, os.urandom(8), os.urandom(8)), os.urandom(1000)])
+            dealer.send_multipart(
+                [ENVELOPE.pack(DATA, os.urandom(8), os.urandom(8)), os.urandom(1000)]
+            )
             return bool(dealer.poll(int(1000 * WAIT_S)))
 
     return attempt
@@ -109,7 +124,9 @@ ATTEMPTS: dict[str, Callable[[Address], bool]] = {
     "truncates the handshake": raw_attack(GREETING[:30]),
     "announces an exabyte": raw_attack(GREETING, b"\x06" + struct.pack(">Q", 2**60), b"x" * 65536),
     "sends slowly": raw_attack(*(GREETING[i : i + 1] for i in range(5)), pause_s=0.02),
-    "impersonates a Gloo rank": raw_attack(struct.pack("q", 0), struct.pack("6Q", 112, 0, 0, 0, 64, 0) + bytes(64)),
+    "impersonates a Gloo rank": raw_attack(
+        struct.pack("q", 0), struct.pack("6Q", 112, 0, 0, 0, 64, 0) + bytes(64)
+    ),
     "writes without a key": zeromq_attack(None),
     "writes with a wrong key": zeromq_attack(Secret("a guess that is long enough")),
     "uses the relay without a key": relay_attack(None),
@@ -145,7 +162,11 @@ def listening_addresses(run: psutil.Process) -> list[Address]:
     addresses = set()
     for process in (run, *run.children(recursive=True)):
         with contextlib.suppress(psutil.Error):
-            addresses |= {c.laddr[:2] for c in process.net_connections("tcp") if c.status == psutil.CONN_LISTEN}
+            addresses |= {
+                c.laddr[:2]
+                for c in process.net_connections("tcp")
+                if c.status == psutil.CONN_LISTEN
+            }
     return sorted(addresses)
 
 
@@ -190,8 +211,12 @@ def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
     return successes
 
 
-def attack_run(options: Sequence[str], transport: str, ports: int, attempts: int, seconds: int) -> dict[str, Any]:
-    """Starts `lasgd train` with three ranks, waits until it has `ports` open, attacks it, and returns the figures."""
+def attack_run(
+    options: Sequence[str], transport: str, ports: int, attempts: int, seconds: int
+) -> dict[str, Any]:
+    """Starts `lasgd train` with three ranks, waits until it has `ports` open, attacks it, and
+    returns the figures.
+    """
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder, "run")
         command = [
@@ -218,15 +243,23 @@ def attack_run(options: Sequence[str], transport: str, ports: int, attempts: int
             time.sleep(2.0)
             before_mb, begin_s = max_rss_mb(run), time.monotonic()
             successes = attack(run, attempts)
-            figures = {"attack, s": time.monotonic() - begin_s, "growth, MB": max_rss_mb(run) - before_mb}
+            figures = {
+                "attack, s": time.monotonic() - begin_s,
+                "growth, MB": max_rss_mb(run) - before_mb,
+            }
             has_finished = launcher.poll() is None and launcher.wait(600) == 0
-        return figures | {"got in": successes, "finished": has_finished and read_run(out).status == "finished"}
+        return figures | {
+            "got in": successes,
+            "finished": has_finished and read_run(out).status == "finished",
+        }
 
 
 def flood(endpoints: Sequence[Address], seconds: float, watch: Callable[[], None]) -> int:
-    """Opens connections as fast as possible, calls `watch` after every hundred, and returns how many it has opened.
+    """Opens connections as fast as possible, calls `watch` after every hundred, and returns how
+    many it has opened.
 
-    They are idle, stop within the handshake or send random bytes, and come from the ranks' address and seven others.
+    They are idle, stop within the handshake or send random bytes, and come from the ranks' address
+    and seven others.
     """
     held, choices, end_s = deque[socket.socket](), random.Random(0), time.monotonic() + seconds
     payloads = (b"", GREETING, os.urandom(4096))
@@ -235,7 +268,8 @@ def flood(endpoints: Sequence[Address], seconds: float, watch: Callable[[], None
             break
         held.append(connection := socket.socket())
         connection.setblocking(False)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # frees the port at once
+        # frees the port at once
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with contextlib.suppress(OSError):
             connection.bind((f"127.0.0.{choices.randint(1, 8)}", 0))
             connection.connect_ex(choices.choice(endpoints))
@@ -255,9 +289,14 @@ def flood_run(seconds: float) -> dict[str, Any]:
         run.start_lighthouse(is_new=True)
         with sleeping_ranks(run, 3, Workload(100_000, config={"transport": "zeromq"})) as ranks:
             begin_s = ranks.wait_started()
-            processes = [psutil.Process(process.pid) for process in (run.lighthouse, *run.processes)]
-            endpoints, descriptors = [address for each in processes for address in listening_addresses(each)], []
-            count = flood(endpoints, seconds, lambda: descriptors.extend(each.num_fds() for each in processes))
+            processes = [
+                psutil.Process(process.pid) for process in (run.lighthouse, *run.processes)
+            ]
+            endpoints = [address for each in processes for address in listening_addresses(each)]
+            descriptors = []
+            count = flood(
+                endpoints, seconds, lambda: descriptors.extend(each.num_fds() for each in processes)
+            )
             gap_s = ranks.longest_gap_s("round", ranks.indices, begin_s)
             ranks.wait_averaging(ranks.indices, time.monotonic())
             return {
@@ -274,22 +313,34 @@ def main() -> int:
     arguments = make_parser("attacks", __doc__).parse_args()
     attempts, seconds, flood_s = (72, 20, 5) if arguments.quick else (1000, 90, 30)
     with ThreadPoolExecutor() as threads:
-        static = threads.submit(attack_run, ["--algorithm", "ad_psgd"], "gloo", 1 + 3 * 2, attempts // 2, seconds)
+        static = threads.submit(
+            attack_run, ["--algorithm", "ad_psgd"], "gloo", 1 + 3 * 2, attempts // 2, seconds
+        )
         elastic = threads.submit(attack_run, ["--elastic"], "zeromq", 1 + 3, attempts // 2, seconds)
     runs = {"static": static.result(), "elastic": elastic.result()}
     flooded = flood_run(flood_s)
     settings = {"attempts": attempts, "seconds": seconds, "flood_s": flood_s}
-    report = Report("attacks", run_card(settings, [arguments.seed]), figures=runs | {"flood": flooded})
-    report.add(Bar("successful attacks", sum(sum(run["got in"].values()) for run in runs.values()), at_most=0))
+    report = Report(
+        "attacks", run_card(settings, [arguments.seed]), figures=runs | {"flood": flooded}
+    )
+    report.add(
+        Bar(
+            "successful attacks",
+            sum(sum(run["got in"].values()) for run in runs.values()),
+            at_most=0,
+        )
+    )
     report.add(Bar("both runs finished normally", all(run["finished"] for run in runs.values())))
     growth_mb = max(run["growth, MB"] for run in runs.values())
     report.add(Bar("memory growth of the largest process, MB", growth_mb, at_most=100))
     report.add(Bar("membership changes during a flood", flooded["membership changes"], at_most=0))
-    report.add(Bar("the flooded run finishes with the same model on all ranks", flooded["identical"]))
+    report.add(
+        Bar("the flooded run finishes with the same model on all ranks", flooded["identical"])
+    )
     report.notes.append(
-        f"The flood opened {flooded['connections']:,} connections to {flooded['ports']} ports. The longest time "
-        f"without a round was {flooded['longest time without a round, s']:.1f} s, and no process had more than "
-        f"{flooded['most file descriptors']} open file descriptors."
+        f"The flood opened {flooded['connections']:,} connections to {flooded['ports']} ports. The "
+        f"longest time without a round was {flooded['longest time without a round, s']:.1f} s, and "
+        f"no process had more than {flooded['most file descriptors']} open file descriptors."
     )
     return report.finish(result_path("attacks", arguments))
 

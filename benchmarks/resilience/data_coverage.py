@@ -1,8 +1,9 @@
 """Which samples does one epoch of an own loop see, with unequal ranks, kills and resumes?
 
-Every rank is a real process with its own run folder and runs the same script: `lasgd.attach(run=...)` with an
-ElasticSampler. A step sleeps for 10 ms, or 40 ms on a straggler. Each rank logs the samples of every step. After all
-ranks were killed, only the steps up to the checkpoint count, because the model has lost the later ones.
+Every rank is a real process with its own run folder and runs the same script:
+`lasgd.attach(run=...)` with an ElasticSampler. A step sleeps for 10 ms, or 40 ms on a straggler.
+Each rank logs the samples of every step. After all ranks were killed, only the steps up to the
+checkpoint count, because the model has lost the later ones.
 """
 
 from __future__ import annotations
@@ -51,10 +52,17 @@ def train(folder: Path, machine: Machine, samples: int, seed: int) -> None:
     data, model, last_step_s = torch.arange(samples), torch.nn.Linear(8, 8), None
     optimizer = torch.optim.AdamW(model.parameters())
     sampler = lasgd.ElasticSampler(data, seed=seed)
-    loader = torch.utils.data.DataLoader(data, machine.batch_size, sampler=sampler, num_workers=machine.workers)
-    options = {"run": folder / machine.name, "config": lasgd.AveragingConfig(transport=SlowTransport, wire="fp32")}
+    loader = torch.utils.data.DataLoader(
+        data, machine.batch_size, sampler=sampler, num_workers=machine.workers
+    )
+    options = {
+        "run": folder / machine.name,
+        "config": lasgd.AveragingConfig(transport=SlowTransport, wire="fp32"),
+    }
     with (
-        lasgd.attach(model, optimizer, samples=samples, batch_size=machine.batch_size, **options) as averaging,
+        lasgd.attach(
+            model, optimizer, samples=samples, batch_size=machine.batch_size, **options
+        ) as averaging,
         open(folder / f"{machine.name}.log", "a", buffering=1) as log,
     ):
         resumed = averaging.state_dict(buffers=False)["position"].get("trained", [])
@@ -81,7 +89,10 @@ class Trial:
     seed: int
 
     def start(self, ranks: RankProcesses, machines: Sequence[Machine]) -> list[Any]:
-        return [ranks.start(train, self.folder, machine, self.samples, self.seed) for machine in machines]
+        return [
+            ranks.start(train, self.folder, machine, self.samples, self.seed)
+            for machine in machines
+        ]
 
     def run(self, machines: Sequence[Machine], is_elastic: bool = False) -> None:
         with launch(self.context, len(machines), is_elastic) as ranks:
@@ -99,14 +110,21 @@ class Trial:
         ranks.wait_until(lambda: time.sleep(0.05) or self.seen().total() >= fraction * self.samples)
 
     def figures(self, before: Counter[int] | None = None) -> dict[str, Any]:
-        """Returns the coverage of the logged steps. Of those `before` a restart, the ones in the checkpoint count."""
+        """Returns the coverage of the logged steps.
+
+        Of those `before` a restart, the ones in the checkpoint count.
+        """
         import torch
 
         seen = self.seen()
         if before is not None:
-            order = torch.randperm(self.samples, generator=torch.Generator().manual_seed(self.seed)).tolist()
+            order = torch.randperm(
+                self.samples, generator=torch.Generator().manual_seed(self.seed)
+            ).tolist()
             ranges = next(line["resumed"] for line in self.lines() if isinstance(line, dict))
-            seen += Counter({number: before[number] for begin, end in ranges for number in order[begin:end]})
+            seen += Counter(
+                {number: before[number] for begin, end in ranges for number in order[begin:end]}
+            )
         timings = [line for line in self.lines() if isinstance(line, dict) and "run_s" in line]
         return {
             "distinct": len(seen) / self.samples,
@@ -137,7 +155,10 @@ def kill_all(after: str, is_elastic: bool = False) -> Callable[[Trial], dict[str
         shutil.rmtree(trial.folder / "a")
         for path in trial.folder.glob("*.log"):
             path.unlink()
-        trial.run([Machine(name, batch_size=4 + 2 * index) for index, name in enumerate(after)], is_elastic)
+        trial.run(
+            [Machine(name, batch_size=4 + 2 * index) for index, name in enumerate(after)],
+            is_elastic,
+        )
         return trial.figures(before) | {"resumed": 1 - trial.seen().total() / trial.samples}
 
     return scenario
@@ -164,8 +185,12 @@ def kill_one(trial: Trial) -> dict[str, Any]:
 
 SCENARIOS: dict[str, Callable[[Trial], dict[str, Any]]] = {
     "4x straggler": unequal(Machine("a"), Machine("b", slowdown=4)),
-    "batch sizes 16, 8 and 4, with workers": unequal(*(Machine(str(size), size, workers=1) for size in (16, 8, 4))),
-    "4x straggler, rounds of 10 steps": unequal(Machine("a", round_s=0.1), Machine("b", slowdown=4, round_s=0.1)),
+    "batch sizes 16, 8 and 4, with workers": unequal(
+        *(Machine(str(size), size, workers=1) for size in (16, 8, 4))
+    ),
+    "4x straggler, rounds of 10 steps": unequal(
+        Machine("a", round_s=0.1), Machine("b", slowdown=4, round_s=0.1)
+    ),
     "2 ranks killed, 3 resume": kill_all("abc"),
     "2 ranks killed, 1 resumes": kill_all("b"),
     "2 elastic ranks killed, 3 resume": kill_all("abc", is_elastic=True),
@@ -182,22 +207,47 @@ def measure(scenario: str, seed: int, context: Any, samples: int = SAMPLES) -> d
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark and returns the exit code."""
     arguments = make_parser("data_coverage", __doc__).parse_args(argv)
-    seeds, context = range(arguments.seed, arguments.seed + (1 if arguments.quick else 3)), fork_server()
+    seeds = range(arguments.seed, arguments.seed + (1 if arguments.quick else 3))
+    context = fork_server()
     settings = {"quick": arguments.quick, "samples": SAMPLES, "step_s": STEP_S}
     report = Report("data_coverage", run_card(settings, seeds))
     for scenario in SCENARIOS:
         runs = report.figures[scenario] = [measure(scenario, seed, context) for seed in seeds]
         print(f"    {scenario}: {runs}", flush=True)
-        report.add(Bar(f"{scenario}: distinct samples", 100 * min(r["distinct"] for r in runs), 99, unit="%"))
-        for name, what, at_most in (("repeats", "repeated samples", 2), ("waited", "time waited", 1)):
-            report.add(Bar(f"{scenario}: {what}", 100 * max(r[name] for r in runs), at_most=at_most, unit="%"))
+        report.add(
+            Bar(
+                f"{scenario}: distinct samples",
+                100 * min(r["distinct"] for r in runs),
+                99,
+                unit="%",
+            )
+        )
+        for name, what, at_most in (
+            ("repeats", "repeated samples", 2),
+            ("waited", "time waited", 1),
+        ):
+            report.add(
+                Bar(
+                    f"{scenario}: {what}",
+                    100 * max(r[name] for r in runs),
+                    at_most=at_most,
+                    unit="%",
+                )
+            )
         if "other_repeats" in runs[0]:
             others = max(run["other_repeats"] for run in runs)
-            report.add(Bar(f"{scenario}: repeats outside the killed rank's last 10 steps", others, at_most=0))
+            report.add(
+                Bar(
+                    f"{scenario}: repeats outside the killed rank's last 10 steps",
+                    others,
+                    at_most=0,
+                )
+            )
     idle_s = max(run["idle_at_end_s"] for runs in report.figures.values() for run in runs)
     report.notes.append(
-        f"Each figure is the worst of {len(seeds)} runs. The time waited excludes the end of the run, where a rank is "
-        f"idle between its last step and the round that ends the run, for at most {idle_s:.2f} s here."
+        f"Each figure is the worst of {len(seeds)} runs. The time waited excludes the end of the "
+        "run, where a rank is idle between its last step and the round that ends the run, for at "
+        f"most {idle_s:.2f} s here."
     )
     return report.finish(result_path("data_coverage", arguments))
 

@@ -1,8 +1,10 @@
-"""Fuzzes every decoder of bytes from other processes with atheris, which is guided by the coverage of lasgd's code.
+"""Fuzzes every decoder of bytes from other processes with atheris, which is guided by the coverage
+of lasgd's code.
 
-An input fails if it raises anything but a LasgdError, breaks an assertion of its target in benchmarks/decoders, or
-exceeds the limits of time and memory. It is then saved in benchmarks/decoders/found, where the tests replay it.
-Decoders run one after the other. Their results are added to the stored ones, so a measurement can be made in parts.
+An input fails if it raises anything but a LasgdError, breaks an assertion of its target in
+benchmarks/decoders, or exceeds the limits of time and memory. It is then saved in
+benchmarks/decoders/found, where the tests replay it. Decoders run one after the other. Their
+results are added to the stored ones, so a measurement can be made in parts.
 
     python benchmarks/resilience/fuzz.py                          a million inputs per decoder
     python benchmarks/resilience/fuzz.py --decoders packets       only that decoder
@@ -28,8 +30,11 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-# The excluded modules only copy and format values. Their coverage would guide nothing, and would cost time.
-with atheris.instrument_imports(include=["lasgd"], exclude=["lasgd.library.common.protocol", "lasgd.library.common.errors"]):
+# The excluded modules only copy and format values. Their coverage would guide nothing, and would
+# cost time.
+with atheris.instrument_imports(
+    include=["lasgd"], exclude=["lasgd.library.common.protocol", "lasgd.library.common.errors"]
+):
     from decoders import TARGETS
     from decoders.target import FOUND, Target, mutate
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -37,13 +42,17 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 INPUTS, QUICK_INPUTS = 1_000_000, 500
 MAX_INPUT_BYTES, MAX_GROWTH_BYTES = 4096, 2**29
 INPUTS_PER_PROCESS = 100_000
-"""atheris 3.0 never frees the result of a comparison, which may be a tensor. So new processes continue the corpus."""
+"""atheris 3.0 never frees the result of a comparison, which may be a tensor. So new processes
+continue the corpus."""
 TIMEOUT_S = 30
-"""The limit for one input, which normally takes under a millisecond. It allows for a very busy machine."""
+"""The limit for one input, which normally takes under a millisecond. It allows for a very busy
+machine."""
 
 
 def mutate_input(data: bytes, max_size: int, seed: int) -> bytes:
-    """Applies libFuzzer's mutations of bytes, or equally often one that keeps the structure of the input."""
+    """Applies libFuzzer's mutations of bytes, or equally often one that keeps the structure of the
+    input.
+    """
     if seed % 2:
         return atheris.Mutate(data, max_size)
     return mutate(data, random.Random(seed))[:max_size]
@@ -61,7 +70,11 @@ def run_libfuzzer(target: Target, inputs: int, seed: int, scratch: Path) -> None
     for index, data in enumerate([*target.seeds(), *target.found()]):
         (corpus / f"seed-{index}").write_bytes(data)
     options = {"runs": inputs, "seed": seed + 1, "max_len": MAX_INPUT_BYTES, "timeout": TIMEOUT_S}
-    options |= {"artifact_prefix": FOUND / f"{target.name}-", "print_final_stats": 1, "report_slow_units": TIMEOUT_S}
+    options |= {
+        "artifact_prefix": FOUND / f"{target.name}-",
+        "print_final_stats": 1,
+        "report_slow_units": TIMEOUT_S,
+    }
     flags = [f"-{option}={value}" for option, value in options.items()]
     with target.running() as run:
         # A limit of the address space also catches allocations that are never written to.
@@ -73,12 +86,17 @@ def run_libfuzzer(target: Target, inputs: int, seed: int, scratch: Path) -> None
 
 
 def fuzz(target: Target, inputs: int, seed: int) -> dict[str, Any]:
-    """Fuzzes one target in forked processes, and returns its figures. Prints the end of the log after a failure."""
+    """Fuzzes one target in forked processes, and returns its figures.
+
+    Prints the end of the log after a failure.
+    """
     with tempfile.TemporaryDirectory() as scratch:
         before, has_failed = os.times(), False
         for done in range(0, inputs, INPUTS_PER_PROCESS):
             arguments = (target, min(INPUTS_PER_PROCESS, inputs - done), seed + done, Path(scratch))
-            process = multiprocessing.get_context("fork").Process(target=run_libfuzzer, args=arguments)
+            process = multiprocessing.get_context("fork").Process(
+                target=run_libfuzzer, args=arguments
+            )
             process.start()
             process.join()
             if has_failed := process.exitcode != 0:
@@ -86,8 +104,11 @@ def fuzz(target: Target, inputs: int, seed: int) -> dict[str, Any]:
         after, log = os.times(), Path(scratch, "log").read_text(errors="replace")
     if has_failed:
         print(log[-3000:])
-    executed, edges = re.findall(r"number_of_executed_units: (\d+)", log), re.findall(r"cov: (\d+)", log)
-    cpu_s = after.children_user + after.children_system - before.children_user - before.children_system
+    executed = re.findall(r"number_of_executed_units: (\d+)", log)
+    edges = re.findall(r"cov: (\d+)", log)
+    cpu_s = (
+        after.children_user + after.children_system - before.children_user - before.children_system
+    )
     return {
         "inputs": sum(map(int, executed)),
         "failed": has_failed,
@@ -97,26 +118,43 @@ def fuzz(target: Target, inputs: int, seed: int) -> dict[str, Any]:
 
 
 def bars(figures: dict[str, Any], is_quick: bool) -> list[Bar]:
-    result = [Bar("decoders with a failing input", sum(each["failed"] for each in figures.values()), at_most=0)]
+    result = [
+        Bar(
+            "decoders with a failing input",
+            sum(each["failed"] for each in figures.values()),
+            at_most=0,
+        )
+    ]
     for name in TARGETS:
         count = figures[name]["inputs"] if name in figures else None
-        result.append(Bar(f"inputs of `{name}`", count, at_least=QUICK_INPUTS if is_quick else INPUTS))
+        result.append(
+            Bar(f"inputs of `{name}`", count, at_least=QUICK_INPUTS if is_quick else INPUTS)
+        )
     return result
 
 
 def main() -> int:
     parser = make_parser("fuzz", __doc__)
-    parser.add_argument("--decoders", nargs="+", choices=TARGETS, default=TARGETS, metavar="NAME", help="default: all")
+    parser.add_argument(
+        "--decoders",
+        nargs="+",
+        choices=TARGETS,
+        default=TARGETS,
+        metavar="NAME",
+        help="default: all",
+    )
     parser.add_argument("--inputs", type=int, default=INPUTS, help="inputs per decoder")
     arguments = parser.parse_args()
-    inputs, path = QUICK_INPUTS if arguments.quick else arguments.inputs, result_path("fuzz", arguments)
+    inputs = QUICK_INPUTS if arguments.quick else arguments.inputs
+    path = result_path("fuzz", arguments)
     settings = {"inputs": inputs, "timeout_s": TIMEOUT_S, "max_growth_bytes": MAX_GROWTH_BYTES}
     card = run_card(settings, [arguments.seed])
     figures: dict[str, Any] = {}
     for name in arguments.decoders:
         outcome = fuzz(TARGETS[name], inputs, arguments.seed) | {"commit": card["commit"]}
         print(f"{name}: {outcome}", flush=True)
-        if path is not None and path.exists():  # another part of the measurement may be running at the same time
+        # another part of the measurement may be running at the same time
+        if path is not None and path.exists():
             figures = json.loads(path.read_text())["figures"]
         figures[name] = outcome
         if path is not None:  # so that an interrupted measurement keeps what it has

@@ -1,8 +1,8 @@
 """Measures how membership changes affect the remaining ranks of an elastic run.
 
-Four real ranks take local steps of 100 ms. One is killed, another joins, one is suspended for several seconds, and the
-lighthouse is restarted. Every rank records when its steps and rounds end. A second run measures the time to join with a
-model of 25 million parameters.
+Four real ranks take local steps of 100 ms. One is killed, another joins, one is suspended for
+several seconds, and the lighthouse is restarted. Every rank records when its steps and rounds end.
+A second run measures the time to join with a model of 25 million parameters.
 
     python benchmarks/resilience/members.py            three repetitions, about 4 minutes
     python benchmarks/resilience/members.py --quick    smoke test
@@ -51,7 +51,9 @@ class RankTimestamps:
     model: str
 
     def gap_s(self, begin_s: float, end_s: float) -> float:
-        """Returns the longest interval without a completed round that starts between `begin_s` and `end_s`."""
+        """Returns the longest interval without a completed round that starts between `begin_s` and
+        `end_s`.
+        """
         times = [begin_s, *(at for at in self.rounds_s if begin_s < at)]
         return max(after - before for before, after in pairwise(times) if before < end_s)
 
@@ -68,7 +70,9 @@ def train(folder: str, name: str, environment: dict[str, str], parameters: int) 
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     called_s, rounds_s, steps_s = time.monotonic(), [], []
     averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1)
-    averaging.on_record(lambda kind, begin_s, end_s: rounds_s.append(end_s) if kind == "round" else None)
+    averaging.on_record(
+        lambda kind, begin_s, end_s: rounds_s.append(end_s) if kind == "round" else None
+    )
     began_s = time.monotonic()
     x, stop_file = torch.randn(1, 100), Path(folder, "stop")
     while not (averaging.finished or stop_file.exists()):
@@ -83,7 +87,9 @@ def train(folder: str, name: str, environment: dict[str, str], parameters: int) 
     warnings.simplefilter("ignore")  # the run deliberately stops before its budget
     averaging.wait_end()
     digest = averaging.replica.layout.content_digest()
-    Path(folder, f"{name}.json").write_text(json.dumps([began_s - called_s, began_s, steps_s, rounds_s, digest]))
+    Path(folder, f"{name}.json").write_text(
+        json.dumps([began_s - called_s, began_s, steps_s, rounds_s, digest])
+    )
     averaging.finish()
 
 
@@ -102,7 +108,9 @@ class ElasticRun:
     def start(self, name: str) -> None:
         """Starts one more rank."""
         environment = self.secret.environment() | {"LASGD_LIGHTHOUSE": self.server.address}
-        process = processes.Process(target=train, args=(str(self.folder), name, environment, self.parameters))
+        process = processes.Process(
+            target=train, args=(str(self.folder), name, environment, self.parameters)
+        )
         process.start()
         self.rank_processes[name] = process
 
@@ -126,7 +134,10 @@ class ElasticRun:
             process.join(60)
             process.kill()
         self.server.close()
-        return [RankTimestamps(*json.loads((self.folder / f"{name}.json").read_text())) for name in names]
+        return [
+            RankTimestamps(*json.loads((self.folder / f"{name}.json").read_text()))
+            for name in names
+        ]
 
 
 def measure_events() -> dict[str, float]:
@@ -163,7 +174,9 @@ def measure_events() -> dict[str, float]:
         "without averages after a hang, s": gap_s(stopped_s, stopped_s + HANG_S),
         "without averages when it is back, s": gap_s(back_s, back_s + 2),
         "without averages when a rank joins, s": gap_s(joined_s - 2, joined_s + 0.5),
-        "without averages when the lighthouse is started again, s": gap_s(closed_s, closed_s + 2 * PAUSE_S - 1),
+        "without averages when the lighthouse is started again, s": gap_s(
+            closed_s, closed_s + 2 * PAUSE_S - 1
+        ),
         "usually without averages, s": gap_s(killed_s - 3, killed_s - 0.5),
         "identical": float(len({rank.model for rank in (*survivors, joiner, stopped)}) == 1),
     }
@@ -187,12 +200,24 @@ def main() -> int:
     results = [measure_events() for _ in range(repeats)]
     large = [measure_join(SMALL if arguments.quick else LARGE) for _ in range(repeats)]
     figures = {name: spread([result[name] for result in results]) for name in results[0]}
-    report = Report("members", run_card({"step_s": STEP_S, "ranks": 4, "repeats": repeats}, [arguments.seed]))
-    report.figures = figures | {"joining with 25 M parameters, s": spread([result["attach, s"] for result in large])}
+    report = Report(
+        "members", run_card({"step_s": STEP_S, "ranks": 4, "repeats": repeats}, [arguments.seed])
+    )
+    report.figures = figures | {
+        "joining with 25 M parameters, s": spread([result["attach, s"] for result in large])
+    }
 
     def bar(what: str, name: str, at_most: float) -> None:
         values = report.figures[name]
-        report.add(Bar(what, values["median"], at_most=at_most, unit=" s", value_range=(values["min"], values["max"])))
+        report.add(
+            Bar(
+                what,
+                values["median"],
+                at_most=at_most,
+                unit=" s",
+                value_range=(values["min"], values["max"]),
+            )
+        )
 
     bar("longest step of a survivor, of 0.1 s", "longest step, s", STEP_S + 0.1)
     bar("averages resume after a kill", "without averages after a kill, s", 2.0)
@@ -201,9 +226,17 @@ def main() -> int:
     cost_s = figures["without averages when a rank joins, s"]["median"] - usual_s
     report.add(Bar("averaging pause when a rank joins", cost_s, at_most=0.2, unit=" s"))
     bar("time to join with 25 M parameters", "joining with 25 M parameters, s", 5.0)
-    missed_s = figures["without averages when the lighthouse is started again, s"]["median"] - usual_s
-    report.add(Bar("averaging pause when the lighthouse restarts", missed_s, at_most=0.2, unit=" s"))
-    report.add(Bar("all final members have the same model", all(e["identical"] for e in (*results, *large))))
+    missed_s = (
+        figures["without averages when the lighthouse is started again, s"]["median"] - usual_s
+    )
+    report.add(
+        Bar("averaging pause when the lighthouse restarts", missed_s, at_most=0.2, unit=" s")
+    )
+    report.add(
+        Bar(
+            "all final members have the same model", all(e["identical"] for e in (*results, *large))
+        )
+    )
     return report.finish(result_path("members", arguments))
 
 

@@ -1,15 +1,16 @@
 """Do the invariants of an elastic run hold under random faults?
 
-Each seed determines a cluster, the settings of a run, and up to four faults: kills, crashes and restarts of machines,
-freezes, partitions in one or both directions, joins, graceful leaves and full disks. The invariants are listed in
-shared/faults/invariants.py.
+Each seed determines a cluster, the settings of a run, and up to four faults: kills, crashes and
+restarts of machines, freezes, partitions in one or both directions, joins, graceful leaves and full
+disks. The invariants are listed in shared/faults/invariants.py.
 
     python benchmarks/resilience/random_faults.py                      10,000 seeds in virtual time
     python benchmarks/resilience/random_faults.py --real               50 runs of real processes, without partitions
     python benchmarks/resilience/random_faults.py --replay 17          prints every event of one seed
     python benchmarks/resilience/random_faults.py --replay 17 --defect majority-wins
 
-The runs in virtual time also put each of three former defects back, and report the first seed that detects it.
+The runs in virtual time also put each of three former defects back, and report the first seed that
+detects it.
 """
 
 from __future__ import annotations
@@ -63,7 +64,9 @@ def run_processes(seed: int) -> Outcome:
 
 
 def summarize(seed: int, is_real: bool = False, defect: str | None = None) -> dict[str, Any]:
-    """Runs a seed, and returns its violation, if any, and how often each fault and event has occurred."""
+    """Runs a seed, and returns its violation, if any, and how often each fault and event has
+    occurred.
+    """
     outcome = run_processes(seed) if is_real else run_virtual(seed, defect)
     counts = Counter(event.kind for event in outcome.events if event.kind in COUNTED_EVENTS)
     counts["resumed"] = sum(bool(event.details.get("resumed_samples")) for event in outcome.events)
@@ -91,12 +94,28 @@ def check_seeds(report: Report, seeds: range, jobs: int, is_real: bool) -> None:
             violations[summary["seed"]] = summary["violation"]
             print(f"seed {summary['seed']}: {summary['violation']}", flush=True)
         if is_real or done % 100 == 0:
-            print(f"{done:,} of {len(seeds):,} seeds in {time.monotonic() - begin_s:,.0f} s", flush=True)
+            print(
+                f"{done:,} of {len(seeds):,} seeds in {time.monotonic() - begin_s:,.0f} s",
+                flush=True,
+            )
     seconds = time.monotonic() - begin_s
-    report.figures |= {"events": events, "faults": faults, "violations": violations, "seconds": seconds}
-    report.add(Bar(f"violations in {len(seeds):,} runs with {faults.total():,} faults", len(violations), at_most=0))
+    report.figures |= {
+        "events": events,
+        "faults": faults,
+        "violations": violations,
+        "seconds": seconds,
+    }
+    report.add(
+        Bar(
+            f"violations in {len(seeds):,} runs with {faults.total():,} faults",
+            len(violations),
+            at_most=0,
+        )
+    )
     if violations and not is_real:
-        print(f"To see why: python benchmarks/resilience/random_faults.py --replay {min(violations)}")
+        print(
+            f"To see why: python benchmarks/resilience/random_faults.py --replay {min(violations)}"
+        )
 
 
 def check_defects(report: Report, first_seed: int, jobs: int) -> None:
@@ -104,20 +123,35 @@ def check_defects(report: Report, first_seed: int, jobs: int) -> None:
     for defect in DEFECTS:
         with contextlib.closing(summaries(seeds, jobs, defect=defect)) as results:
             detections = (each for each in results if each["violation"])
-            first = next((each for each in detections if each["seed"] not in report.figures["violations"]), None)
+            first = next(
+                (each for each in detections if each["seed"] not in report.figures["violations"]),
+                None,
+            )
         report.figures[defect] = first and {"seed": first["seed"], "violation": first["violation"]}
         report.add(Bar(f"the defect `{defect}` is detected", first is not None))
         if first is not None:
-            report.notes.append(f"With `{defect}`, seed {first['seed']} is the first to fail: {first['violation']}.")
+            report.notes.append(
+                f"With `{defect}`, seed {first['seed']} is the first to fail: {first['violation']}."
+            )
 
 
 def main() -> int:
     parser = make_parser("random_faults", __doc__)
-    parser.add_argument("--real", action="store_true", help="use real processes; stores random_faults_real.json")
-    parser.add_argument("--seeds", type=int, help="the number of seeds, from --seed on; default 10,000, or 50 real")
-    parser.add_argument("--jobs", type=int, help="seeds at a time; default one per core, or 1 with --real")
-    parser.add_argument("--replay", type=int, metavar="SEED", help="run one seed and print its events")
-    parser.add_argument("--defect", choices=DEFECTS, help="put a former defect back for --replay, in virtual time")
+    parser.add_argument(
+        "--real", action="store_true", help="use real processes; stores random_faults_real.json"
+    )
+    parser.add_argument(
+        "--seeds", type=int, help="the number of seeds, from --seed on; default 10,000, or 50 real"
+    )
+    parser.add_argument(
+        "--jobs", type=int, help="seeds at a time; default one per core, or 1 with --real"
+    )
+    parser.add_argument(
+        "--replay", type=int, metavar="SEED", help="run one seed and print its events"
+    )
+    parser.add_argument(
+        "--defect", choices=DEFECTS, help="put a former defect back for --replay, in virtual time"
+    )
     arguments = parser.parse_args()
     if arguments.defect and (arguments.replay is None or arguments.real):
         parser.error("--defect needs --replay, without --real")
@@ -131,7 +165,9 @@ def main() -> int:
     name = "random_faults_real" if arguments.real else "random_faults"
     count = arguments.seeds or (QUICK_SEEDS if arguments.quick else SEEDS)[mode]
     jobs = arguments.jobs or (1 if arguments.real or arguments.quick else os.cpu_count() or 1)
-    report = Report(name, run_card({"mode": mode, "seeds": count, "quick": arguments.quick}, [arguments.seed]))
+    report = Report(
+        name, run_card({"mode": mode, "seeds": count, "quick": arguments.quick}, [arguments.seed])
+    )
     check_seeds(report, range(arguments.seed, arguments.seed + count), jobs, arguments.real)
     if not (arguments.real or arguments.quick):
         check_defects(report, arguments.seed, jobs)

@@ -1,7 +1,8 @@
-"""Measures what four ranks send besides their payload, and how long they take to start and end, on very thin links.
+"""Measures what four ranks send besides their payload, and how long they take to start and end, on
+very thin links.
 
-Bytes are counted on the wire, with Ethernet, IP and TCP headers, for the rank and the direction with the most. The
-ranks sleep instead of computing. Requires root.
+Bytes are counted on the wire, with Ethernet, IP and TCP headers, for the rank and the direction
+with the most. The ranks sleep instead of computing. Requires root.
 
     python benchmarks/resilience/thin_links.py                    about 4 minutes, with little CPU load
     python benchmarks/resilience/thin_links.py --only overhead
@@ -42,12 +43,22 @@ def wire_bytes() -> torch.Tensor:
 
 
 def wait_round(group: lasgd.RankGroup, row_bytes: int, number: int) -> float:
-    """Runs a round with a status header in which as much changes as in training. Returns its duration."""
+    """Runs a round with a status header in which as much changes as in training.
+
+    Returns its duration.
+    """
     header, begin_s = torch.zeros(RANKS, HEADER_COLUMNS, dtype=torch.float64), time.monotonic()
     changing = [32 * number, number, random.getrandbits(48), *(random.random() for _ in range(6))]
-    header[group.members.index(group.rank), : len(changing)] = torch.tensor(changing, dtype=torch.float64)
+    header[group.members.index(group.rank), : len(changing)] = torch.tensor(
+        changing, dtype=torch.float64
+    )
     outgoing, incoming, gathered = torch.zeros(3, RANKS, row_bytes, dtype=torch.uint8)
-    return group.wait_scatter_gather(header, [Segment(outgoing, incoming, lambda: incoming[0], gathered)], 60) - begin_s
+    return (
+        group.wait_scatter_gather(
+            header, [Segment(outgoing, incoming, lambda: incoming[0], gathered)], 60
+        )
+        - begin_s
+    )
 
 
 def exchange_rows(barrier: Any, rounds: int, idle_s: float) -> dict[str, float]:
@@ -75,7 +86,10 @@ def train(barrier: Any, training_s: float) -> dict[str, Any]:
     barrier.wait()
     begin_s, before = time.monotonic(), wire_bytes()
     averaging = lasgd.attach(model, optimizer, samples=steps, batch_size=1)
-    figures = {"start_s": time.monotonic() - begin_s, "start_bytes": (wire_bytes() - before).max().item()}
+    figures = {
+        "start_s": time.monotonic() - begin_s,
+        "start_bytes": (wire_bytes() - before).max().item(),
+    }
     generations = set()
     for _ in averaging.batches(range(steps)):
         optimizer.zero_grad()
@@ -85,7 +99,10 @@ def train(barrier: Any, training_s: float) -> dict[str, Any]:
         begin_s, before = time.monotonic(), wire_bytes()
         optimizer.step()
     averaging.finish()
-    figures |= {"end_s": time.monotonic() - begin_s, "end_bytes": (wire_bytes() - before).max().item()}
+    figures |= {
+        "end_s": time.monotonic() - begin_s,
+        "end_bytes": (wire_bytes() - before).max().item(),
+    }
     return figures | {"membership changes": len(generations) - 1}
 
 
@@ -93,10 +110,18 @@ def _store(path: Path, function: Callable[..., Any], *arguments: Any) -> None:
     path.write_text(json.dumps(function(*arguments)))
 
 
-def measure(link: str, is_elastic: bool, function: Callable[..., Any], *arguments: Any) -> dict[str, float]:
-    """Runs `function(barrier, *arguments)` on all ranks, and returns the largest value of each of its figures."""
-    with tempfile.TemporaryDirectory() as folder, emulated_run(link, RANKS, is_elastic=is_elastic) as run:
-        barrier, paths = run._context.Barrier(RANKS), [Path(folder, str(rank)) for rank in range(RANKS)]
+def measure(
+    link: str, is_elastic: bool, function: Callable[..., Any], *arguments: Any
+) -> dict[str, float]:
+    """Runs `function(barrier, *arguments)` on all ranks, and returns the largest value of each of
+    its figures.
+    """
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        emulated_run(link, RANKS, is_elastic=is_elastic) as run,
+    ):
+        barrier = run._context.Barrier(RANKS)
+        paths = [Path(folder, str(rank)) for rank in range(RANKS)]
         for path in paths:
             run.start(_store, path, function, barrier, *arguments)
         run.wait_finished()
@@ -107,22 +132,43 @@ def measure(link: str, is_elastic: bool, function: Callable[..., Any], *argument
 def overhead(report: Report, kind: str, is_quick: bool) -> None:
     """Adds the bytes per round beyond the payload, and the bytes per second without rounds."""
     arguments = (6, 1.0) if is_quick else (ROUNDS, IDLE_S)
-    figures = report.figures[kind] = measure(LINK.format(130), kind == "elastic", exchange_rows, *arguments)
-    report.add(Bar(f"130 kbit/s, {kind}: overhead of a round", figures["overhead"], at_most=1200, unit=" B"))
-    report.add(Bar(f"130 kbit/s, {kind}: traffic without rounds", figures["idle"], at_most=300, unit=" B/s"))
+    figures = report.figures[kind] = measure(
+        LINK.format(130), kind == "elastic", exchange_rows, *arguments
+    )
+    report.add(
+        Bar(
+            f"130 kbit/s, {kind}: overhead of a round", figures["overhead"], at_most=1200, unit=" B"
+        )
+    )
+    report.add(
+        Bar(
+            f"130 kbit/s, {kind}: traffic without rounds", figures["idle"], at_most=300, unit=" B/s"
+        )
+    )
 
 
 def start_and_end(report: Report, kind: str, is_quick: bool) -> None:
     """Adds the time for the start and the end of a run with equal initial weights."""
     for rate, limit_s in list(MAX_START_AND_END_S.items())[: 1 if is_quick else None]:
         name, seconds = f"{rate} kbit/s, {kind}", 1.0 if is_quick else TRAINING_S
-        figures = report.figures[name] = measure(LINK.format(rate), kind == "elastic", train, seconds)
+        figures = report.figures[name] = measure(
+            LINK.format(rate), kind == "elastic", train, seconds
+        )
         if limit_s:
-            report.add(Bar(f"{name}: start and end", figures["start_s"] + figures["end_s"], None, limit_s, " s"))
+            report.add(
+                Bar(
+                    f"{name}: start and end",
+                    figures["start_s"] + figures["end_s"],
+                    None,
+                    limit_s,
+                    " s",
+                )
+            )
         else:
             report.add(Bar(f"{name}: membership changes", figures["membership changes"], at_most=0))
             report.notes.append(
-                f"At {name}, the start took {figures['start_s']:.1f} s and the end {figures['end_s']:.1f} s."
+                f"At {name}, the start took {figures['start_s']:.1f} s and the end "
+                f"{figures['end_s']:.1f} s."
             )
 
 

@@ -1,4 +1,6 @@
-"""Measures the bytes and the time that ranks need to start and to join on slow links. Requires root.
+"""Measures the bytes and the time that ranks need to start and to join on slow links.
+
+Requires root.
 
 python benchmarks/resilience/transfers.py
 """
@@ -33,7 +35,8 @@ def make_model(trained_bytes: int, frozen_bytes: int, seed: int) -> nn.Parameter
     torch.manual_seed(seed)
     sizes = [(trained_bytes, True), (frozen_bytes, False)]
     return nn.ParameterList(
-        nn.Parameter(torch.randn(n // 4 // TENSORS), is_trained) for n, is_trained in sizes * TENSORS
+        nn.Parameter(torch.randn(n // 4 // TENSORS), is_trained)
+        for n, is_trained in sizes * TENSORS
     )
 
 
@@ -56,9 +59,12 @@ def start_rank(path: Path, barrier: Any, seed: int) -> None:
 
 
 def measure_start(folder: Path, is_elastic: bool, seed: int) -> tuple[float, float]:
-    """Returns the seconds until all ranks can step, and the most that one has sent, in percent of the model."""
+    """Returns the seconds until all ranks can step, and the most that one has sent, in percent of
+    the model.
+    """
     with emulated_run(START_LINK, 4, is_elastic=is_elastic) as run:
-        barrier, paths = run._context.Barrier(4), [folder / f"start-{is_elastic}-{link}" for link in range(4)]
+        barrier = run._context.Barrier(4)
+        paths = [folder / f"start-{is_elastic}-{link}" for link in range(4)]
         for path in paths:
             run.start(start_rank, path, barrier, seed)
         run.wait_finished()
@@ -76,7 +82,9 @@ def train(folder: Path, link: int, seed: int) -> None:
 
     def record() -> None:
         while not averaging.finished:
-            rounds.setdefault(averaging.run_state.round, (time.monotonic(), averaging.run_state.wire))
+            rounds.setdefault(
+                averaging.run_state.round, (time.monotonic(), averaging.run_state.wire)
+            )
             time.sleep(0.005)
 
     threading.Thread(target=record, daemon=True).start()
@@ -89,12 +97,16 @@ def train(folder: Path, link: int, seed: int) -> None:
         if (folder / "stop").exists():
             averaging.stop(final_average=True)
     assert averaging.replica.latest_mean is not None
-    digest = sum(hash(tuple(each.tolist())) for each in [*model, averaging.replica.latest_mean.copy()])
+    digest = sum(
+        hash(tuple(each.tolist())) for each in [*model, averaging.replica.latest_mean.copy()]
+    )
     (folder / f"result-{link}").write_text(json.dumps([digest, list(rounds.values())]))
 
 
 def measure_joins(folder: Path, report: Report, seed: int) -> None:
-    """Lets a rank with equal frozen weights join, and then one with different ones, whose sender is killed."""
+    """Lets a rank with equal frozen weights join, and then one with different ones, whose sender is
+    killed.
+    """
     with emulated_run(JOIN_LINK, 3, joining_ranks=2) as run:
 
         def wait_file(name: str) -> float:
@@ -112,7 +124,8 @@ def measure_joins(folder: Path, report: Report, seed: int) -> None:
         begin_s = wait_file("attaching-4")
         while (killed_bytes := run.traffic(4)[1]) < FROZEN_BYTES / 2:
             run.wait_until(lambda: time.sleep(0.2) or True)
-        killed_s, sender = time.monotonic(), max(range(4), key=lambda link: run.traffic(link)[0] - before[link])
+        killed_s = time.monotonic()
+        sender = max(range(4), key=lambda link: run.traffic(link)[0] - before[link])
         run.processes[sender].kill()
         end_s, different_bytes = wait_file("training-4"), run.traffic(4)[1]
         (folder / "stop").touch()
@@ -125,15 +138,49 @@ def measure_joins(folder: Path, report: Report, seed: int) -> None:
 
     usual = rate(equal[0] - BASELINE_S, equal[0])
     gaps_s = [b - a for a, b in itertools.pairwise(times_s) if equal[0] < b < killed_s]
-    report.figures |= {"rounds_per_s": usual, "join_s": {"equal": equal[1] - equal[0], "different": end_s - begin_s}}
+    report.figures |= {
+        "rounds_per_s": usual,
+        "join_s": {"equal": equal[1] - equal[0], "different": end_s - begin_s},
+    }
     report.figures["frozen_bytes_per_s"] = killed_bytes / (killed_s - begin_s)
-    report.add(Bar("equal frozen weights: bytes received / frozen bytes", equal_bytes / FROZEN_BYTES, at_most=0.15))
-    report.add(Bar("equal frozen weights: others' rounds per second / usual", rate(*equal) / usual, at_least=0.6))
-    report.add(Bar("other frozen weights: others' rounds per second / usual", rate(begin_s, killed_s) / usual, 0.4))
-    report.add(Bar("longest interval between rounds during the joins", max(gaps_s), at_most=1.0, unit=" s"))
-    report.add(Bar("sender killed: bytes received / frozen bytes", different_bytes / FROZEN_BYTES, at_most=1.25))
+    report.add(
+        Bar(
+            "equal frozen weights: bytes received / frozen bytes",
+            equal_bytes / FROZEN_BYTES,
+            at_most=0.15,
+        )
+    )
+    report.add(
+        Bar(
+            "equal frozen weights: others' rounds per second / usual",
+            rate(*equal) / usual,
+            at_least=0.6,
+        )
+    )
+    report.add(
+        Bar(
+            "other frozen weights: others' rounds per second / usual",
+            rate(begin_s, killed_s) / usual,
+            0.4,
+        )
+    )
+    report.add(
+        Bar("longest interval between rounds during the joins", max(gaps_s), at_most=1.0, unit=" s")
+    )
+    report.add(
+        Bar(
+            "sender killed: bytes received / frozen bytes",
+            different_bytes / FROZEN_BYTES,
+            at_most=1.25,
+        )
+    )
     report.add(Bar("all rounds are int8", set(wires) == {"int8"}))
-    report.add(Bar("four ranks end with one model and reference", [each[0] for each in results] == [results[0][0]] * 4))
+    report.add(
+        Bar(
+            "four ranks end with one model and reference",
+            [each[0] for each in results] == [results[0][0]] * 4,
+        )
+    )
 
 
 def main() -> int:
@@ -144,10 +191,26 @@ def main() -> int:
     settings = {"start": START_LINK, "join": JOIN_LINK, "step_s": STEP_S, "quick": arguments.quick}
     report = Report("transfers", run_card(settings, [arguments.seed]))
     with tempfile.TemporaryDirectory() as folder:
-        for kind in ("elastic", "static")[: 1 if arguments.quick else 2] if arguments.only != "join" else ():
+        for kind in (
+            ("elastic", "static")[: 1 if arguments.quick else 2] if arguments.only != "join" else ()
+        ):
             seconds, percent = measure_start(Path(folder), kind == "elastic", arguments.seed)
-            report.add(Bar(f"equal weights, {kind}: bytes sent / model's bytes", percent, at_most=1.0, unit=" %"))
-            report.add(Bar(f"equal weights, {kind}: time to the first step", seconds, at_most=5.0, unit=" s"))
+            report.add(
+                Bar(
+                    f"equal weights, {kind}: bytes sent / model's bytes",
+                    percent,
+                    at_most=1.0,
+                    unit=" %",
+                )
+            )
+            report.add(
+                Bar(
+                    f"equal weights, {kind}: time to the first step",
+                    seconds,
+                    at_most=5.0,
+                    unit=" s",
+                )
+            )
         if arguments.only != "start" and not arguments.quick:
             measure_joins(Path(folder), report, arguments.seed)
     return report.finish(result_path("transfers", arguments, is_complete=arguments.only is None))

@@ -14,18 +14,27 @@ from pathlib import Path
 from shared import linked_ranks
 
 Times = list[tuple[float, float]]
-"""(begin_s, end_s) of each all-reduce of one rank. All ranks run on one machine and use the same clock."""
+"""(begin_s, end_s) of each all-reduce of one rank. All ranks run on one machine and use the same
+clock."""
 
 
 def measure(
-    bandwidth_bytes_per_s: float, world_size: int, sizes: Sequence[int], repeats: int, pause_s: float
+    bandwidth_bytes_per_s: float,
+    world_size: int,
+    sizes: Sequence[int],
+    repeats: int,
+    pause_s: float,
 ) -> dict[int, list[Times]]:
-    """Times `repeats` all-reduces of each size, with `pause_s` between two; returns the times by bytes, then by rank.
+    """Times `repeats` all-reduces of each size, with `pause_s` between two; returns the times by
+    bytes, then by rank.
 
-    Raises ConfigurationError where links cannot be emulated by namespaces, RuntimeError for a rank that fails.
+    Raises ConfigurationError where links cannot be emulated by namespaces, RuntimeError for a rank
+    that fails.
     """
     arguments = [list(sizes), repeats, pause_s]
-    rank_times = linked_ranks.run_script(Path(__file__).resolve(), arguments, world_size, bandwidth_bytes_per_s)
+    rank_times = linked_ranks.run_script(
+        Path(__file__).resolve(), arguments, world_size, bandwidth_bytes_per_s
+    )
     return {
         size: [[(begin_s, end_s) for begin_s, end_s in times[k]] for times in rank_times]
         for k, size in enumerate(sizes)
@@ -33,7 +42,9 @@ def measure(
 
 
 def all_reduce_durations_s(rank_times: Sequence[Times]) -> list[float]:
-    """Returns the duration of each all-reduce, from the last rank's start to the last rank's completion."""
+    """Returns the duration of each all-reduce, from the last rank's start to the last rank's
+    completion.
+    """
     return [
         max(end_s for _, end_s in intervals) - max(begin_s for begin_s, _ in intervals)
         for intervals in zip(*rank_times, strict=True)

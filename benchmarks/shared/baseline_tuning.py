@@ -1,6 +1,8 @@
-"""Tunes the baselines for a wall-time budget in one process, with a cost model in place of the network.
+"""Tunes the baselines for a wall-time budget in one process, with a cost model in place of the
+network.
 
-The cost model counts the bytes of an ideal all-reduce or all-gather, and turns the budget into a number of steps.
+The cost model counts the bytes of an ideal all-reduce or all-gather, and turns the budget into a
+number of steps.
 """
 
 from __future__ import annotations
@@ -55,7 +57,9 @@ def fit_alone(cluster: Cluster, settings: Settings) -> Settings:
 
 
 def powersgd_transfer_steps(cluster: Cluster, settings: Settings) -> float:
-    """Returns the duration of the all-reduces of one step, which sends two factors per matrix, and all vectors."""
+    """Returns the duration of the all-reduces of one step, which sends two factors per matrix, and
+    all vectors.
+    """
     values = 0
     for parameter in cluster.task.model(0).parameters():
         factors = settings["matrix_rank"] * (len(parameter) + parameter[0].numel())
@@ -73,16 +77,20 @@ def fit_sparseloco(cluster: Cluster, settings: Settings) -> Settings:
     """Returns the steps of SparseLoCo, in which every rank sends its message to each of the others."""
     size = parameter_count(cluster.task)
     sent_bytes = (RANKS - 1) * TopKCodec(size, 0, settings["top_k"]).nbytes
-    round_steps = cluster.slowdown * settings["sync_every"] + cluster.delay * sent_bytes / ring_bytes_sent(
-        4 * size, RANKS
-    )
+    round_steps = cluster.slowdown * settings[
+        "sync_every"
+    ] + cluster.delay * sent_bytes / ring_bytes_sent(4 * size, RANKS)
     return {"steps": settings["sync_every"] * round(cluster.budget_steps / round_steps)}
 
 
 def fit_diloco(cluster: Cluster, settings: Settings) -> Settings:
-    """Returns the steps of Streaming DiLoCo, and the shortest delay that hides the transfers as far as it can."""
+    """Returns the steps of Streaming DiLoCo, and the shortest delay that hides the transfers as far
+    as it can.
+    """
     fragments = split_model(cluster.task.model(0), settings["fragments"])
-    sizes = [sum(parameter.numel() for parameter in fragment.parameters()) for fragment in fragments]
+    sizes = [
+        sum(parameter.numel() for parameter in fragment.parameters()) for fragment in fragments
+    ]
     transfers = [cluster.all_reduce_steps(size, settings.get("bits", 32)) for size in sizes]
     period = max(1, round(settings["sync_every"] / len(fragments)))
     delay = min(period - 1, math.ceil(settings["overlap"] * max(transfers) / cluster.slowdown))
@@ -100,24 +108,35 @@ def fit_diloco(cluster: Cluster, settings: Settings) -> Settings:
 
 def simulate_alone(task: CharTask, settings: Settings, seed: int) -> nn.Module:
     """Runs the real training loop without padding."""
-    rank = PacedRank(Plan(replace(task, step_s=0.0), paced_baselines.train_alone, settings, 0, seed, ranks=1), 0)
+    rank = PacedRank(
+        Plan(replace(task, step_s=0.0), paced_baselines.train_alone, settings, 0, seed, ranks=1), 0
+    )
     rank.plan.train(rank)
     return rank.model
 
 
 def simulate_powersgd(task: CharTask, settings: Settings, seed: int) -> nn.Module:
-    """Runs the real hook on one rank with the batches of all, which is equivalent because PowerSGD is linear."""
+    """Runs the real hook on one rank with the batches of all, which is equivalent because PowerSGD
+    is linear.
+    """
     if not dist.is_initialized():
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     settings = settings | {"batches": RANKS * settings["batches"]}
-    rank = PacedRank(Plan(replace(task, step_s=0.0), paced_baselines.train_powersgd, settings, 0, seed, ranks=1), 0)
+    rank = PacedRank(
+        Plan(replace(task, step_s=0.0), paced_baselines.train_powersgd, settings, 0, seed, ranks=1),
+        0,
+    )
     rank.plan.train(rank)
     return rank.model
 
 
-def _lock_step(task: CharTask, settings: Settings, seed: int, models: Sequence[nn.Module]) -> Iterator[int]:
+def _lock_step(
+    task: CharTask, settings: Settings, seed: int, models: Sequence[nn.Module]
+) -> Iterator[int]:
     """Takes one step on every model at a time, and yields the number of steps so far."""
-    optimizers = [task.optimizer(model, settings["lr"], settings.get("beta1", 0.9)) for model in models]
+    optimizers = [
+        task.optimizer(model, settings["lr"], settings.get("beta1", 0.9)) for model in models
+    ]
     generators = [task.generator(seed, rank) for rank in range(RANKS)]
     for step in range(settings["steps"]):
         for model, optimizer, generator in zip(models, optimizers, generators, strict=True):
@@ -137,7 +156,9 @@ def simulate_sparseloco(task: CharTask, settings: Settings, seed: int) -> nn.Mod
     errors, codec = torch.zeros(RANKS, len(theta)), TopKCodec(len(theta), 0, settings["top_k"])
     for step in _lock_step(task, settings, seed, models):
         if step % settings["sync_every"] == 0:
-            errors.mul_(settings["error_decay"]).add_(theta).sub_(torch.stack([_flat(model) for model in models]))
+            errors.mul_(settings["error_decay"]).add_(theta).sub_(
+                torch.stack([_flat(model) for model in models])
+            )
             messages = {rank: codec.take(error, theta) for rank, error in enumerate(errors)}
             codec.outer_step(theta, messages, settings["outer_lr"])
             for model in models:
@@ -146,9 +167,14 @@ def simulate_sparseloco(task: CharTask, settings: Settings, seed: int) -> nn.Mod
 
 
 def simulate_diloco(task: CharTask, settings: Settings, seed: int) -> nn.Module:
-    """Computes what torchft's `DiLoCo` does. Fewer `bits` only shorten the transfers, without rounding errors."""
+    """Computes what torchft's `DiLoCo` does.
+
+    Fewer `bits` only shorten the transfers, without rounding errors.
+    """
     models = [task.model(seed) for _ in range(RANKS)]
-    fragments = list(zip(*(split_model(model, settings["fragments"]) for model in models), strict=True))
+    fragments = list(
+        zip(*(split_model(model, settings["fragments"]) for model in models), strict=True)
+    )
     thetas = [_flat(replicas[0]) for replicas in fragments]
     outer = [paced_baselines.outer_optimizer([theta], settings) for theta in thetas]
     for step in _lock_step(task, settings, seed, models):
@@ -160,7 +186,9 @@ def simulate_diloco(task: CharTask, settings: Settings, seed: int) -> nn.Module:
         if position + 1 == settings["period"]:
             outer[index].step()
             for replica in replicas:
-                vector_to_parameters(theta.lerp(_flat(replica), settings["alpha"]), replica.parameters())
+                vector_to_parameters(
+                    theta.lerp(_flat(replica), settings["alpha"]), replica.parameters()
+                )
     return models[0]
 
 
@@ -175,7 +203,9 @@ class Baseline:
     start: Settings
     """The settings at which the search begins, in the order in which it varies them."""
 
-    def search(self, loss_of: Callable[[Settings], float], start: Settings, names: Sequence[str]) -> None:
+    def search(
+        self, loss_of: Callable[[Settings], float], start: Settings, names: Sequence[str]
+    ) -> None:
         """Moves each of `names` in turn along its values for as long as that lowers the loss."""
         best, lowest = start, loss_of(start)
         for name in names:
@@ -205,11 +235,21 @@ VALUES: Mapping[str, Sequence[float]] = {
     "alpha": (0.0, 0.25, 0.5, 0.75, 1.0),
     "overlap": (0.0, 0.5, 1.0),
 }
-"""The values of each setting. `overlap` is the share of DiLoCo's transfers during which the ranks keep training."""
+"""The values of each setting. `overlap` is the share of DiLoCo's transfers during which the ranks
+keep training."""
 
-_DILOCO = {"alpha": 0.5, "sync_every": 400, "outer_lr": 1.0, "lr": 0.004, "outer_momentum": 0.3, "fragments": 6}
+_DILOCO = {
+    "alpha": 0.5,
+    "sync_every": 400,
+    "outer_lr": 1.0,
+    "lr": 0.004,
+    "outer_momentum": 0.3,
+    "fragments": 6,
+}
 BASELINES = {
-    "alone": Baseline(paced_baselines.train_alone, fit_alone, simulate_alone, {"lr": 0.004, "beta1": 0.9}),
+    "alone": Baseline(
+        paced_baselines.train_alone, fit_alone, simulate_alone, {"lr": 0.004, "beta1": 0.9}
+    ),
     "powersgd": Baseline(
         paced_baselines.train_powersgd,
         fit_powersgd,
@@ -220,7 +260,14 @@ BASELINES = {
         paced_baselines.train_sparseloco,
         fit_sparseloco,
         simulate_sparseloco,
-        {"lr": 0.006, "sync_every": 15, "top_k": 64, "error_decay": 0.95, "outer_lr": 1.0, "beta1": 0.9},
+        {
+            "lr": 0.006,
+            "sync_every": 15,
+            "top_k": 64,
+            "error_decay": 0.95,
+            "outer_lr": 1.0,
+            "beta1": 0.9,
+        },
     ),
     "diloco": Baseline(
         paced_baselines.train_diloco,
@@ -232,6 +279,7 @@ BASELINES = {
         None,
         fit_diloco,
         simulate_diloco,
-        _DILOCO | {"sync_every": 100, "outer_lr": 0.7, "outer_momentum": 0.6, "overlap": 1.0, "bits": 8},
+        _DILOCO
+        | {"sync_every": 100, "outer_lr": 0.7, "outer_momentum": 0.6, "overlap": 1.0, "bits": 8},
     ),
 }

@@ -1,4 +1,6 @@
-"""A small language-modeling task: a character transformer with 0.43 M parameters learns Python's help texts."""
+"""A small language-modeling task: a character transformer with 0.43 M parameters learns Python's
+help texts.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +15,17 @@ CONTEXT, WIDTH = 32, 128
 
 
 def help_texts() -> str:
-    """Returns the texts of Python's `help()` topics, which differ a little between versions of Python."""
+    """Returns the texts of Python's `help()` topics, which differ a little between versions of
+    Python.
+    """
     return "".join(topics[name] for name in sorted(topics))
 
 
 @functools.cache
 def _characters() -> Tensor:
-    return torch.tensor([ord(character) for character in help_texts()]).unique(return_inverse=True)[1]
+    return torch.tensor([ord(character) for character in help_texts()]).unique(return_inverse=True)[
+        1
+    ]
 
 
 class CharTransformer(nn.Module):
@@ -28,12 +34,17 @@ class CharTransformer(nn.Module):
     def __init__(self, alphabet: int, width: int):
         super().__init__()
         self.tokens = nn.Embedding(alphabet, width)
-        self.positions = nn.Embedding.from_pretrained(0.3 * torch.randn(CONTEXT, width), freeze=False)
+        self.positions = nn.Embedding.from_pretrained(
+            0.3 * torch.randn(CONTEXT, width), freeze=False
+        )
         self.layers = nn.ModuleList(
-            nn.TransformerEncoderLayer(width, 4, 4 * width, 0.0, batch_first=True, norm_first=True) for _ in range(2)
+            nn.TransformerEncoderLayer(width, 4, 4 * width, 0.0, batch_first=True, norm_first=True)
+            for _ in range(2)
         )
         self.head = nn.Linear(width, alphabet)
-        self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(CONTEXT), persistent=False)
+        self.register_buffer(
+            "mask", nn.Transformer.generate_square_subsequent_mask(CONTEXT), persistent=False
+        )
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Returns the logits of the next token at every position."""
@@ -67,10 +78,16 @@ class CharTask:
         torch.manual_seed(seed)
         return CharTransformer(int(self.tokens().max()) + 1, self.width)
 
-    def optimizer(self, model: nn.Module, lr: float | None = None, beta1: float = 0.9) -> torch.optim.Optimizer:
+    def optimizer(
+        self, model: nn.Module, lr: float | None = None, beta1: float = 0.9
+    ) -> torch.optim.Optimizer:
         """Returns AdamW with the peak learning rate `lr`, by default that of the task."""
         return torch.optim.AdamW(
-            model.parameters(), lr or self.lr, (beta1, 0.999), weight_decay=self.weight_decay, fused=True
+            model.parameters(),
+            lr or self.lr,
+            (beta1, 0.999),
+            weight_decay=self.weight_decay,
+            fused=True,
         )
 
     def generator(self, seed: int, rank: int) -> torch.Generator:
@@ -81,15 +98,26 @@ class CharTask:
         """Runs the forward pass."""
         return model(tokens)
 
-    def loss(self, model: nn.Module, generator: torch.Generator, batch_size: int, is_held_out: bool = False) -> Tensor:
+    def loss(
+        self,
+        model: nn.Module,
+        generator: torch.Generator,
+        batch_size: int,
+        is_held_out: bool = False,
+    ) -> Tensor:
         """Returns the cross-entropy on a random batch, in nats per token."""
         text = self.tokens().tensor_split([len(self.tokens()) * 9 // 10])[is_held_out]
         starts = torch.randint(len(text) - self.context - 1, (batch_size, 1), generator=generator)
         indices = starts + torch.arange(self.context)
-        return nn.functional.cross_entropy(self.logits(model, text[indices]).flatten(0, 1), text[indices + 1].flatten())
+        return nn.functional.cross_entropy(
+            self.logits(model, text[indices]).flatten(0, 1), text[indices + 1].flatten()
+        )
 
     def update(self, model: nn.Module, optimizer: torch.optim.Optimizer, progress: float) -> None:
-        """Clips the gradient and takes a step. The learning rate warms up over 5 % of the run and decays linearly."""
+        """Clips the gradient and takes a step.
+
+        The learning rate warms up over 5 % of the run and decays linearly.
+        """
         factor = min(1.0, 20 * progress + 0.02) * max(0.02, 1 - progress)
         optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * factor
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -100,10 +128,17 @@ class CharTask:
     def held_out_loss(self, model: nn.Module) -> float:
         """Returns the loss on a fixed sample of the held-out text."""
         generator, (batches, size) = torch.Generator().manual_seed(1), self.held_out_batches
-        return sum(self.loss(model, generator, size, is_held_out=True).item() for _ in range(batches)) / batches
+        return (
+            sum(self.loss(model, generator, size, is_held_out=True).item() for _ in range(batches))
+            / batches
+        )
 
-    def train_in_one_process(self, seed: int, steps: int, ranks: int = 1, lr: float | None = None) -> float:
-        """Returns the held-out loss after `steps` steps on the batches of `ranks` ranks, which is what DDP computes."""
+    def train_in_one_process(
+        self, seed: int, steps: int, ranks: int = 1, lr: float | None = None
+    ) -> float:
+        """Returns the held-out loss after `steps` steps on the batches of `ranks` ranks, which is
+        what DDP computes.
+        """
         model, generator = self.model(seed), self.generator(seed, 0)
         optimizer = self.optimizer(model, lr)
         for step in range(steps):

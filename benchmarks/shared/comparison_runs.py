@@ -40,28 +40,45 @@ class EntryRuns:
         """Returns the final loss, averaged over seeds, or infinity if a run failed."""
         values = [run.get("final_loss") for run in self.runs if run["status"] == "finished"]
         valid_values = [value for value in values if value is not None]
-        return statistics.fmean(valid_values) if valid_values and len(valid_values) == len(self.runs) else math.inf
+        return (
+            statistics.fmean(valid_values)
+            if valid_values and len(valid_values) == len(self.runs)
+            else math.inf
+        )
 
     def seconds_to(self, target: float) -> float | None:
         """Returns the mean time to the target accuracy, or None if any seed did not reach it."""
         return self._mean_at(target, "wall_s")
 
     def samples_to(self, target: float) -> float | None:
-        """Returns the mean number of samples to the target accuracy, or None if any seed did not reach it."""
+        """Returns the mean number of samples to the target accuracy, or None if any seed did not
+        reach it.
+        """
         return self._mean_at(target, "samples")
 
     def _mean_at(self, target: float, over: str) -> float | None:
         names = ("wall_s", "samples", "top1")
-        curves = [[dict(zip(names, point, strict=False)) for point in run["curve"]] for run in self.finished]
-        valid_values = [value for curve in curves if (value := first_crossing(curve, target, over)) is not None]
-        return statistics.fmean(valid_values) if valid_values and len(valid_values) == len(self.runs) else None
+        curves = [
+            [dict(zip(names, point, strict=False)) for point in run["curve"]]
+            for run in self.finished
+        ]
+        valid_values = [
+            value for curve in curves if (value := first_crossing(curve, target, over)) is not None
+        ]
+        return (
+            statistics.fmean(valid_values)
+            if valid_values and len(valid_values) == len(self.runs)
+            else None
+        )
 
 
 def group_runs(runs: Sequence[Mapping[str, Any]]) -> dict[tuple[str, str], dict[str, EntryRuns]]:
     """Groups runs by (condition, budget) and then by entry label, preserving their order."""
     groups: dict[tuple[str, str], dict[str, list[Mapping[str, Any]]]] = {}
     for run in runs:
-        groups.setdefault((run["condition"], run["budget"]), {}).setdefault(run["algorithm"], []).append(run)
+        groups.setdefault((run["condition"], run["budget"]), {}).setdefault(
+            run["algorithm"], []
+        ).append(run)
     return {
         key: {label: EntryRuns(entry_runs) for label, entry_runs in by_label.items()}
         for key, by_label in groups.items()
@@ -74,8 +91,12 @@ def baseline_labels(entries: Mapping[str, EntryRuns]) -> list[str]:
 
 
 def target_accuracy(entries: Mapping[str, EntryRuns]) -> float | None:
-    """Returns 95 % of the highest final top-1 of the synchronous baselines, or None if none has finished."""
-    values = [top1 for label in baseline_labels(entries) if (top1 := entries[label].top1()) is not None]
+    """Returns 95 % of the highest final top-1 of the synchronous baselines, or None if none has
+    finished.
+    """
+    values = [
+        top1 for label in baseline_labels(entries) if (top1 := entries[label].top1()) is not None
+    ]
     return TARGET_FRACTION * max(values) if values else None
 
 
@@ -96,7 +117,9 @@ def algorithm_name(label: str) -> str:
 
 def best_lasgd_label(entries: Mapping[str, EntryRuns]) -> str:
     """Returns the label of the `lasgd` entry with the lowest final loss."""
-    return min((label for label in entries if is_lasgd(label)), key=lambda label: entries[label].loss())
+    return min(
+        (label for label in entries if is_lasgd(label)), key=lambda label: entries[label].loss()
+    )
 
 
 def is_lasgd(label: str) -> bool:
@@ -104,11 +127,13 @@ def is_lasgd(label: str) -> bool:
     return algorithm_name(label) == "lasgd"
 
 
-def speedup(entries: Mapping[str, EntryRuns], lasgd_label: str, label: str, target: float) -> float | None:
+def speedup(
+    entries: Mapping[str, EntryRuns], lasgd_label: str, label: str, target: float
+) -> float | None:
     """Returns the time to target of entry `label` divided by that of entry `lasgd_label`.
 
-    The result is 0 if `lasgd_label` never reaches the target, infinity if only `label` never does, and None if a run of
-    `label` failed.
+    The result is 0 if `lasgd_label` never reaches the target, infinity if only `label` never does,
+    and None if a run of `label` failed.
     """
     lasgd_s, baseline_s = entries[lasgd_label].seconds_to(target), entries[label].seconds_to(target)
     if lasgd_s is None:

@@ -55,7 +55,9 @@ class Entry:
     @property
     def title(self) -> str:
         """The name and the settings in words."""
-        options = (option.replace("_", " ").replace("=", " ") for option in self.label.split(":")[1:])
+        options = (
+            option.replace("_", " ").replace("=", " ") for option in self.label.split(":")[1:]
+        )
         return ", ".join([TITLES[self.name], *options])
 
     @property
@@ -66,45 +68,75 @@ class Entry:
     def curve(self, run: Run, is_balanced: bool) -> list[dict[str, float]]:
         """Returns `seconds` and `top1` in percent at each evaluation.
 
-        With `is_balanced`, a synchronous entry divides its global batch among the ranks by speed. That gives the same
-        gradients, and nobody waits for the straggler.
+        With `is_balanced`, a synchronous entry divides its global batch among the ranks by speed.
+        That gives the same gradients, and nobody waits for the straggler.
         """
         ranks, saved_s_per_sample = int(self.settings["ranks"]), 0.0
         if is_balanced and self.name in SYNCHRONOUS:
-            saved_s_per_sample = STEP_MS_PER_SAMPLE / 1e3 * (SLOWDOWN / ranks - 1 / (ranks - 1 + 1 / SLOWDOWN))
+            saved_s_per_sample = (
+                STEP_MS_PER_SAMPLE / 1e3 * (SLOWDOWN / ranks - 1 / (ranks - 1 + 1 / SLOWDOWN))
+            )
         return [
-            {"seconds": point["virtual_s"] - saved_s_per_sample * point["samples"], "top1": 100 * point["top1"]}
+            {
+                "seconds": point["virtual_s"] - saved_s_per_sample * point["samples"],
+                "top1": 100 * point["top1"],
+            }
             for point in run["curve"]
         ]
 
     def seconds_to(self, top1: float, is_balanced: bool = False) -> float:
         """Returns the mean time to reach `top1` percent, which is infinite if any seed does not.
 
-        A baseline that ends at most `SEED_SPREAD` below `top1` counts as reaching it at the end of its run.
+        A baseline that ends at most `SEED_SPREAD` below `top1` counts as reaching it at the end of
+        its run.
         """
         times = []
         for curve in (self.curve(run, is_balanced) for run in self.runs):
             is_near = self.name != "lasgd" and curve and curve[-1]["top1"] >= top1 - SEED_SPREAD
-            times.append(first_crossing(curve, top1, "seconds") or (curve[-1]["seconds"] if is_near else None))
+            times.append(
+                first_crossing(curve, top1, "seconds")
+                or (curve[-1]["seconds"] if is_near else None)
+            )
         return fmean(math.inf if seconds is None else seconds for seconds in times)
 
 
 def group_entries(runs: Sequence[Run]) -> dict[str, Entry]:
     """Returns the entries that have a full run, by label, in the order of `TITLES`."""
-    full = sorted((run for run in runs if not run["is_trial"]), key=lambda run: (run["entry"], run["seed"]))
-    entries = [Entry(label, [run for run in full if run["entry"] == label]) for label in {r["entry"] for r in full}]
-    return {e.label: e for e in sorted(entries, key=lambda entry: (list(TITLES).index(entry.name), entry.label))}
+    full = sorted(
+        (run for run in runs if not run["is_trial"]), key=lambda run: (run["entry"], run["seed"])
+    )
+    entries = [
+        Entry(label, [run for run in full if run["entry"] == label])
+        for label in {r["entry"] for r in full}
+    ]
+    return {
+        e.label: e
+        for e in sorted(entries, key=lambda entry: (list(TITLES).index(entry.name), entry.label))
+    }
 
 
 def reference(entries: Mapping[str, Entry]) -> Entry | None:
-    """Returns synchronous SGD at its most accurate batch size. The target is one point below its final accuracy."""
-    return max((entry for entry in entries.values() if entry.name == "sync_sgd"), key=lambda e: e.top1, default=None)
+    """Returns synchronous SGD at its most accurate batch size.
+
+    The target is one point below its final accuracy.
+    """
+    return max(
+        (entry for entry in entries.values() if entry.name == "sync_sgd"),
+        key=lambda e: e.top1,
+        default=None,
+    )
 
 
-def fastest(entries: Mapping[str, Entry], names: Sequence[str], target: float, is_balanced: bool) -> Entry | None:
-    """Returns the entry with one of `names` that reaches `target` first, or the most accurate one if none does."""
+def fastest(
+    entries: Mapping[str, Entry], names: Sequence[str], target: float, is_balanced: bool
+) -> Entry | None:
+    """Returns the entry with one of `names` that reaches `target` first, or the most accurate one
+    if none does.
+    """
     rivals = [entry for entry in entries.values() if entry.name in names]
-    return min(rivals, key=lambda entry: (entry.seconds_to(target, is_balanced), -entry.top1), default=None)
+    return min(
+        rivals, key=lambda entry: (entry.seconds_to(target, is_balanced), -entry.top1), default=None
+    )
 
 
 def entries_and_target(results: Mapping[str, Result]) -> tuple[dict[str, Entry], float]:
@@ -127,12 +159,32 @@ def _seconds(seconds: float) -> str:
 def cifar10_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     """Tabulates the final accuracy and the time to the target. The first row is the head."""
     entries, target = entries_and_target(results)
-    yield ("method", "final top-1", "total time", f"time to {target:.1f} %", "with balanced batches")
+    yield (
+        "method",
+        "final top-1",
+        "total time",
+        f"time to {target:.1f} %",
+        "with balanced batches",
+    )
     for entry in entries.values():
-        total_s = fmean(run["curve"][-1]["virtual_s"] if run["curve"] else math.inf for run in entry.runs)
-        note = " (ends just below)" if entry.top1 < target and math.isfinite(entry.seconds_to(target)) else ""
-        balanced = _seconds(entry.seconds_to(target, True)) + note if entry.name in SYNCHRONOUS else ""
-        yield (entry.title, _accuracy(entry), _seconds(total_s), _seconds(entry.seconds_to(target)) + note, balanced)
+        total_s = fmean(
+            run["curve"][-1]["virtual_s"] if run["curve"] else math.inf for run in entry.runs
+        )
+        note = (
+            " (ends just below)"
+            if entry.top1 < target and math.isfinite(entry.seconds_to(target))
+            else ""
+        )
+        balanced = (
+            _seconds(entry.seconds_to(target, True)) + note if entry.name in SYNCHRONOUS else ""
+        )
+        yield (
+            entry.title,
+            _accuracy(entry),
+            _seconds(total_s),
+            _seconds(entry.seconds_to(target)) + note,
+            balanced,
+        )
 
 
 def pretrained_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
@@ -156,28 +208,38 @@ def tuning_rows(results: Mapping[str, Result], name: str) -> Iterator[Sequence[s
     yield ("learning rate", *(f"{lr:g}" for lr in rates))
     for entry in group_entries([run | {"is_trial": False} for run in trials]).values():
         losses = {run["lr"]: math.inf if run["loss"] is None else run["loss"] for run in entry.runs}
-        cells = {lr: f"{loss:.3f}" if math.isfinite(loss) else "diverged" for lr, loss in losses.items()}
+        cells = {
+            lr: f"{loss:.3f}" if math.isfinite(loss) else "diverged" for lr, loss in losses.items()
+        }
         best = min(losses, key=losses.__getitem__)
-        yield (entry.title, *(f"**{cells[lr]}**" if lr == best else cells.get(lr, "") for lr in rates))
+        yield (
+            entry.title,
+            *(f"**{cells[lr]}**" if lr == best else cells.get(lr, "") for lr in rates),
+        )
 
 
 def headline(results: Mapping[str, Result]) -> str:
-    """Returns the paragraph that compares `lasgd` with synchronous SGD, and with the fastest synchronous entry."""
+    """Returns the paragraph that compares `lasgd` with synchronous SGD, and with the fastest
+    synchronous entry.
+    """
     entries, target = entries_and_target(results)
     own, rival = entries["lasgd"], fastest(entries, SYNCHRONOUS, target, True)
     text = (
-        "Eight simulated ranks train a ResNet on CIFAR-10, with 20 Mbit/s links and one straggler. After "
-        f"{own.settings['epochs']:g} epochs, `lasgd` has a top-1 accuracy of **{own.top1:.1f} %** and synchronous SGD "
-        f"**{target + 1:.1f} %**. "
+        "Eight simulated ranks train a ResNet on CIFAR-10, with 20 Mbit/s links and one straggler. "
+        f"After {own.settings['epochs']:g} epochs, `lasgd` has a top-1 accuracy of "
+        f"**{own.top1:.1f} %** and synchronous SGD **{target + 1:.1f} %**. "
     )
     if missing := [TITLES[name] for name in SYNCHRONOUS if name not in entries]:
-        text += f"No speedup is stated, because stronger baselines are not measured yet: {' and '.join(missing)}."
+        text += (
+            "No speedup is stated, because stronger baselines are not measured yet: "
+            f"{' and '.join(missing)}."
+        )
     elif rival is None or math.isinf(own_s := own.seconds_to(target)):
         text += "`lasgd` does not come within one point of synchronous SGD."
     else:
         text += (
             f"`lasgd` comes within one point of that in {_seconds(own_s)}, "
-            f"**{rival.seconds_to(target, True) / own_s:.1f} times as fast** as the fastest synchronous method "
-            f"({rival.title}) with batches balanced for the straggler."
+            f"**{rival.seconds_to(target, True) / own_s:.1f} times as fast** as the fastest "
+            f"synchronous method ({rival.title}) with batches balanced for the straggler."
         )
     return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"

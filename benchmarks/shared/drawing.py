@@ -1,7 +1,8 @@
-"""The style of the documentation's figures: reproducible SVG files that are legible on light and dark backgrounds.
+"""The style of the documentation's figures: reproducible SVG files that are legible on light and
+dark backgrounds.
 
-Each figure stores a hash of its data in its metadata. Tests can thus detect a stale figure without redrawing it, which
-would depend on the version of matplotlib.
+Each figure stores a hash of its data in its metadata. Tests can thus detect a stale figure without
+redrawing it, which would depend on the version of matplotlib.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ def pyplot() -> Any:
 def save(figure: Any, path: Path, data: Any) -> None:
     """Saves a figure as a transparent SVG file, with a hash of its data in the metadata."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, transparent=True, metadata={"Date": None, "Description": data_fingerprint(data)})
+    figure.savefig(
+        path, transparent=True, metadata={"Date": None, "Description": data_fingerprint(data)}
+    )
 
 
 def data_fingerprint(data: Any) -> str:

@@ -10,22 +10,28 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
 def diff(name: str) -> str:
-    """Returns, as Markdown, the number of changed lines and the unified diff from the plain script to the example."""
+    """Returns, as Markdown, the number of changed lines and the unified diff from the plain script
+    to the example.
+    """
     scripts = [EXAMPLES / "plain" / f"{name}.py", EXAMPLES / f"{name}.py"]
     before, after = (script.read_text(encoding="utf-8").splitlines() for script in scripts)
     names = [script.relative_to(EXAMPLES.parent).as_posix() for script in scripts]
     lines = [line.rstrip() for line in difflib.unified_diff(before, after, *names, lineterm="")]
-    return "\n".join([f"{len(changed_lines(name))} lines of code differ:", "", "```diff", *lines, "```", ""])
+    return "\n".join(
+        [f"{len(changed_lines(name))} lines of code differ:", "", "```diff", *lines, "```", ""]
+    )
 
 
 def changed_lines(name: str) -> list[str]:
     """Returns the example's lines of code that are not in its plain script."""
     before, after = (_code(EXAMPLES / folder / f"{name}.py") for folder in ("plain", "."))
-    return [line[1:] for line in list(difflib.unified_diff(before, after, n=0))[2:] if line[0] == "+"]
+    return [
+        line[1:] for line in list(difflib.unified_diff(before, after, n=0))[2:] if line[0] == "+"
+    ]
 
 
 def _code(script: Path) -> list[str]:
-    """Returns the lines of a script without its docstring, blank lines and comments."""
-    text = script.read_text(encoding="utf-8")
-    begin = ast.parse(text).body[1].lineno - 1
-    return [line for line in text.splitlines()[begin:] if line.strip() and not line.lstrip().startswith("#")]
+    """Returns one line for each statement of a script, however the formatter has wrapped it."""
+    module = ast.parse(script.read_text(encoding="utf-8"))
+    del module.body[0]  # the docstring
+    return [line for line in ast.unparse(module).splitlines() if line.strip()]

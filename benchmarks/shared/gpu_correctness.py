@@ -1,6 +1,7 @@
 """The correctness checks of gpu_check.py. Each returns whether it holds, and its measurements.
 
-The verdict is None if the check does not apply to the device, or if the job is not reproducible even without averaging.
+The verdict is None if the check does not apply to the device, or if the job is not reproducible
+even without averaging.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class StreamDelay:
         self._cycles_per_s = 0.0
         if device.type == "cuda":
             for cycles in (1_000_000, 100_000_000):  # the first loads the kernel
-                begin, end = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+                begin = torch.cuda.Event(enable_timing=True)
+                end = torch.cuda.Event(enable_timing=True)
                 begin.record()
                 torch.cuda._sleep(cycles)
                 end.record()
@@ -54,7 +56,9 @@ class StreamDelay:
             torch.cuda._sleep(int(seconds * self._cycles_per_s))
 
 
-def train(job: Job, group: GlooTransport, steps: int, device: torch.device, **options: Any) -> Averaging:
+def train(
+    job: Job, group: GlooTransport, steps: int, device: torch.device, **options: Any
+) -> Averaging:
     """Takes `steps` local steps with the given averaging options and waits for the final average.
 
     Raises RuntimeError if the replicas differ afterwards.
@@ -89,7 +93,9 @@ def _wait_rounds_halfway(averaging: Averaging, number: int, steps: int) -> None:
 
 
 def one_rank_is_plain_training(make: JobFactory, device: torch.device, steps: int) -> Outcome:
-    """One rank's parameters after `steps` steps equal those of the same loop without averaging, bit for bit."""
+    """One rank's parameters after `steps` steps equal those of the same loop without averaging, bit
+    for bit.
+    """
 
     def plain() -> list[Tensor]:
         job = make(device, 0)
@@ -126,9 +132,14 @@ def one_rank_is_plain_training(make: JobFactory, device: torch.device, steps: in
     return is_equal and counted_right and averaging.counters.staleness.merges > 0, figures
 
 
-def two_ranks_end_identical(make: JobFactory, device: torch.device, steps: int, **options: Any) -> Outcome:
-    """Two ranks with different data and numbers of steps end with the same finite values, and have averaged."""
-    jobs = [make(device, rank) for rank in range(2)]  # CUDA graphs must be captured before threads start
+def two_ranks_end_identical(
+    make: JobFactory, device: torch.device, steps: int, **options: Any
+) -> Outcome:
+    """Two ranks with different data and numbers of steps end with the same finite values, and have
+    averaged.
+    """
+    # CUDA graphs must be captured before threads start
+    jobs = [make(device, rank) for rank in range(2)]
     start = _copies(jobs[0].model)
 
     def body(rank: int, group: GlooTransport) -> Averaging:
@@ -137,7 +148,8 @@ def two_ranks_end_identical(make: JobFactory, device: torch.device, steps: int, 
     runs = run_ranks(2, device, body)
     values = [_copies(job.model) for job in jobs]
     counted = [
-        run.counters.samples == BATCH_SIZE * (steps + 10 * r - len(jobs[r].skipped_steps)) for r, run in enumerate(runs)
+        run.counters.samples == BATCH_SIZE * (steps + 10 * r - len(jobs[r].skipped_steps))
+        for r, run in enumerate(runs)
     ]
     figures = {
         "rounds": runs[0].run_state.round,
@@ -149,16 +161,19 @@ def two_ranks_end_identical(make: JobFactory, device: torch.device, steps: int, 
         "has_trained": not _equal(values[0], start),
         "samples_counted_right": all(counted),
     }
-    is_valid = all(figures[key] for key in ("identical", "finite", "has_trained", "samples_counted_right"))
+    is_valid = all(
+        figures[key] for key in ("identical", "finite", "has_trained", "samples_counted_right")
+    )
     return is_valid and all(run.counters.staleness.merges > 0 for run in runs), figures
 
 
 def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: int) -> Outcome:
-    """Checks that the final average is the start plus the mean local update while the GPU lags behind the host.
+    """Checks that the final average is the start plus the mean local update while the GPU lags
+    behind the host.
 
-    With constant gradients c_i, every element must end at x = x_0 - lr/2 (k_0 c_0 + k_1 c_1). A correction that is lost
-    or applied twice on one rank moves x by at least lr |c_0 - c_1| / 4, for a staleness of one step. Rounding moves it
-    by half an ulp per operation.
+    With constant gradients c_i, every element must end at x = x_0 - lr/2 (k_0 c_0 + k_1 c_1). A
+    correction that is lost or applied twice on one rank moves x by at least lr |c_0 - c_1| / 4, for
+    a staleness of one step. Rounding moves it by half an ulp per operation.
     """
     lr, sizes, max_lag_steps = 2.0**-6, (200, 150), 4
     counts = [max(20, steps * size // 200) for size in sizes]
@@ -188,7 +203,8 @@ def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: i
                     events.append(torch.cuda.Event(blocking=True))
                     events[-1].record()
                     if number >= max_lag_steps:
-                        events[number - max_lag_steps].synchronize()  # the host runs ahead by so many steps, no more
+                        # the host runs ahead by so many steps, no more
+                        events[number - max_lag_steps].synchronize()
                 _wait_rounds_halfway(averaging, number, counts[rank])
             averaging.wait_end()
         return averaging
@@ -210,14 +226,17 @@ def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: i
         "allowed_by_rounding": allowed,
         "one_lost_correction_would_be": one_lost,
     }
-    return error <= allowed < one_lost and all(run.counters.staleness.merges >= 4 for run in runs), figures
+    return error <= allowed < one_lost and all(
+        run.counters.staleness.merges >= 4 for run in runs
+    ), figures
 
 
 def fences_keep_the_order(device: torch.device, stream_delay: StreamDelay) -> Outcome:
     """Checks the three orderings that depend on CUDA events, forcing each race with a sleep kernel.
 
     1. Snapshot after merge: the snapshot must include a merge that is enqueued but has not run.
-    2. Correction after merge: the correction must not overwrite the residual that an enqueued merge will read.
+    2. Correction after merge: the correction must not overwrite the residual that an enqueued merge
+       will read.
     3. Merge after correction: the merge must include a correction that is enqueued but has not run.
 
     On a GPU each case must also fail without its fence, which proves that the race was forced.
@@ -239,7 +258,9 @@ def fences_keep_the_order(device: torch.device, stream_delay: StreamDelay) -> Ou
 
 
 class _ReplicaFixture:
-    """A replica that a check drives as both training thread and communicator, with all kernels already loaded."""
+    """A replica that a check drives as both training thread and communicator, with all kernels
+    already loaded.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
@@ -268,7 +289,9 @@ class _ReplicaFixture:
         return _close(self.model.weight.detach().flatten().cpu(), expected)
 
 
-def _snapshot_after_merge(device: torch.device, stream_delay: StreamDelay, with_fence: bool) -> bool:
+def _snapshot_after_merge(
+    device: torch.device, stream_delay: StreamDelay, with_fence: bool
+) -> bool:
     fixture = _ReplicaFixture(device)
     replica, fragment = fixture.replica, fixture.fragment
     sent = replica.snapshot(fragment)
@@ -282,7 +305,9 @@ def _snapshot_after_merge(device: torch.device, stream_delay: StreamDelay, with_
     return _close(replica.snapshot(fragment).values.clone(), mean.values)
 
 
-def _correction_after_merge(device: torch.device, stream_delay: StreamDelay, with_fence: bool) -> bool:
+def _correction_after_merge(
+    device: torch.device, stream_delay: StreamDelay, with_fence: bool
+) -> bool:
     fixture = _ReplicaFixture(device)
     replica, fragment = fixture.replica, fixture.fragment
     sent = replica.snapshot(fragment)
@@ -299,7 +324,9 @@ def _correction_after_merge(device: torch.device, stream_delay: StreamDelay, wit
     return fixture.has_weights(mean.values)
 
 
-def _merge_after_correction(device: torch.device, stream_delay: StreamDelay, with_fence: bool) -> bool:
+def _merge_after_correction(
+    device: torch.device, stream_delay: StreamDelay, with_fence: bool
+) -> bool:
     fixture = _ReplicaFixture(device)
     replica, fragment = fixture.replica, fixture.fragment
     sent = replica.snapshot(fragment)
@@ -325,7 +352,9 @@ def _merge_after_correction(device: torch.device, stream_delay: StreamDelay, wit
 
 
 def unhealthy_rank_recovers(device: torch.device, steps: int) -> Outcome:
-    """Injects NaN into rank 1 and checks that it is reported and that both ranks end finite and identical."""
+    """Injects NaN into rank 1 and checks that it is reported and that both ranks end finite and
+    identical.
+    """
     jobs = [sgd(device, rank) for rank in range(2)]
 
     def body(rank: int, group: GlooTransport) -> Averaging:
@@ -345,7 +374,12 @@ def unhealthy_rank_recovers(device: torch.device, steps: int) -> Outcome:
                         next(job.model.parameters()).view(-1)[0] = torch.nan
                 job.step()
                 _wait_rounds_halfway(averaging, number, steps)
-            _wait(lambda: bool(averaging.run_state.health_incidents) and not averaging.replica.is_recovering)
+            _wait(
+                lambda: (
+                    bool(averaging.run_state.health_incidents)
+                    and not averaging.replica.is_recovering
+                )
+            )
             job.step()
             averaging.wait_end()
         return averaging
@@ -418,22 +452,28 @@ def _equal(first: list[Tensor], second: list[Tensor]) -> bool:
 
 
 def _close(values: Tensor, expected: Tensor) -> bool:
-    # Shifts are integers, so a wrong order causes an error of at least 1. Rounding errors are far below 1e-3.
+    # Shifts are integers, so a wrong order causes an error of at least 1. Rounding errors are far
+    # below 1e-3.
     return bool((values - expected).abs().max() < 1e-3)
 
 
 def boost_matches_cpu(device: torch.device) -> Outcome:
-    """Checks that the boost is bit-identical on the device and the CPU, so that all ranks keep the same mean."""
+    """Checks that the boost is bit-identical on the device and the CPU, so that all ranks keep the
+    same mean.
+    """
     [fragment] = FlatLayout(torch.nn.Linear(2500, 700)).cut(1)
     steady, *noises = torch.randn(6, fragment.size, generator=torch.Generator().manual_seed(0))
 
     def last_mean(target: torch.device, strength: float) -> torch.Tensor:
-        boost, mean = BoostPreconditioner([fragment], target), torch.zeros(fragment.size, device=target)
+        boost = BoostPreconditioner([fragment], target)
+        mean = torch.zeros(fragment.size, device=target)
         for noise in noises:
             before, mean = mean, mean + (steady + 0.7 * noise).to(target)
             boost.add(fragment, mean, before, strength=strength, momentum=0.8)
         return mean.cpu()
 
     expected = last_mean(torch.device("cpu"), 3.0)
-    differing, boosted = (int((last_mean(device, strength) != expected).sum()) for strength in (3.0, 0.0))
+    differing, boosted = (
+        int((last_mean(device, strength) != expected).sum()) for strength in (3.0, 0.0)
+    )
     return not differing and boosted > 0, {"differing": differing, "boosted": boosted}

@@ -1,4 +1,6 @@
-"""Small deterministic training jobs that each exercise one GPU feature which averaging must support."""
+"""Small deterministic training jobs that each exercise one GPU feature which averaging must
+support.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,8 @@ class Job:
     optimizer: torch.optim.Optimizer
     step: Callable[[], None]
     runs_hooks: bool = True
-    """False if `step` replays a CUDA graph, so that the caller must call `step_boundary()` after it."""
+    """False if `step` replays a CUDA graph, so that the caller must call `step_boundary()` after
+    it."""
     skipped_steps: tuple[int, ...] = field(default=())
 
 
@@ -33,23 +36,37 @@ JobFactory = Callable[[torch.device, int], Job]
 def sgd(device: torch.device, rank: int) -> Job:
     """Returns a job with momentum SGD on a float32 convolutional model with GroupNorm."""
     model = _conv_net().to(device)
-    return _eager_job(model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank)
+    return _eager_job(
+        model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank
+    )
 
 
 def bf16(device: torch.device, rank: int) -> Job:
-    """Returns a job with AdamW on bf16 parameters, whose rounding errors must stay in the float32 residual."""
+    """Returns a job with AdamW on bf16 parameters, whose rounding errors must stay in the float32
+    residual.
+    """
     model = _perceptron().to(device, torch.bfloat16)
     images, labels = _batch(device, rank)
-    return _eager_job(model, torch.optim.AdamW(model.parameters(), lr=1e-3), device, rank, (images.bfloat16(), labels))
+    return _eager_job(
+        model,
+        torch.optim.AdamW(model.parameters(), lr=1e-3),
+        device,
+        rank,
+        (images.bfloat16(), labels),
+    )
 
 
 def channels_last(device: torch.device, rank: int) -> Job:
-    """Returns a job in which only rank 0 uses channels_last, which must not affect the flattened order."""
+    """Returns a job in which only rank 0 uses channels_last, which must not affect the flattened
+    order.
+    """
     memory_format = torch.channels_last if rank == 0 else torch.contiguous_format
     model = _conv_net().to(device, memory_format=memory_format)
     images, labels = _batch(device, rank)
     batch = images.to(memory_format=memory_format), labels
-    return _eager_job(model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank, batch)
+    return _eager_job(
+        model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), device, rank, batch
+    )
 
 
 def amp(device: torch.device, rank: int) -> Job:
@@ -76,7 +93,10 @@ def amp(device: torch.device, rank: int) -> Job:
 
 
 def cuda_graph(device: torch.device, rank: int) -> Job:
-    """Returns a job whose whole step is one CUDA graph. On a CPU it runs eagerly, also without optimizer hooks."""
+    """Returns a job whose whole step is one CUDA graph.
+
+    On a CPU it runs eagerly, also without optimizer hooks.
+    """
     model = _perceptron().to(device)
     parameters = list(model.parameters())
     images, labels = _batch(device, rank)
@@ -94,7 +114,10 @@ def cuda_graph(device: torch.device, rank: int) -> Job:
 def _capture_graph(
     step: Callable[[], None], parameters: list[nn.Parameter], device: torch.device
 ) -> Callable[[], None]:
-    """Captures `step` as a CUDA graph and restores the parameters. No other thread may use the device meanwhile."""
+    """Captures `step` as a CUDA graph and restores the parameters.
+
+    No other thread may use the device meanwhile.
+    """
     before = [parameter.detach().clone() for parameter in parameters]
     side_stream = torch.cuda.Stream(device)
     side_stream.wait_stream(torch.cuda.current_stream(device))
@@ -109,7 +132,9 @@ def _capture_graph(
         torch._foreach_copy_(parameters, before)
     torch.cuda.synchronize(device)
 
-    def replay(reads: Callable[[], None] = step) -> None:  # the default argument keeps the graph's tensors alive
+    def replay(
+        reads: Callable[[], None] = step,
+    ) -> None:  # the default argument keeps the graph's tensors alive
         graph.replay()
 
     return replay

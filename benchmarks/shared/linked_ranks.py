@@ -15,10 +15,14 @@ _PORT = "29500"  # in a namespace of its own every port is free
 _TIMEOUT_S = 300.0
 
 
-def run_script(script: Path, arguments: Any, world_size: int, bandwidth_bytes_per_s: float) -> list[Any]:
-    """Runs `script` once per rank with `arguments` as JSON, and returns the JSON that each rank printed.
+def run_script(
+    script: Path, arguments: Any, world_size: int, bandwidth_bytes_per_s: float
+) -> list[Any]:
+    """Runs `script` once per rank with `arguments` as JSON, and returns the JSON that each rank
+    printed.
 
-    Raises ConfigurationError if network namespaces are unavailable, and RuntimeError if a rank fails.
+    Raises ConfigurationError if network namespaces are unavailable, and RuntimeError if a rank
+    fails.
     """
     from lasgd.emulation.network_namespaces import ShapedNetwork
     from lasgd.library.communication.network.secret import Secret
@@ -52,5 +56,7 @@ def run_script(script: Path, arguments: Any, world_size: int, bandwidth_bytes_pe
                 rank.kill()
                 rank.wait()
     if any(rank.returncode for rank in ranks):
-        raise RuntimeError(f"the ranks of {script.name} ended with {[rank.returncode for rank in ranks]}")
+        raise RuntimeError(
+            f"the ranks of {script.name} ended with {[rank.returncode for rank in ranks]}"
+        )
     return [json.loads(text) for text in outputs]

@@ -18,22 +18,32 @@ _PAUSE_S = 1.0
 
 
 def measure(
-    bandwidth_bytes_per_s: float, n_bytes: int, cases: Sequence[Sequence[float]], alone_s: float, repeats: int
+    bandwidth_bytes_per_s: float,
+    n_bytes: int,
+    cases: Sequence[Sequence[float]],
+    alone_s: float,
+    repeats: int,
 ) -> list[list[list[float]]]:
     """Returns the transfer times of messages of `n_bytes`, indexed by case, repetition and sender.
 
-    A case lists the send times of ranks 1, 2, and so on. `alone_s` is the expected transfer time on an idle link.
-    Raises ConfigurationError if network namespaces are unavailable, and RuntimeError if a rank fails.
+    A case lists the send times of ranks 1, 2, and so on. `alone_s` is the expected transfer time on
+    an idle link. Raises ConfigurationError if network namespaces are unavailable, and RuntimeError
+    if a rank fails.
     """
     arguments = [n_bytes, [list(case) for case in cases], alone_s, repeats]
     world_size = 1 + max(map(len, cases))
-    return linked_ranks.run_script(Path(__file__).resolve(), arguments, world_size, bandwidth_bytes_per_s)[0]
+    return linked_ranks.run_script(
+        Path(__file__).resolve(), arguments, world_size, bandwidth_bytes_per_s
+    )[0]
 
 
 def rank_main(
     n_bytes: int, cases: Sequence[Sequence[float]], alone_s: float, repeats: int
 ) -> list[list[list[float]]] | None:
-    """Sends or receives the messages. Returns the transfer times on rank 0, and None on other ranks."""
+    """Sends or receives the messages.
+
+    Returns the transfer times on rank 0, and None on other ranks.
+    """
     import torch
 
     from lasgd.library.communication.rendezvous.torchrun import wait_transport
@@ -52,7 +62,9 @@ def rank_main(
                 for _ in case:
                     message = p2p.wait_receive(0, None, 60.0)
                     assert message is not None, "60 s without a message"
-                    durations_s[message.source - 1] = time.monotonic() - begins_s[message.source - 1]
+                    durations_s[message.source - 1] = (
+                        time.monotonic() - begins_s[message.source - 1]
+                    )
                 case_times.append(durations_s)
             elif group.rank <= len(case):
                 time.sleep(max(0.0, begins_s[group.rank - 1] - time.monotonic()))

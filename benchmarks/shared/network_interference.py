@@ -1,4 +1,6 @@
-"""Third parties on an emulated network: bulk transfers, a packet capture, and a proxy that tampers with TCP streams."""
+"""Third parties on an emulated network: bulk transfers, a packet capture, and a proxy that tampers
+with TCP streams.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +32,26 @@ def run_in(network: ShapedNetwork, role: str, *command: str) -> str:
 
 def socket_in(network: ShapedNetwork, role: str) -> socket.socket:
     """Returns a new TCP socket in the namespace of `role`."""
-    with ThreadPoolExecutor(1, initializer=enter_namespace, initargs=(network.namespace(role),)) as thread:
+    with ThreadPoolExecutor(
+        1, initializer=enter_namespace, initargs=(network.namespace(role),)
+    ) as thread:
         return thread.submit(socket.socket).result()
 
 
 def queue_delays_s(network: ShapedNetwork, rank: int) -> list[float]:
     """Returns the time that a packet would now wait in each of the two queues of a rank's router."""
     queues = json.loads(run_in(network, f"router{rank}", "tc", "-s", "-j", "qdisc", "show"))
-    return [queue["backlog"] / queue["options"]["rate"] for queue in queues if queue["kind"] == "tbf"]
+    return [
+        queue["backlog"] / queue["options"]["rate"] for queue in queues if queue["kind"] == "tbf"
+    ]
 
 
 @contextlib.contextmanager
 def bulk_transfers(network: ShapedNetwork, connections: int) -> Iterator[None]:
-    """Keeps `connections` TCP connections on every link busy in both directions. They use Reno, which fills queues."""
+    """Keeps `connections` TCP connections on every link busy in both directions.
+
+    They use Reno, which fills queues.
+    """
     data, is_over, ends = bytes(2**15), threading.Event(), []
 
     def prepare(end: socket.socket) -> socket.socket:
@@ -78,13 +87,31 @@ def bulk_transfers(network: ShapedNetwork, connections: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def packet_capture(network: ShapedNetwork) -> Iterator[bytearray]:
-    """Captures all packets that enter the hub with tcpdump. The result holds them when the block has ended."""
+    """Captures all packets that enter the hub with tcpdump.
+
+    The result holds them when the block has ended.
+    """
     packets = bytearray()
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "capture")
-        command = ["tcpdump", "-n", "-i", "any", "-B", "32768", "--immediate-mode", "-U", "-w", "-", "inbound"]
+        command = [
+            "tcpdump",
+            "-n",
+            "-i",
+            "any",
+            "-B",
+            "32768",
+            "--immediate-mode",
+            "-U",
+            "-w",
+            "-",
+            "inbound",
+        ]
         prefix = [*network.command_prefix(0)[:-1], network.namespace("hub")]
-        with path.open("wb") as out, subprocess.Popen([*prefix, *command], stdout=out, stderr=subprocess.PIPE) as dump:
+        with (
+            path.open("wb") as out,
+            subprocess.Popen([*prefix, *command], stdout=out, stderr=subprocess.PIPE) as dump,
+        ):
             try:
                 if not any(b"listening on" in line for line in dump.stderr or ()):
                     raise RuntimeError("tcpdump did not start")
@@ -95,10 +122,12 @@ def packet_capture(network: ShapedNetwork) -> Iterator[bytearray]:
 
 
 class TamperingProxy:
-    """A context manager that intercepts every TCP connection through a rank's router, in both directions.
+    """A context manager that intercepts every TCP connection through a rank's router, in both
+    directions.
 
-    It flips a bit in a block of data with `flip_probability`, and repeats a burst with `replay_probability`. A burst is
-    the bytes between two pauses, so it consists of complete messages. Both probabilities are 0 at first.
+    It flips a bit in a block of data with `flip_probability`, and repeats a burst with
+    `replay_probability`. A burst is the bytes between two pauses, so it consists of complete
+    messages. Both probabilities are 0 at first.
     """
 
     def __init__(self, network: ShapedNetwork, rank: int, seed: int):
@@ -110,7 +139,10 @@ class TamperingProxy:
         self._listener.bind(("", 0))
         self._listener.listen(128)
         port = self._listener.getsockname()[1]
-        rules = f"chain proxy {{ type nat hook prerouting priority dstnat; meta l4proto tcp redirect to :{port}; }}"
+        rules = (
+            "chain proxy { type nat hook prerouting priority dstnat; meta l4proto tcp redirect to "
+            f":{port}; }}"
+        )
         run_in(self._network, self._role, "nft", f"table ip proxy {{\n{rules}\n}}")
         threading.Thread(target=self._accept, daemon=True).start()
         return self
@@ -123,10 +155,14 @@ class TamperingProxy:
         enter_namespace(self._network.namespace(self._role))
         with contextlib.suppress(OSError):
             while True:
-                threading.Thread(target=self._connect, args=self._listener.accept()[:1], daemon=True).start()
+                threading.Thread(
+                    target=self._connect, args=self._listener.accept()[:1], daemon=True
+                ).start()
 
     def _connect(self, client: socket.socket) -> None:
-        port, host = struct.unpack("!2xH4s8x", client.getsockopt(socket.SOL_IP, _SO_ORIGINAL_DST, 16))
+        port, host = struct.unpack(
+            "!2xH4s8x", client.getsockopt(socket.SOL_IP, _SO_ORIGINAL_DST, 16)
+        )
         with (
             contextlib.suppress(OSError),
             client,

@@ -1,4 +1,6 @@
-"""Small regression tasks, each with a kind of model or optimizer that needs special care in `lasgd.attach`."""
+"""Small regression tasks, each with a kind of model or optimizer that needs special care in
+`lasgd.attach`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ BATCH = 32
 
 @dataclass(frozen=True)
 class Task:
-    """A model, its optimizers and its data. The seed determines the initial weights and the target."""
+    """A model, its optimizers and its data.
+
+    The seed determines the initial weights and the target.
+    """
 
     model: nn.Module
     optimizers: list[Optimizer]
@@ -59,9 +64,14 @@ def bfloat16(seed: int) -> Task:
         return nn.functional.mse_loss(call(x.bfloat16()).float(), x @ target.T, reduction="sum")
 
     def error() -> float:
-        return float(torch.dist(model.weight.detach().float(), target) / torch.dist(start, target)) ** 2
+        return (
+            float(torch.dist(model.weight.detach().float(), target) / torch.dist(start, target))
+            ** 2
+        )
 
-    return Task(model, [torch.optim.AdamW(model.parameters(), 2e-5, weight_decay=0)], 500, loss, error)
+    return Task(
+        model, [torch.optim.AdamW(model.parameters(), 2e-5, weight_decay=0)], 500, loss, error
+    )
 
 
 class _Heads(nn.ModuleList):
@@ -72,9 +82,13 @@ class _Heads(nn.ModuleList):
 
 
 def rare_head(seed: int, make_optimizer: Callable[..., Optimizer], is_dense: bool = False) -> Task:
-    """Trains one of four heads per batch, the last in 2% of them. If `is_dense`, the others get zero gradients."""
+    """Trains one of four heads per batch, the last in 2% of them.
+
+    If `is_dense`, the others get zero gradients.
+    """
     torch.manual_seed(seed)
-    model, targets = _Heads(nn.Linear(32, 32, bias=False) for _ in range(4)), torch.randn(4, 32, 32) / 6
+    model = _Heads(nn.Linear(32, 32, bias=False) for _ in range(4))
+    targets = torch.randn(4, 32, 32) / 6
 
     def loss(call: nn.Module, generator: torch.Generator) -> Tensor:
         draw = float(torch.rand((), generator=generator))
@@ -91,7 +105,9 @@ def rare_head(seed: int, make_optimizer: Callable[..., Optimizer], is_dense: boo
 def perceptron(seed: int, make_optimizers: Callable[[list[nn.Parameter]], list[Optimizer]]) -> Task:
     """Fits a perceptron with two hidden layers to a random one."""
     torch.manual_seed(seed)
-    model = nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 8))
+    model = nn.Sequential(
+        nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 8)
+    )
     first, second = torch.randn(16, 24) / 2, torch.randn(24, 8) / 4
 
     def loss(call: nn.Module, generator: torch.Generator, size: int = BATCH) -> Tensor:
@@ -113,7 +129,9 @@ TASKS: dict[str, Callable[[int], Task]] = {
     "bfloat16 parameters, AdamW": bfloat16,
     "rare head, SGD": lambda seed: rare_head(seed, lambda p: torch.optim.SGD(p, 0.2, 0.9)),
     "rare head, AdamW": lambda seed: rare_head(seed, lambda p: torch.optim.AdamW(p, 5e-3)),
-    "rare head with zero gradients, AdamW": lambda seed: rare_head(seed, lambda p: torch.optim.AdamW(p, 5e-3), True),
+    "rare head with zero gradients, AdamW": lambda seed: rare_head(
+        seed, lambda p: torch.optim.AdamW(p, 5e-3), True
+    ),
     "perceptron, AdamW": lambda seed: perceptron(seed, lambda p: [torch.optim.AdamW(p, 1e-3)]),
     "perceptron, Muon with AdamW": lambda seed: perceptron(seed, _muon_with_adamw),
 }

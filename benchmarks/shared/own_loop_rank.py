@@ -1,4 +1,5 @@
-"""One rank of own_loop.py: runs examples/gpt.py unchanged, or its plain version with DistributedDataParallel.
+"""One rank of own_loop.py: runs examples/gpt.py unchanged, or its plain version with
+DistributedDataParallel.
 
 `torchrun own_loop_rank.py FOLDER` reads FOLDER/config.json and writes FOLDER/<rank>.json.
 """
@@ -65,7 +66,9 @@ def patch_script(run_config: RunConfig) -> tuple[Path, str]:
     """Returns the path of the script and its source, patched for the configured optimizer and DDP."""
     script = EXAMPLES / ("plain" if run_config.ddp else ".") / "gpt.py"
     text = script.read_text(encoding="utf-8")
-    changes = (WITH_DDP if run_config.ddp else {}) | (WITH_SGD if run_config.optimizer == "sgd" else {})
+    changes = (WITH_DDP if run_config.ddp else {}) | (
+        WITH_SGD if run_config.optimizer == "sgd" else {}
+    )
     for before, after in changes.items():
         assert text.count(before) == 1, f"{script} no longer contains {before!r}"
         text = text.replace(before, after)
@@ -102,19 +105,24 @@ def attach_over_slow_links(run_config: RunConfig) -> Any:
             n_bytes = sum(parameter.nbytes for parameter in model.parameters())
             link = EmulatedLink(ClusterSpec(round_s=run_config.round_s), group.world_size, n_bytes)
             group = DelayedTransport(group, link)
-        return attach(model, *args, group=group, **attach_arguments(**settings, **run_config.attach))
+        return attach(
+            model, *args, group=group, **attach_arguments(**settings, **run_config.attach)
+        )
 
     return attach_with_delay
 
 
 @torch.no_grad()
 def test_loss(namespace: dict[str, Any]) -> float:
-    """Returns the loss on the whole test text, given the globals of the script, which only evaluates a sample."""
+    """Returns the loss on the whole test text, given the globals of the script, which only
+    evaluates a sample.
+    """
     model, text, width = namespace["model"], namespace["test_text"], namespace["args"].context + 1
     model = getattr(model, "module", model)  # without DistributedDataParallel
     windows = text[: len(text) // width * width].view(-1, width)
     losses = [
-        namespace["loss_of"](model, batch[:, :-1], batch[:, 1:]).item() * len(batch) for batch in windows.split(64)
+        namespace["loss_of"](model, batch[:, :-1], batch[:, 1:]).item() * len(batch)
+        for batch in windows.split(64)
     ]
     return sum(losses) / len(windows)
 

@@ -1,7 +1,7 @@
 """The training loops that lasgd is compared with on slow links, as functions of a `PacedRank`.
 
-Every loop takes `steps` optimizer steps, to which its learning rate schedule is fitted. All ranks begin with the same
-weights from a seed, so none of the loops broadcasts the model.
+Every loop takes `steps` optimizer steps, to which its learning rate schedule is fitted. All ranks
+begin with the same weights from a seed, so none of the loops broadcasts the model.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from shared.rank_processes import TIMEOUT_S
 
 
 def _optimizer(rank: PacedRank) -> torch.optim.Optimizer:
-    optimizer = rank.plan.task.optimizer(rank.model, rank.plan.settings["lr"], rank.plan.settings.get("beta1", 0.9))
+    optimizer = rank.plan.task.optimizer(
+        rank.model, rank.plan.settings["lr"], rank.plan.settings.get("beta1", 0.9)
+    )
     optimizer.register_step_post_hook(rank.wait_padded)  # before any hook that communicates
     return optimizer
 
@@ -42,18 +44,26 @@ def train_alone(rank: PacedRank) -> None:
 
 
 def train_powersgd(rank: PacedRank) -> None:
-    """Trains with DDP and PyTorch's PowerSGD hook. A step accumulates `batches` batches and sends `bits` per value.
+    """Trains with DDP and PyTorch's PowerSGD hook.
 
-    The hook demands two uncompressed steps, in which DDP settles its buckets. They would take 2 D steps, so two
-    backward passes without communication replace them, before the clock starts. If the settings have
-    `transfer_steps`, the padding is that much longer and includes the hook, whose computation then costs no time.
+    A step accumulates `batches` batches and sends `bits` per value.
+
+    The hook demands two uncompressed steps, in which DDP settles its buckets. They would take 2 D
+    steps, so two backward passes without communication replace them, before the clock starts. If
+    the settings have `transfer_steps`, the padding is that much longer and includes the hook, whose
+    computation then costs no time.
     """
     task, settings, optimizer = rank.plan.task, rank.plan.settings, _optimizer(rank)
     if not dist.is_initialized():
         dist.init_process_group("gloo")
-    # There is one bucket, because the hook's callbacks could otherwise start all-reduces in different orders.
-    model = DistributedDataParallel(rank.model, bucket_cap_mb=4096, init_sync=False, forward_sync_buffers=False)
-    state = PowerSGDState(None, settings["matrix_rank"], start_powerSGD_iter=2, orthogonalization_epsilon=1e-12)
+    # There is one bucket, because the hook's callbacks could otherwise start all-reduces in
+    # different orders.
+    model = DistributedDataParallel(
+        rank.model, bucket_cap_mb=4096, init_sync=False, forward_sync_buffers=False
+    )
+    state = PowerSGDState(
+        None, settings["matrix_rank"], start_powerSGD_iter=2, orthogonalization_epsilon=1e-12
+    )
     compress = bf16_compress_wrapper(powerSGD_hook) if settings["bits"] == 16 else powerSGD_hook
 
     def hook(state, bucket):  # DDP compares annotations with classes; here they would be strings
@@ -81,13 +91,23 @@ def train_sparseloco(rank: PacedRank) -> None:
     plan, settings, optimizer = rank.plan, rank.plan.settings, _optimizer(rank)
     own = {name: settings[name] for name in ("outer_lr", "error_decay", "top_k")}
     config = lasgd.AveragingConfig(steps_per_round=settings["sync_every"], algorithm_settings=own)
-    options: Any = {"samples": settings["steps"] * plan.ranks, "batch_size": 1, "weighting": "samples"}  # counts steps
-    with rank.timed(), lasgd.attach(rank.model, optimizer, algorithm="sparseloco", config=config, **options):
+    # counts steps
+    options: Any = {
+        "samples": settings["steps"] * plan.ranks,
+        "batch_size": 1,
+        "weighting": "samples",
+    }
+    with (
+        rank.timed(),
+        lasgd.attach(rank.model, optimizer, algorithm="sparseloco", config=config, **options),
+    ):
         _take_steps(rank, rank.model, optimizer)
 
 
 def train_diloco(rank: PacedRank) -> None:
-    """Trains with torchft's Streaming DiLoCo, which synchronizes the next fragment every `period` steps."""
+    """Trains with torchft's Streaming DiLoCo, which synchronizes the next fragment every `period`
+    steps.
+    """
     from lasgd.library.communication.rendezvous.torchrun import wait_transport
     from peers.torchft_diloco import split_model
     from peers.torchft_manager import start_manager
@@ -99,16 +119,25 @@ def train_diloco(rank: PacedRank) -> None:
         group=group,
         address=psutil.net_if_addrs()[os.environ["GLOO_SOCKET_IFNAME"]][0].address,
         settings=SimpleNamespace(timeout_s=TIMEOUT_S),
-        wait_broadcast=lambda source, topic, text: group.wait_exchange(topic, text.encode(), 60)[source].decode(),
+        wait_broadcast=lambda source, topic, text: group.wait_exchange(topic, text.encode(), 60)[
+            source
+        ].decode(),
     )
     fragments = split_model(rank.model, settings["fragments"])
     outer = [outer_optimizer(list(fragment.parameters()), settings) for fragment in fragments]
     with start_manager(peer, rank.model, {"inner": optimizer}) as manager:
         from torchft.local_sgd import DiLoCo
 
-        sync_every, merging = settings["period"] * len(fragments), {"fragment_update_alpha": settings["alpha"]}
+        sync_every = settings["period"] * len(fragments)
+        merging = {"fragment_update_alpha": settings["alpha"]}
         diloco = DiLoCo(
-            manager, fragments, optimizer, outer, sync_every, fragment_sync_delay=settings["delay"], **merging
+            manager,
+            fragments,
+            optimizer,
+            outer,
+            sync_every,
+            fragment_sync_delay=settings["delay"],
+            **merging,
         )
         with rank.timed(), diloco:
             _take_steps(rank, rank.model, optimizer)

@@ -1,7 +1,9 @@
-"""Trains a language-modeling task on four ranks with shaped links, where sleeping pads every step. Requires root.
+"""Trains a language-modeling task on four ranks with shaped links, where sleeping pads every step.
 
-A link is described by its *delay* D, the number of local steps that one fp32 all-reduce of the model takes. A training
-loop is a module-level function of a `PacedRank`, such as `train_lasgd`.
+Requires root.
+
+A link is described by its *delay* D, the number of local steps that one fp32 all-reduce of the
+model takes. A training loop is a module-level function of a `PacedRank`, such as `train_lasgd`.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ from shared.rank_processes import TIMEOUT_S, fork_server
 
 RANKS = 4
 MAX_STEP_RATIO = 1.05
-"""A run whose steps take longer than this, relative to their padded duration, was disturbed by other load."""
+"""A run whose steps take longer than this, relative to their padded duration, was disturbed by
+other load."""
 
 
 @dataclass(frozen=True)
@@ -47,11 +50,13 @@ class Plan:
     slowdown: int = 1
     """How many times longer the last rank takes for a sample."""
     is_balanced: bool = False
-    """Whether the last rank has a batch that is `slowdown` times smaller, so that nobody waits for it."""
+    """Whether the last rank has a batch that is `slowdown` times smaller, so that nobody waits for
+    it."""
     is_elastic: bool = False
     ranks: int = RANKS
     evaluations: int = 0
-    """How many times the first rank copies its replica during the run, to evaluate it afterwards."""
+    """How many times the first rank copies its replica during the run, to evaluate it afterwards.
+    """
 
 
 @dataclass
@@ -80,43 +85,70 @@ class PacedRank:
         yield
         self.end_s = time.monotonic()
 
-    def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, progress: float, batches: int = 1) -> None:
-        """Takes an optimizer step on `batches` batches, and sleeps for the rest of its padded duration.
+    def step(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, progress: float, batches: int = 1
+    ) -> None:
+        """Takes an optimizer step on `batches` batches, and sleeps for the rest of its padded
+        duration.
 
-        The padding precedes the communication: a DDP hook or an optimizer hook that blocks calls `wait_padded` first.
+        The padding precedes the communication: a DDP hook or an optimizer hook that blocks calls
+        `wait_padded` first.
         """
         task, begin_s = self.plan.task, time.monotonic()
         self._padded_s = task.step_s * self._slowdown * batches * self.batch_size / task.batch_size
         self._padded_s += task.step_s * self.plan.settings.get("transfer_steps", 0)
         self._step_begin_s: float | None = begin_s
-        if self.index == 0 and progress * (self.plan.evaluations + 1) >= len(self.copies) + 1 and progress < 1:
-            self.copies.append((begin_s - self.begin_s, [each.detach().clone() for each in model.parameters()]))
+        if (
+            self.index == 0
+            and progress * (self.plan.evaluations + 1) >= len(self.copies) + 1
+            and progress < 1
+        ):
+            self.copies.append(
+                (begin_s - self.begin_s, [each.detach().clone() for each in model.parameters()])
+            )
         task.loss(model, self._generator, batches * self.batch_size).backward()
         task.update(model, optimizer, progress)
         self.wait_padded()
 
     def wait_padded(self, *_: Any) -> None:
-        """Sleeps until the current step has taken its padded duration. Only the first call in a step does."""
+        """Sleeps until the current step has taken its padded duration.
+
+        Only the first call in a step does.
+        """
         if self._step_begin_s is not None:
             time.sleep(max(0.0, self._step_begin_s + self._padded_s - time.monotonic()))
-            self.step_ratios.append((time.monotonic() - self._step_begin_s) / (self._padded_s or 1.0))
+            self.step_ratios.append(
+                (time.monotonic() - self._step_begin_s) / (self._padded_s or 1.0)
+            )
             self._step_begin_s = None
 
 
 def train_lasgd(rank: PacedRank) -> None:
     """Trains with `lasgd.attach`, whose arguments are the settings of the plan."""
     optimizer, rounds = rank.plan.task.optimizer(rank.model), [(0, 0, 0.0, 0)]
-    with rank.timed(), lasgd.attach(rank.model, optimizer, batch_size=rank.batch_size, **rank.plan.settings) as run:
+    with (
+        rank.timed(),
+        lasgd.attach(
+            rank.model, optimizer, batch_size=rank.batch_size, **rank.plan.settings
+        ) as run,
+    ):
         first_step_s = last_step_s = time.monotonic()
         while not run.finished:
             last_step_s = time.monotonic()  # the step in which the run ends also waits for the end
             rank.step(rank.model, optimizer, run.progress)
             if run.run_state.round > rounds[-1][0]:
-                rounds.append((run.run_state.round, len(rank.step_ratios), time.monotonic(), run.bytes_sent))
+                rounds.append(
+                    (run.run_state.round, len(rank.step_ratios), time.monotonic(), run.bytes_sent)
+                )
         stats = run.stats()
     del rank.step_ratios[-1]
     rank.record |= {"start_s": first_step_s - rank.begin_s, "end_s": rank.end_s - last_step_s}
-    rank.record |= {"samples": stats.samples, "wire": stats.wire, "fragments": stats.fragments, "rounds": stats.rounds}
+    rank.record |= {
+        "samples": stats.samples,
+        "wire": stats.wire,
+        "fragments": stats.fragments,
+        "rounds": stats.rounds,
+    }
     rank.record["round_log"] = rounds[1:]  # (rounds, local steps, time.monotonic(), bytes sent)
 
 
@@ -127,13 +159,20 @@ def parameter_count(task: CharTask) -> int:
 
 
 def link_bytes_per_s(task: CharTask, delay: float) -> float:
-    """Returns the rate of links, with packet headers, on which an fp32 ring all-reduce takes `delay` steps."""
+    """Returns the rate of links, with packet headers, on which an fp32 ring all-reduce takes
+    `delay` steps.
+    """
     payload_per_s = ring_bytes_sent(4 * parameter_count(task), RANKS) / (delay * task.step_s)
     return payload_per_s / payload_fraction(payload_per_s)
 
 
-def measure(plan: Plan, meanwhile: Callable[[EmulatedRun], None] = lambda run: None) -> dict[str, Any]:
-    """Runs a plan and returns the first rank's record. `meanwhile` is called when the ranks' clocks start."""
+def measure(
+    plan: Plan, meanwhile: Callable[[EmulatedRun], None] = lambda run: None
+) -> dict[str, Any]:
+    """Runs a plan and returns the first rank's record.
+
+    `meanwhile` is called when the ranks' clocks start.
+    """
     kbit_per_s = round(8e-3 * link_bytes_per_s(plan.task, plan.delay), 1)
     barrier = fork_server().Barrier(plan.ranks + 1)
     network = emulated_run(f"link={kbit_per_s}kbit", plan.ranks, is_elastic=plan.is_elastic)
@@ -145,10 +184,19 @@ def measure(plan: Plan, meanwhile: Callable[[EmulatedRun], None] = lambda run: N
         meanwhile(run)
         run.wait_finished()
         sent_bytes, _ = run.traffic(0)
-        records = [json.loads(Path(folder, f"{index}.json").read_text()) for index in range(plan.ranks)]
+        records = [
+            json.loads(Path(folder, f"{index}.json").read_text()) for index in range(plan.ranks)
+        ]
     is_identical = len({record.pop("checksum") for record in records}) == 1
-    slowest = {key: max(record[key] for record in records) for key in records[-1].keys() & _MAXIMUM_OVER_RANKS}
-    return records[0] | slowest | {"is_identical": is_identical, "kbit_per_s": kbit_per_s, "sent_bytes": sent_bytes}
+    slowest = {
+        key: max(record[key] for record in records)
+        for key in records[-1].keys() & _MAXIMUM_OVER_RANKS
+    }
+    return (
+        records[0]
+        | slowest
+        | {"is_identical": is_identical, "kbit_per_s": kbit_per_s, "sent_bytes": sent_bytes}
+    )
 
 
 _MAXIMUM_OVER_RANKS = ("wall_s", "start_s", "step_ratio")

@@ -1,4 +1,6 @@
-"""Runs the programs of benchmarks/unchanged alone, or under `lasgd run` with one folder and launcher per machine."""
+"""Runs the programs of benchmarks/unchanged alone, or under `lasgd run` with one folder and
+launcher per machine.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,12 @@ from shared.reporting import FOLDER
 
 PROGRAMS = FOLDER / "unchanged" / "programs"
 TIMEOUT_S = 1200.0
-OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "YOLO_OFFLINE": "1", "YOLO_AUTOINSTALL": "false"}
+OFFLINE = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "YOLO_OFFLINE": "1",
+    "YOLO_AUTOINSTALL": "false",
+}
 
 
 def program(name: str, **options: object) -> list[str]:
@@ -49,22 +56,32 @@ class Machine:
         return json.loads((self.folder / "result.json").read_text())
 
     def wait_until(self, is_true: Callable[[], object]) -> None:
-        """Waits for a condition. Raises RuntimeError if the command ends first, or after a timeout."""
+        """Waits for a condition.
+
+        Raises RuntimeError if the command ends first, or after a timeout.
+        """
         deadline_s = time.monotonic() + TIMEOUT_S
         while not is_true():
             if self.process.poll() is not None or time.monotonic() > deadline_s:
-                raise RuntimeError(f"{self.process.args} has not come far enough:\n{self.output[-3000:]}")
+                raise RuntimeError(
+                    f"{self.process.args} has not come far enough:\n{self.output[-3000:]}"
+                )
             time.sleep(0.02)
 
     def wait_succeeded(self) -> None:
         """Waits for the end of the command. Raises RuntimeError unless its exit code is 0."""
         if code := self.process.wait(TIMEOUT_S):
-            raise RuntimeError(f"{self.process.args} has exited with code {code}:\n{self.output[-3000:]}")
+            raise RuntimeError(
+                f"{self.process.args} has exited with code {code}:\n{self.output[-3000:]}"
+            )
 
     def kill(self) -> None:
         """Kills the command and all its processes at once, like a power failure."""
         if self.process.poll() is None:
-            processes = [psutil.Process(self.process.pid), *psutil.Process(self.process.pid).children(recursive=True)]
+            processes = [
+                psutil.Process(self.process.pid),
+                *psutil.Process(self.process.pid).children(recursive=True),
+            ]
             for each in processes:
                 if each.is_running():
                     each.send_signal(signal.SIGKILL)
@@ -72,7 +89,10 @@ class Machine:
 
 
 class Cluster:
-    """Starts commands in subfolders of `folder`, which remembers no speeds at first. It kills them on exit."""
+    """Starts commands in subfolders of `folder`, which remembers no speeds at first.
+
+    It kills them on exit.
+    """
 
     def __init__(self, folder: Path, environment: Mapping[str, str] | None = None):
         self._folder, self._machines = folder, []
@@ -93,7 +113,12 @@ class Cluster:
         with (folder / "log").open("w") as log:
             started_at = time.time()
             process = subprocess.Popen(
-                command, cwd=folder, env=self._environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command,
+                cwd=folder,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
             )
         self._machines.append(Machine(folder, process, started_at))
         return self._machines[-1]
@@ -101,14 +126,22 @@ class Cluster:
     def start_run(self, commands: Sequence[Sequence[str]]) -> list[Machine]:
         """Starts one machine for each of `commands`, whose words follow the options of `lasgd run`."""
         invitation = self._folder / "invitation"
-        options = [f"--machines={len(commands)}", "--host=127.0.0.1", "--port=0", f"--invitation-file={invitation}"]
+        options = [
+            f"--machines={len(commands)}",
+            "--host=127.0.0.1",
+            "--port=0",
+            f"--invitation-file={invitation}",
+        ]
         first = self.start("0", [sys.executable, "-m", "lasgd", "run", *options, *commands[0]])
         first.wait_until(invitation.exists)
         return [first, *(self.join(str(index), each) for index, each in enumerate(commands[1:], 1))]
 
     def join(self, name: str, command: Sequence[str]) -> Machine:
         """Starts a machine that joins the run."""
-        return self.start(name, [sys.executable, "-m", "lasgd", "run", f"--join={self._folder}/invitation", *command])
+        return self.start(
+            name,
+            [sys.executable, "-m", "lasgd", "run", f"--join={self._folder}/invitation", *command],
+        )
 
     def run_alone(self, command: Sequence[str], name: str = "alone") -> Machine:
         """Runs `command` without lasgd."""
@@ -128,6 +161,7 @@ def have_same_weights(machines: Sequence[Machine]) -> bool:
     """Returns whether the programs have saved bitwise equal state dicts."""
     first, *others = (torch.load(machine.folder / "model.pt") for machine in machines)
     return all(
-        first.keys() == other.keys() and all(torch.equal(first[name], other[name]) for name in first)
+        first.keys() == other.keys()
+        and all(torch.equal(first[name], other[name]) for name in first)
         for other in others
     )

@@ -1,4 +1,6 @@
-"""The report format of all benchmarks: run card, bars (pass/fail thresholds) and the final line of JSON."""
+"""The report format of all benchmarks: run card, bars (pass/fail thresholds) and the final line of
+JSON.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,8 @@ FOLDER = Path(__file__).resolve().parents[1]
 RESULTS = FOLDER / "results"
 
 MAX_PLAUSIBLE_RETENTION = 1.05
-"""Averaging cannot speed up a rank, so a higher retention means that other load slowed down the baseline run."""
+"""Averaging cannot speed up a rank, so a higher retention means that other load slowed down the
+baseline run."""
 
 Value = float | bool | None
 
@@ -30,12 +33,18 @@ Result = Mapping[str, Any]
 
 def read_results(folder: Path = RESULTS) -> dict[str, Result]:
     """Returns all stored benchmark results, keyed by file name without the suffix."""
-    return {path.stem: json.loads(path.read_text(encoding="utf-8")) for path in sorted(folder.glob("*.json"))}
+    return {
+        path.stem: json.loads(path.read_text(encoding="utf-8"))
+        for path in sorted(folder.glob("*.json"))
+    }
 
 
 @dataclass(frozen=True)
 class Bar:
-    """A measured value and its pass/fail threshold. A `value` of None means that it was not measured."""
+    """A measured value and its pass/fail threshold.
+
+    A `value` of None means that it was not measured.
+    """
 
     what: str
     value: Value
@@ -57,7 +66,10 @@ class Bar:
 
     @property
     def holds(self) -> bool | None:
-        """Whether the value meets the threshold, or None if it was not measured. NaN always fails."""
+        """Whether the value meets the threshold, or None if it was not measured.
+
+        NaN always fails.
+        """
         if self.value is None:
             return None
         if self.at_least is not None:
@@ -81,7 +93,10 @@ class Report:
         """Adds a bar and prints whether it holds."""
         self.bars.append(bar)
         verdict = {True: "holds", False: "MISSED", None: "not measured"}[bar.holds]
-        print(f"  {verdict:12}  {bar.what}: {format_value(bar.value)}{bar.unit}  ({bar.text})", flush=True)
+        print(
+            f"  {verdict:12}  {bar.what}: {format_value(bar.value)}{bar.unit}  ({bar.text})",
+            flush=True,
+        )
 
     @property
     def holds(self) -> bool | None:
@@ -121,7 +136,9 @@ class Report:
         write_json_atomically(out, self.as_json())
 
     def finish(self, out: Path | None) -> int:
-        """Stores the JSON in `out`, if given, prints it as the last line, and returns the exit code."""
+        """Stores the JSON in `out`, if given, prints it as the last line, and returns the exit
+        code.
+        """
         if out is not None:
             self.store(out)
         print(json.dumps(self.as_json(), allow_nan=False), flush=True)
@@ -130,26 +147,38 @@ class Report:
 
 def make_parser(benchmark: str, description: str | None) -> argparse.ArgumentParser:
     """Returns an argument parser with the options common to all benchmarks."""
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--out", type=Path, help=f"where the JSON is stored; default benchmarks/results/{benchmark}.json"
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--quick", action="store_true", help="run a short smoke test; its result is stored only with --out"
+        "--out",
+        type=Path,
+        help=f"where the JSON is stored; default benchmarks/results/{benchmark}.json",
+    )
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run a short smoke test; its result is stored only with --out",
     )
     parser.add_argument("--seed", type=int, default=0)
     return parser
 
 
-def result_path(benchmark: str, arguments: argparse.Namespace, is_complete: bool = True) -> Path | None:
-    """Returns `--out` if given, the default result file for a complete measurement, and None otherwise."""
+def result_path(
+    benchmark: str, arguments: argparse.Namespace, is_complete: bool = True
+) -> Path | None:
+    """Returns `--out` if given, the default result file for a complete measurement, and None
+    otherwise.
+    """
     if arguments.out is not None:
         return arguments.out
     return RESULTS / f"{benchmark}.json" if is_complete and not arguments.quick else None
 
 
 def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
-    """Returns the command, date, settings, seeds, versions and CPU of this run, without host names or paths."""
+    """Returns the command, date, settings, seeds, versions and CPU of this run, without host names
+    or paths.
+    """
     from lasgd.library.run_folder.records import environment
 
     versions = environment()
@@ -165,7 +194,12 @@ def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
 
 def spread(values: Sequence[float]) -> dict[str, Any]:
     """Returns the median, minimum and maximum of `values`, and the values themselves."""
-    return {"median": statistics.median(values), "min": min(values), "max": max(values), "values": list(values)}
+    return {
+        "median": statistics.median(values),
+        "min": min(values),
+        "max": max(values),
+        "values": list(values),
+    }
 
 
 def retention_bars(what: str, retention: dict[str, Any], at_least: float) -> list[Bar]:
@@ -173,7 +207,9 @@ def retention_bars(what: str, retention: dict[str, Any], at_least: float) -> lis
     median, value_range = retention["median"], (retention["min"], retention["max"])
     return [
         Bar(what, median, at_least=at_least, value_range=value_range),
-        Bar(f"{what}, undisturbed", median, at_most=MAX_PLAUSIBLE_RETENTION, value_range=value_range),
+        Bar(
+            f"{what}, undisturbed", median, at_most=MAX_PLAUSIBLE_RETENTION, value_range=value_range
+        ),
     ]
 
 
@@ -189,11 +225,15 @@ def format_value(value: Value) -> str:
 def _command(argv: Sequence[str]) -> str:
     # Directories are specific to the machine, so only the last component of each path is recorded.
     words = [re.sub(r"[^=\s]*/", "", word.rstrip("/")) for word in argv[1:]]
-    return " ".join(["python", "/".join(["benchmarks", *Path(argv[0]).resolve().parts[-2:]]), *words])
+    return " ".join(
+        ["python", "/".join(["benchmarks", *Path(argv[0]).resolve().parts[-2:]]), *words]
+    )
 
 
 def _commit() -> str | None:
-    """Returns the current commit, followed by `+` if the tree is dirty, or None outside a git checkout."""
+    """Returns the current commit, followed by `+` if the tree is dirty, or None outside a git
+    checkout.
+    """
     try:
         process = subprocess.run(
             ["git", "describe", "--always", "--dirty=+", "--abbrev=12", "--exclude=*"],

@@ -8,7 +8,9 @@ from torch.nn import functional
 
 
 class Bottleneck(nn.Module):
-    """A residual block of 1x1, strided 3x3 and 1x1 convolutions, with a projection shortcut if the shape changes."""
+    """A residual block of 1x1, strided 3x3 and 1x1 convolutions, with a projection shortcut if the
+    shape changes.
+    """
 
     def __init__(self, in_channels: int, width: int, stride: int) -> None:
         super().__init__()
@@ -26,7 +28,8 @@ class Bottleneck(nn.Module):
         self.shortcut: nn.Module = nn.Identity()
         if stride != 1 or in_channels != out_channels:
             self.shortcut = nn.Sequential(
-                nn.Conv2d(in_channels, out_channels, 1, stride=stride, bias=False), nn.BatchNorm2d(out_channels)
+                nn.Conv2d(in_channels, out_channels, 1, stride=stride, bias=False),
+                nn.BatchNorm2d(out_channels),
             )
 
     def forward(self, x: Tensor) -> Tensor:
@@ -48,7 +51,9 @@ class ResNet50(nn.Sequential):
             for index in range(blocks):
                 layers.append(Bottleneck(in_channels, width, stride if index == 0 else 1))
                 in_channels = 4 * width
-        super().__init__(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_classes))
+        super().__init__(
+            *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_classes)
+        )
 
 
 def parameter_bytes(model: nn.Module) -> int:

@@ -1,4 +1,6 @@
-"""Ranks whose steps mostly sleep, so that the network limits them, and which log every step and round to a file."""
+"""Ranks whose steps mostly sleep, so that the network limits them, and which log every step and
+round to a file.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ class Workload:
     config: dict[str, Any] = field(default_factory=dict)
 
     def initial_weights(self, index: int) -> Any:
-        """Returns the weights, (parameters / WIDTH, WIDTH), with which the process number `index` starts."""
+        """Returns the weights, (parameters / WIDTH, WIDTH), with which the process number `index`
+        starts.
+        """
         import torch
 
         generator = torch.Generator().manual_seed(0 if self.has_equal_weights else index)
@@ -39,7 +43,10 @@ class Workload:
 
 
 def train(folder: Path, index: int, workload: Workload) -> None:
-    """Trains one rank until the file `stop` exists in `folder`. Times in its log come from `time.monotonic()`."""
+    """Trains one rank until the file `stop` exists in `folder`.
+
+    Times in its log come from `time.monotonic()`.
+    """
     import torch
 
     import lasgd
@@ -50,7 +57,10 @@ def train(folder: Path, index: int, workload: Workload) -> None:
     descriptor = os.open(folder / f"{index}.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def log(kind: str, **values: Any) -> None:
-        os.write(descriptor, json.dumps({"kind": kind, "at_s": time.monotonic(), **values}).encode() + b"\n")
+        os.write(
+            descriptor,
+            json.dumps({"kind": kind, "at_s": time.monotonic(), **values}).encode() + b"\n",
+        )
 
     def log_round(kind: str, begin_s: float, end_s: float) -> None:
         if kind == "round":
@@ -75,7 +85,10 @@ def train(folder: Path, index: int, workload: Workload) -> None:
 
 
 class SleepingRanks:
-    """Starts ranks that run `train`, and reads their logs. Ranks are identified by the order of their start."""
+    """Starts ranks that run `train`, and reads their logs.
+
+    Ranks are identified by the order of their start.
+    """
 
     def __init__(self, run: RankProcesses, folder: Path, ranks: int, workload: Workload):
         self.run, self.indices, self._folder = run, range(ranks), folder
@@ -85,54 +98,96 @@ class SleepingRanks:
             run.start(train, folder, index, workload)
 
     def events(self, index: int, kind: str, after_s: float = 0.0) -> list[dict[str, Any]]:
-        """Returns a rank's events of the kind "step", "round" or "end" that were logged after `after_s`."""
-        with contextlib.suppress(FileNotFoundError), open(self._folder / f"{index}.jsonl", "rb") as file:
+        """Returns a rank's events of the kind "step", "round" or "end" that were logged after
+        `after_s`.
+        """
+        with (
+            contextlib.suppress(FileNotFoundError),
+            open(self._folder / f"{index}.jsonl", "rb") as file,
+        ):
             file.seek(self._read_bytes[index])
             for line in file:
                 if line.endswith(b"\n"):
                     self._events[index].append(json.loads(line))
                     self._read_bytes[index] += len(line)
-        return [event for event in self._events[index] if event["kind"] == kind and event["at_s"] > after_s]
+        return [
+            event
+            for event in self._events[index]
+            if event["kind"] == kind and event["at_s"] > after_s
+        ]
 
     def wait_event(
-        self, kind: str, indices: Sequence[int], after_s: float, timeout_s: float, is_wanted: Callable[[Any], bool]
+        self,
+        kind: str,
+        indices: Sequence[int],
+        after_s: float,
+        timeout_s: float,
+        is_wanted: Callable[[Any], bool],
     ) -> float:
-        """Returns the seconds from `after_s` until each rank had logged a wanted event, or infinity after a timeout."""
+        """Returns the seconds from `after_s` until each rank had logged a wanted event, or infinity
+        after a timeout.
+        """
         while True:
-            firsts = [next(filter(is_wanted, self.events(index, kind, after_s)), None) for index in indices]
+            firsts = [
+                next(filter(is_wanted, self.events(index, kind, after_s)), None)
+                for index in indices
+            ]
             if all(firsts):
                 return max(event["at_s"] for event in firsts if event) - after_s
-            if time.monotonic() > after_s + timeout_s or not all(self.run.processes[i].is_alive() for i in indices):
+            if time.monotonic() > after_s + timeout_s or not all(
+                self.run.processes[i].is_alive() for i in indices
+            ):
                 return float("inf")
             time.sleep(0.2)
 
-    def wait_averaging(self, indices: Sequence[int], after_s: float, timeout_s: float = 120.0) -> float:
-        """Returns the seconds from `after_s` until these ranks, and no others, had all completed a later round."""
+    def wait_averaging(
+        self, indices: Sequence[int], after_s: float, timeout_s: float = 120.0
+    ) -> float:
+        """Returns the seconds from `after_s` until these ranks, and no others, had all completed a
+        later round.
+        """
 
         def is_wanted(event: Any) -> bool:
             return event["ranks"] == len(indices) and event["at_s"] - event["seconds"] > after_s
 
         return self.wait_event("round", indices, after_s, timeout_s, is_wanted)
 
-    def wait_members(self, indices: Sequence[int], after_s: float, timeout_s: float = 300.0) -> float:
-        """Returns the seconds from `after_s` until these ranks had all taken a step as the only members."""
-        return self.wait_event("step", indices, after_s, timeout_s, lambda step: step["ranks"] == len(indices))
+    def wait_members(
+        self, indices: Sequence[int], after_s: float, timeout_s: float = 300.0
+    ) -> float:
+        """Returns the seconds from `after_s` until these ranks had all taken a step as the only
+        members.
+        """
+        return self.wait_event(
+            "step", indices, after_s, timeout_s, lambda step: step["ranks"] == len(indices)
+        )
 
     def wait_started(self) -> float:
-        """Waits until all ranks average, and returns the current time. Raises RuntimeError if they do not."""
+        """Waits until all ranks average, and returns the current time.
+
+        Raises RuntimeError if they do not.
+        """
         if self.wait_averaging(self.indices, time.monotonic(), timeout_s=300.0) == float("inf"):
             raise RuntimeError("the ranks do not all average")
         return time.monotonic()
 
     def membership_changes(self, after_s: float) -> int:
         """Returns the most generations that a rank has begun since `after_s`."""
-        generations = ({step["generation"] for step in self.events(index, "step", after_s)} for index in self.indices)
+        generations = (
+            {step["generation"] for step in self.events(index, "step", after_s)}
+            for index in self.indices
+        )
         return max(map(len, generations)) - 1
 
     def longest_gap_s(self, kind: str, indices: Sequence[int], after_s: float) -> float:
-        """Returns the longest time without a step or round on one of the ranks, from `after_s` until now."""
+        """Returns the longest time without a step or round on one of the ranks, from `after_s`
+        until now.
+        """
         now_s = time.monotonic()
-        times = ([after_s, *(event["at_s"] for event in self.events(i, kind, after_s)), now_s] for i in indices)
+        times = (
+            [after_s, *(event["at_s"] for event in self.events(i, kind, after_s)), now_s]
+            for i in indices
+        )
         return max(end_s - begin_s for each in times for begin_s, end_s in pairwise(each))
 
     def wait_identical(self, indices: Sequence[int], timeout_s: float = 120.0) -> bool:

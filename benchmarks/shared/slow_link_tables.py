@@ -19,20 +19,35 @@ TITLES = {
     "diloco_8bit": "Streaming DiLoCo with 8 bits, simulated",
 }
 LANGUAGE_MODEL_ENTRIES = {entry: TITLES[entry] for entry in ("lasgd", "powersgd", "alone")}
-CONDITIONS = {"equal": "equal machines", "straggler": "straggler", "balanced": "straggler with a smaller batch"}
-"""With `balanced`, a baseline's straggler has a quarter of the batch, so that nobody waits. lasgd is not changed."""
+CONDITIONS = {
+    "equal": "equal machines",
+    "straggler": "straggler",
+    "balanced": "straggler with a smaller batch",
+}
+"""With `balanced`, a baseline's straggler has a quarter of the batch, so that nobody waits. lasgd
+is not changed."""
 
 
 def best_trial(runs: Runs, entry: str, slowdown: int) -> Mapping[str, Any] | None:
     """Returns the tuning trial with the lowest loss."""
-    trials = [run for run in runs.values() if (run.get("trial_of"), run.get("slowdown")) == (entry, slowdown)]
-    return min((run for run in trials if math.isfinite(run["loss"] or math.nan)), key=lambda r: r["loss"], default=None)
+    trials = [
+        run
+        for run in runs.values()
+        if (run.get("trial_of"), run.get("slowdown")) == (entry, slowdown)
+    ]
+    return min(
+        (run for run in trials if math.isfinite(run["loss"] or math.nan)),
+        key=lambda r: r["loss"],
+        default=None,
+    )
 
 
 def seconds_to(loss: float, points: Sequence[tuple[float, float]]) -> tuple[float, str]:
-    """Returns the time in which runs with the (seconds, final loss) of `points` reach `loss`, on a logarithmic axis.
+    """Returns the time in which runs with the (seconds, final loss) of `points` reach `loss`, on a
+    logarithmic axis.
 
-    Nothing is extrapolated. The second value says whether a speedup derived from the time is only a bound.
+    Nothing is extrapolated. The second value says whether a speedup derived from the time is only a
+    bound.
     """
     previous = None
     for seconds, reached in sorted(points):
@@ -51,9 +66,15 @@ def baseline_run(runs: Runs, entry: str, condition: str) -> Mapping[str, Any] | 
 
 
 def speedup(runs: Runs, entry: str, condition: str) -> tuple[float | None, str]:
-    """Returns the wall time of a baseline divided by the time in which lasgd reaches its loss, and a remark."""
+    """Returns the wall time of a baseline divided by the time in which lasgd reaches its loss, and
+    a remark.
+    """
     own = ("lasgd", "equal" if condition == "equal" else "straggler")
-    points = [(run["wall_s"], run["loss"]) for run in runs.values() if (run.get("entry"), run.get("condition")) == own]
+    points = [
+        (run["wall_s"], run["loss"])
+        for run in runs.values()
+        if (run.get("entry"), run.get("condition")) == own
+    ]
     if not points or (baseline := baseline_run(runs, entry, condition)) is None:
         return None, ""
     seconds, remark = seconds_to(baseline["loss"], points)
@@ -65,10 +86,26 @@ def _of(results: Mapping[str, Result], name: str) -> Runs:
 
 
 def loss_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
-    """Tabulates the loss of lasgd, DDP and one machine by delay, as means over the seeds. The first row is the head."""
+    """Tabulates the loss of lasgd, DDP and one machine by delay, as means over the seeds.
+
+    The first row is the head.
+    """
     runs = _of(results, "slow_links")
-    yield ("D", "link", "seeds", "`lasgd`", "DDP, equal samples", "one machine, equal time", "time", "start and end")
-    complete = [run for run in runs.values() if run.get("alone") in runs and f"ddp seed={run['seed']}" in runs]
+    yield (
+        "D",
+        "link",
+        "seeds",
+        "`lasgd`",
+        "DDP, equal samples",
+        "one machine, equal time",
+        "time",
+        "start and end",
+    )
+    complete = [
+        run
+        for run in runs.values()
+        if run.get("alone") in runs and f"ddp seed={run['seed']}" in runs
+    ]
     for delay in sorted({run["delay"] for run in complete}):
         seeds = [run for run in complete if run["delay"] == delay]
         losses = [run["loss"] for run in seeds]
@@ -93,9 +130,24 @@ def baseline_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
         if selected and condition == "straggler" and "alone equal" in runs:
             selected.append(runs["alone equal"])
         for run in sorted(selected, key=lambda run: (run["entry"] != "lasgd", run["loss"])):
-            factor, remark = (None, "") if run["entry"] == "lasgd" else speedup(runs, run["entry"], condition)
-            cell = "" if factor is None else f"{remark} {factor:.1f} x".strip() if factor else "below 1"
-            yield (title, TITLES[run["entry"]], f"{run['wall_s']:.0f} s", str(run["steps"]), f"{run['loss']:.3f}", cell)
+            factor, remark = (
+                (None, "") if run["entry"] == "lasgd" else speedup(runs, run["entry"], condition)
+            )
+            cell = (
+                ""
+                if factor is None
+                else f"{remark} {factor:.1f} x".strip()
+                if factor
+                else "below 1"
+            )
+            yield (
+                title,
+                TITLES[run["entry"]],
+                f"{run['wall_s']:.0f} s",
+                str(run["steps"]),
+                f"{run['loss']:.3f}",
+                cell,
+            )
 
 
 def tuning_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
@@ -103,25 +155,48 @@ def tuning_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     runs = _of(results, "slow_link_baselines")
     yield ("method", "straggler", "trials", "lowest loss", "settings")
     for entry in TITLES:
-        for slowdown in sorted({run["slowdown"] for run in runs.values() if run.get("trial_of") == entry}):
-            trials = [run for run in runs.values() if (run.get("trial_of"), run.get("slowdown")) == (entry, slowdown)]
+        for slowdown in sorted(
+            {run["slowdown"] for run in runs.values() if run.get("trial_of") == entry}
+        ):
+            trials = [
+                run
+                for run in runs.values()
+                if (run.get("trial_of"), run.get("slowdown")) == (entry, slowdown)
+            ]
             if (best := best_trial(runs, entry, slowdown)) is not None:
                 cells = []
                 for name, chosen in best["settings"].items():
                     tried = sorted({trial["settings"][name] for trial in trials})
-                    cells.append(f"`{name}` " + " ".join(f"**{v:g}**" if v == chosen else f"{v:g}" for v in tried))
+                    cells.append(
+                        f"`{name}` "
+                        + " ".join(f"**{v:g}**" if v == chosen else f"{v:g}" for v in tried)
+                    )
                 straggler = "yes" if slowdown > 1 else "no"
-                yield (TITLES[entry], straggler, str(len(trials)), f"{best['loss']:.3f}", "; ".join(cells))
+                yield (
+                    TITLES[entry],
+                    straggler,
+                    str(len(trials)),
+                    f"{best['loss']:.3f}",
+                    "; ".join(cells),
+                )
 
 
 def best_runs(runs: Runs) -> Runs:
     """Returns the run with the lowest loss of each entry of language_model.py that has runs."""
-    by_entry = {entry: [run for run in runs.values() if run.get("entry") == entry] for entry in LANGUAGE_MODEL_ENTRIES}
-    return {entry: min(each, key=lambda run: run["loss"]) for entry, each in by_entry.items() if each}
+    by_entry = {
+        entry: [run for run in runs.values() if run.get("entry") == entry]
+        for entry in LANGUAGE_MODEL_ENTRIES
+    }
+    return {
+        entry: min(each, key=lambda run: run["loss"]) for entry, each in by_entry.items() if each
+    }
 
 
 def credited_seconds(run: Mapping[str, Any]) -> float:
-    """Returns the time of a run of language_model.py. A baseline is not charged for exceeding its padded steps."""
+    """Returns the time of a run of language_model.py.
+
+    A baseline is not charged for exceeding its padded steps.
+    """
     return run["wall_s"] / (1.0 if run["entry"] == "lasgd" else run["step_ratio"])
 
 
@@ -130,7 +205,9 @@ def language_model_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]
     runs = _of(results, "language_model")
     yield ("method", "learning rate", "measured time", "credited time", "steps", "held-out loss")
     for entry, best in best_runs(runs).items():
-        for run in sorted((run for run in runs.values() if run.get("entry") == entry), key=lambda run: run["lr"]):
+        for run in sorted(
+            (run for run in runs.values() if run.get("entry") == entry), key=lambda run: run["lr"]
+        ):
             loss = f"**{run['loss']:.3f}**" if run is best else f"{run['loss']:.3f}"
             times = (f"{seconds:.0f} s" for seconds in (run["wall_s"], credited_seconds(run)))
             yield (TITLES[entry], f"{run['lr']:g}", *times, str(run["steps"]), loss)

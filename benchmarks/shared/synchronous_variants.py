@@ -1,4 +1,6 @@
-"""PowerSGD and Muon for simulated synchronous SGD, as hooks that run on the mean gradient before each SGD step."""
+"""PowerSGD and Muon for simulated synchronous SGD, as hooks that run on the mean gradient before
+each SGD step.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +11,38 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 MATRIX_RANK = 4
-"""The rank of PowerSGD's approximation, the best of 1, 2 and 4 in docs/results/comparison_cifar10.md."""
+"""The rank of PowerSGD's approximation, the best of 1, 2 and 4 in
+docs/results/comparison_cifar10.md."""
 MUON_LR_RATIO = 1 / 16
-"""Muon's learning rate relative to that of SGD, which updates the other parameters and needs a much higher one."""
+"""Muon's learning rate relative to that of SGD, which updates the other parameters and needs a much
+higher one."""
 
 
 def compressed_size(tensor: Tensor) -> int:
-    """Returns the number of values that PowerSGD sends. Like PyTorch's hook, it compresses if that saves half."""
-    factors = MATRIX_RANK * (len(tensor) + tensor[0].numel()) if tensor.dim() > 1 else tensor.numel()
+    """Returns the number of values that PowerSGD sends.
+
+    Like PyTorch's hook, it compresses if that saves half.
+    """
+    factors = (
+        MATRIX_RANK * (len(tensor) + tensor[0].numel()) if tensor.dim() > 1 else tensor.numel()
+    )
     return factors if 2 * factors < tensor.numel() else tensor.numel()
 
 
 def add_powersgd(optimizer: Optimizer, model: nn.Module) -> None:
-    """Replaces each gradient matrix with its PowerSGD approximation, with error feedback and warm start.
+    """Replaces each gradient matrix with its PowerSGD approximation, with error feedback and warm
+    start.
 
-    Both all-reduces of PowerSGD are linear in the ranks' gradients and errors, so compressing their mean gives the same
-    update. Source: T. Vogels, S. P. Karimireddy, M. Jaggi, arXiv 1905.13727 (2019), lemma 3.
+    Both all-reduces of PowerSGD are linear in the ranks' gradients and errors, so compressing their
+    mean gives the same update. Source: T. Vogels, S. P. Karimireddy, M. Jaggi, arXiv 1905.13727
+    (2019), lemma 3.
     """
     generator = torch.Generator().manual_seed(0)
-    matrices = [parameter for parameter in model.parameters() if compressed_size(parameter) < parameter.numel()]
+    matrices = [
+        parameter
+        for parameter in model.parameters()
+        if compressed_size(parameter) < parameter.numel()
+    ]
     errors = [torch.zeros_like(matrix).flatten(1) for matrix in matrices]
     factors = [torch.randn(error.shape[1], MATRIX_RANK, generator=generator) for error in errors]
 
@@ -44,9 +59,11 @@ def add_powersgd(optimizer: Optimizer, model: nn.Module) -> None:
 
 
 class SharedMuon:
-    """Updates the hidden convolutions of synchronous replicas with torch's Muon, and leaves the rest to SGD.
+    """Updates the hidden convolutions of synchronous replicas with torch's Muon, and leaves the
+    rest to SGD.
 
-    All replicas have the same weights and gradients, so the first one to take a step computes the update for all.
+    All replicas have the same weights and gradients, so the first one to take a step computes the
+    update for all.
     """
 
     def __init__(self) -> None:
@@ -57,7 +74,9 @@ class SharedMuon:
         """Adds a replica before its first step."""
         filters = [parameter for parameter in model.parameters() if parameter.dim() == 4][1:]
         if self._muon is None:  # Muon takes only matrices
-            self._muon = torch.optim.Muon([each.detach().flatten(1).clone() for each in filters], weight_decay=0.01)
+            self._muon = torch.optim.Muon(
+                [each.detach().flatten(1).clone() for each in filters], weight_decay=0.01
+            )
         muon, steps = self._muon, itertools.count(1)
         pairs = list(zip(muon.param_groups[0]["params"], filters, strict=True))
 

@@ -31,10 +31,15 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def sample_efficiency(results: Mapping[str, Result]) -> str:
-    """Tabulates the sample efficiency of `lasgd` relative to synchronous SGD, by world size and delay."""
+    """Tabulates the sample efficiency of `lasgd` relative to synchronous SGD, by world size and
+    delay.
+    """
     figures = results["many_ranks"]["figures"]["worth"]
     delays = list(next(iter(figures.values())))
-    rows = [(ranks, *(f"{by_delay[delay]:.0%}" for delay in delays)) for ranks, by_delay in figures.items()]
+    rows = [
+        (ranks, *(f"{by_delay[delay]:.0%}" for delay in delays))
+        for ranks, by_delay in figures.items()
+    ]
     return table(("ranks", *(f"{delay} step{'s' * (delay != '1')}" for delay in delays)), rows)
 
 
@@ -70,8 +75,15 @@ def node_accuracy(results: Mapping[str, Result]) -> str:
 def rank_overhead(results: Mapping[str, Result]) -> str:
     """Tabulates the extra memory and the time spent at step boundaries."""
     figures = results["memory"]["figures"]
-    columns = ("settings", "extra memory", "time in the hooks per step", "a plain copy of the parameters")
-    return table(columns, ([description, *_cost(figures[name])] for name, description in COSTS.items()))
+    columns = (
+        "settings",
+        "extra memory",
+        "time in the hooks per step",
+        "a plain copy of the parameters",
+    )
+    return table(
+        columns, ([description, *_cost(figures[name])] for name, description in COSTS.items())
+    )
 
 
 def _cost(figures: Mapping[str, Any]) -> list[str]:
@@ -86,7 +98,8 @@ def throughput_retention(results: Mapping[str, Result]) -> str:
     columns = ("ranks", "throughput retention")
     retentions = {cell: figures[cell]["retention"] for cell in SPEEDS}
     cells = {
-        cell: f"{stats['median']:.0%} ({stats['min']:.0%} to {stats['max']:.0%})" for cell, stats in retentions.items()
+        cell: f"{stats['median']:.0%} ({stats['min']:.0%} to {stats['max']:.0%})"
+        for cell, stats in retentions.items()
     }
     return table(columns, ([description, cells[cell]] for cell, description in SPEEDS.items()))
 
@@ -98,16 +111,22 @@ def _rows_table(rows: Callable[..., Iterable[Sequence[str]]], results: Mapping[s
 
 def language_model_losses(results: Mapping[str, Result]) -> str:
     """Returns the figure and the table of language_model.py."""
-    figure = "![Held-out loss against seconds](../images/language_model.svg)\n\n" * ("language_model" in results)
+    figure = "![Held-out loss against seconds](../images/language_model.svg)\n\n" * (
+        "language_model" in results
+    )
     return figure + _rows_table(slow_link_tables.language_model_rows, results)
 
 
 TABLES = {
     "headline": converged_tables.headline,
     "converged_times": partial(_rows_table, converged_tables.cifar10_rows),
-    "converged_tuning": partial(_rows_table, partial(converged_tables.tuning_rows, name="converged_cifar10")),
+    "converged_tuning": partial(
+        _rows_table, partial(converged_tables.tuning_rows, name="converged_cifar10")
+    ),
     "pretrained_accuracy": partial(_rows_table, converged_tables.pretrained_rows),
-    "pretrained_tuning": partial(_rows_table, partial(converged_tables.tuning_rows, name="converged_pretrained")),
+    "pretrained_tuning": partial(
+        _rows_table, partial(converged_tables.tuning_rows, name="converged_pretrained")
+    ),
     "sample_efficiency": sample_efficiency,
     "runs_with_many_ranks": runs_with_many_ranks,
     "runs_with_a_straggler": partial(runs_with_many_ranks, name="straggler"),

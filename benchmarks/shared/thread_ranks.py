@@ -1,4 +1,6 @@
-"""Runs ranks as threads of one process over Gloo, so that several ranks can use one GPU without a launcher."""
+"""Runs ranks as threads of one process over Gloo, so that several ranks can use one GPU without a
+launcher.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +23,16 @@ TIMEOUT_S = 300.0
 _runs = itertools.count()
 
 
-def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTransport], Result]) -> list[Result]:
+def run_ranks(
+    world_size: int, device: torch.device, body: Callable[[int, GlooTransport], Result]
+) -> list[Result]:
     """Calls `body(rank, group)` in one thread per rank, each with its own CUDA stream on a GPU.
 
-    A single rank runs in the calling thread, because the profiler must be started from the main thread.
+    A single rank runs in the calling thread, because the profiler must be started from the main
+    thread.
 
-    Returns the results in rank order after synchronizing the streams. Raises the first error of any rank, or
-    RuntimeError on a timeout.
+    Returns the results in rank order after synchronizing the streams. Raises the first error of any
+    rank, or RuntimeError on a timeout.
     """
     store, prefix = dist.HashStore(), f"run-{next(_runs)}"
     results: dict[int, Result] = {}
@@ -36,7 +41,9 @@ def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTr
     def rank_main(rank: int) -> None:
         try:
             with use_new_stream(device):
-                group = GlooTransport(dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S)
+                group = GlooTransport(
+                    dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S
+                )
                 try:
                     results[rank] = body(rank, group)
                 finally:
@@ -47,7 +54,10 @@ def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTr
     if world_size == 1:
         rank_main(0)
     else:
-        threads = [threading.Thread(target=rank_main, args=(rank,), daemon=True) for rank in range(world_size)]
+        threads = [
+            threading.Thread(target=rank_main, args=(rank,), daemon=True)
+            for rank in range(world_size)
+        ]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -55,13 +65,18 @@ def run_ranks(world_size: int, device: torch.device, body: Callable[[int, GlooTr
     if errors:
         raise errors[0]
     if len(results) < world_size:
-        raise RuntimeError(f"only ranks {sorted(results)} of {world_size} were done after {TIMEOUT_S:g} s")
+        raise RuntimeError(
+            f"only ranks {sorted(results)} of {world_size} were done after {TIMEOUT_S:g} s"
+        )
     return [results[rank] for rank in range(world_size)]
 
 
 @contextlib.contextmanager
 def use_new_stream(device: torch.device) -> Iterator[None]:
-    """Runs the block on a new CUDA stream and synchronizes that stream on exit. Does nothing on a CPU."""
+    """Runs the block on a new CUDA stream and synchronizes that stream on exit.
+
+    Does nothing on a CPU.
+    """
     if device.type != "cuda":
         yield
         return

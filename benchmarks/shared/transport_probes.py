@@ -1,4 +1,6 @@
-"""Processes that use a transport without training: all-reduces with known sums, a long stream, and timed transfers."""
+"""Processes that use a transport without training: all-reduces with known sums, a long stream, and
+timed transfers.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,13 @@ from lasgd.library.communication.network.secret import Secret
 from shared.rank_processes import RankProcesses, fork_server, launch
 
 _ZEROS_THEN_ONES = memoryview(bytes(10**6) + b"\1" * 10**6)
-"""The messages of a stream are overlapping views of this buffer, so they all differ and need no memory."""
+"""The messages of a stream are overlapping views of this buffer, so they all differ and need no
+memory."""
 
 
 class SumCounts(NamedTuple):
-    """Shared counters of the all-reduces among all ranks that were correct, and of any that were wrong.
+    """Shared counters of the all-reduces among all ranks that were correct, and of any that were
+    wrong.
 
     They may miss an increment. They have no lock, because a killed rank would never release it.
     """
@@ -33,7 +37,9 @@ class SumCounts(NamedTuple):
 
 
 def start_known_sums(run: RankProcesses, ranks: int, transport: str) -> SumCounts:
-    """Starts the ranks of an elastic run that all-reduce integers for ever, and compare each sum with the true one."""
+    """Starts the ranks of an elastic run that all-reduce integers for ever, and compare each sum
+    with the true one.
+    """
     counts = SumCounts(*(fork_server().RawValue("q") for _ in range(2)))
     for _ in range(ranks):
         run.start(_check_sums, ranks, transport, counts)
@@ -44,21 +50,23 @@ def _check_sums(ranks: int, transport: str, counts: SumCounts) -> None:
     group = lasgd.connect(lasgd.AveragingConfig(transport=transport))
     group.rendezvous.has_model = True
 
-    def values(rank: int, number: int) -> torch.Tensor:  # different in every round, so that a replay changes the sum
+    def values(
+        rank: int, number: int
+    ) -> torch.Tensor:  # different in every round, so that a replay changes the sum
         seed = zlib.crc32(f"{group.rendezvous.generation} {number} {rank}".encode())
         return torch.randint(2**60, (5000,), generator=torch.Generator().manual_seed(seed))
 
     while True:
         for number in itertools.count():
-            wants_change, total = (
-                torch.tensor([float(group.rendezvous.is_change_requested)]),
-                values(group.rank, number),
-            )
+            wants_change = torch.tensor([float(group.rendezvous.is_change_requested)])
+            total = values(group.rank, number)
             try:
                 group.wait_all_reduce(wants_change, total, timeout_s=10.0)
             except PeerError:
                 break
-            is_correct = torch.equal(total, torch.stack([values(rank, number) for rank in group.members]).sum(0))
+            is_correct = torch.equal(
+                total, torch.stack([values(rank, number) for rank in group.members]).sum(0)
+            )
             if not is_correct or group.world_size == ranks:
                 counter = counts.correct if is_correct else counts.wrong
                 counter.value += 1
@@ -69,7 +77,10 @@ def _check_sums(ranks: int, transport: str, counts: SumCounts) -> None:
 
 
 def start_stream(run: RankProcesses, megabytes: int) -> Any:
-    """Starts a sender that queues all its messages at once, and a receiver. Returns a shared count of received MB."""
+    """Starts a sender that queues all its messages at once, and a receiver.
+
+    Returns a shared count of received MB.
+    """
     context = fork_server()
     received_mb, (name_reader, name_writer) = context.RawValue("q"), context.Pipe(duplex=False)
     run.start(_send_stream, megabytes, name_reader)
@@ -78,7 +89,9 @@ def start_stream(run: RankProcesses, megabytes: int) -> Any:
 
 
 def _relayed_messenger() -> Messenger:
-    return Messenger(Secret(os.environ["LASGD_SECRET"]), "127.0.0.1", os.environ["LASGD_LIGHTHOUSE"])
+    return Messenger(
+        Secret(os.environ["LASGD_SECRET"]), "127.0.0.1", os.environ["LASGD_LIGHTHOUSE"]
+    )
 
 
 def _message(number: int) -> memoryview:
@@ -96,17 +109,19 @@ def _receive_stream(megabytes: int, name_writer: Any, received_mb: Any) -> None:
     messenger = _relayed_messenger()
     name_writer.send(messenger.contact.name)
     for number in range(megabytes):
-        if (message := messenger.wait_receive("stream", "", 120.0)) is None or bytes(message) != bytes(
-            _message(number)
-        ):
+        if (message := messenger.wait_receive("stream", "", 120.0)) is None or bytes(
+            message
+        ) != bytes(_message(number)):
             raise RuntimeError(f"message {number} of the stream is missing or wrong")
         received_mb.value += 1
 
 
 def measure_rates(transport: str, load: str, megabytes: int, repeats: int) -> dict[str, float]:
-    """Returns the median MB/s that a broadcast and an all-reduce move between two ranks on loopback, in all directions.
+    """Returns the median MB/s that a broadcast and an all-reduce move between two ranks on
+    loopback, in all directions.
 
-    They run in a background thread, as in training. The main thread runs a `load` of "training" or a "Python loop".
+    They run in a background thread, as in training. The main thread runs a `load` of "training" or
+    a "Python loop".
     """
     context = fork_server()
     reader, writer = context.Pipe(duplex=False)
@@ -119,7 +134,8 @@ def measure_rates(transport: str, load: str, megabytes: int, repeats: int) -> di
 
 
 def _time_transfers(transport: str, load: str, megabytes: int, repeats: int, writer: Any) -> None:
-    group, vector = lasgd.connect(lasgd.AveragingConfig(transport=transport)), torch.zeros(megabytes * 10**6 // 4)
+    group = lasgd.connect(lasgd.AveragingConfig(transport=transport))
+    vector = torch.zeros(megabytes * 10**6 // 4)
     operations = {
         "broadcast": (megabytes, lambda: group.wait_broadcast(vector, group.members[0], 60.0)),
         "all-reduce": (2 * megabytes, lambda: group.wait_all_reduce(torch.zeros(1), vector, 60.0)),
@@ -134,7 +150,9 @@ def _time_transfers(transport: str, load: str, megabytes: int, repeats: int, wri
             rates[name].append(moved_mb / (time.monotonic() - begin_s))
         return {name: statistics.median(values[1:]) for name, values in rates.items()}
 
-    model = torch.nn.Sequential(*(layer for _ in range(4) for layer in (torch.nn.Linear(256, 256), torch.nn.ReLU())))
+    model = torch.nn.Sequential(
+        *(layer for _ in range(4) for layer in (torch.nn.Linear(256, 256), torch.nn.ReLU()))
+    )
     optimizer, inputs = torch.optim.SGD(model.parameters(), lr=0.0), torch.randn(64, 256)
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(measure)
@@ -144,7 +162,8 @@ def _time_transfers(transport: str, load: str, megabytes: int, repeats: int, wri
                 optimizer.step()
                 optimizer.zero_grad()
             else:
-                for _ in range(10_000):  # holds the GIL until another thread has waited for the switch interval
+                # holds the GIL until another thread has waited for the switch interval
+                for _ in range(10_000):
                     pass
     writer.send(result.result())
     group.leave()

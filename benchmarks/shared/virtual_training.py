@@ -35,8 +35,13 @@ class TrainingLoop:
         next_loss: Callable[[nn.Module], Tensor],
         schedule: Callable[[float], float] = default_schedule,
     ):
-        """`next_loss(model)` returns the loss on the next batch, `schedule(progress)` the learning rate multiplier."""
-        self.model, self.optimizer, self.next_loss, self.schedule = model, optimizer, next_loss, schedule
+        """`next_loss(model)` returns the loss on the next batch, `schedule(progress)` the learning
+        rate multiplier.
+        """
+        self.model = model
+        self.optimizer = optimizer
+        self.next_loss = next_loss
+        self.schedule = schedule
         self.lr = optimizer.param_groups[0]["lr"]
 
     def begin(self) -> None:
@@ -54,15 +59,19 @@ class TrainingLoop:
         self.optimizer.zero_grad()
 
 
-def train_simulated(simulation: SimulationConfig, loops: Sequence[TrainingLoop], adapt_steps: bool) -> nn.Module | None:
+def train_simulated(
+    simulation: SimulationConfig, loops: Sequence[TrainingLoop], adapt_steps: bool
+) -> nn.Module | None:
     """Runs the simulation and returns a model with the final average, or None if training diverged.
 
-    `adapt_steps` overrides the local hyperparameters as `lasgd.attach` does. `loops` has one entry per rank, including
-    joining ranks. Raises RuntimeError if a planned fault was not injected.
+    `adapt_steps` overrides the local hyperparameters as `lasgd.attach` does. `loops` has one entry
+    per rank, including joining ranks. Raises RuntimeError if a planned fault was not injected.
     """
     if adapt_steps:
         optimizers, algorithm = [loop.optimizer for loop in loops], simulation.algorithm
-        HyperparameterOverride(optimizers, simulation.ranks, algorithm.outer_momentum, boost=algorithm.boost)
+        HyperparameterOverride(
+            optimizers, simulation.ranks, algorithm.outer_momentum, boost=algorithm.boost
+        )
     replicas = [
         Replica(
             loop.model,
@@ -74,11 +83,15 @@ def train_simulated(simulation: SimulationConfig, loops: Sequence[TrainingLoop],
     ]
     for replica, loop in zip(replicas, loops, strict=True):
         replica.on_recovery = loop.optimizer.state.clear  # as lasgd.attach does
-        replica.training_stage = lambda counters=replica.counters: min(counters.local_steps, WARM_UP_STEPS)
+        replica.training_stage = lambda counters=replica.counters: min(
+            counters.local_steps, WARM_UP_STEPS
+        )
     cluster, run_states = build_cluster(simulation, replicas, loops)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None
-    if (error := missed_faults_error(match_fault_records(simulation.faults, cluster.fault_records))) is not None:
+    if (
+        error := missed_faults_error(match_fault_records(simulation.faults, cluster.fault_records))
+    ) is not None:
         raise RuntimeError(error)
     return loops[cluster.present[0].counters.rank].model

@@ -5,9 +5,9 @@
     time       local steps per second and round interval, 4 ranks, cnn4, batch 16    within 10 %
     learning   top-1 after 60,000 samples of CIFAR-10, mean of 3 seeds               within 2 points
 
-A prediction uses only the condition, the model size and the batch size. No simulator constant was fitted to these runs,
-with two exceptions: the growth of the congestion window and the unfairness between flows were chosen after seeing
-earlier runs of `parameter_server` on a slow link.
+A prediction uses only the condition, the model size and the batch size. No simulator constant was
+fitted to these runs, with two exceptions: the growth of the congestion window and the unfairness
+between flows were chosen after seeing earlier runs of `parameter_server` on a slow link.
 
     python benchmarks/simulator/calibrate.py --data cifar10.tar.xz --runs runs        everything; reuses finished runs
     python benchmarks/simulator/calibrate.py --part network,messages,time             without accuracy
@@ -91,13 +91,13 @@ class RunStats:
     s_per_round: float
     """The mean round interval in the second half of the run, when it has stabilized.
 
-    `sync_sgd` uses the whole run, because its timeline has one round per bucket. Point-to-point algorithms use the
-    interval between the exchanges of a rank, also over the whole run.
+    `sync_sgd` uses the whole run, because its timeline has one round per bucket. Point-to-point
+    algorithms use the interval between the exchanges of a rank, also over the whole run.
     """
     all_reduce_s: float | None
-    """The mean time from the last rank's arrival to the end of a round, multiplied by the number of fragments, which
-    may differ by one between simulation and reality. None if rounds carry no parameters.
-    """
+    """The mean time from the last rank's arrival to the end of a round, multiplied by the number of
+    fragments, which may differ by one between simulation and reality. None if rounds carry no
+    parameters."""
     fragments: int | None
     waited_share: float
     """The fraction of the time for which ranks were blocked, averaged over ranks."""
@@ -105,7 +105,8 @@ class RunStats:
     staleness_max: float
     """Local steps between a fragment's snapshot and its merge, as the ranks count them."""
     staleness: dict[int, int]
-    """A histogram of the staleness in steps over all ranks and rounds. Empty for blocking algorithms."""
+    """A histogram of the staleness in steps over all ranks and rounds. Empty for blocking
+    algorithms."""
 
 
 def compute_stats(
@@ -123,7 +124,8 @@ def compute_stats(
 ) -> RunStats:
     """Computes the statistics of a real or simulated run from its timeline and counters.
 
-    `wall_s` spans the first local step to the end of the run. `staleness_steps` holds (mean, max) for each rank.
+    `wall_s` spans the first local step to the end of the run. `staleness_steps` holds (mean, max)
+    for each rank.
     """
     spec = registry.find(algorithm)
     settled = rounds_within(intervals, wall_s / 2, wall_s)
@@ -134,7 +136,11 @@ def compute_stats(
     return RunStats(
         steps_per_s=samples / BATCH_SIZE / wall_s,
         steps_per_s_of_rank=[steps / wall_s for steps in local_steps],
-        s_per_round=_mean(between) if between is not None else wall_s / rounds if in_buckets else _mean(gaps),
+        s_per_round=_mean(between)
+        if between is not None
+        else wall_s / rounds
+        if in_buckets
+        else _mean(gaps),
         all_reduce_s=None
         if in_buckets or spec.uses_p2p
         else _mean([seconds for _, seconds in settled]) * (fragments or 1),
@@ -147,12 +153,16 @@ def compute_stats(
 
 
 def rounds_within(intervals: Intervals, begin_s: float, end_s: float) -> list[tuple[float, float]]:
-    """Returns (end time, duration) of the rounds that overlap the interval from `begin_s` to `end_s`.
+    """Returns (end time, duration) of the rounds that overlap the interval from `begin_s` to
+    `end_s`.
 
-    The duration is the shortest over all ranks, that of the last rank to arrive. This avoids comparing the timelines of
-    different ranks, whose origins agree only to about 0.1 s.
+    The duration is the shortest over all ranks, that of the last rank to arrive. This avoids
+    comparing the timelines of different ranks, whose origins agree only to about 0.1 s.
     """
-    by_rank = [[(b, e) for kind, b, e in rank_intervals if kind == "round"] for rank_intervals in intervals.values()]
+    by_rank = [
+        [(b, e) for kind, b, e in rank_intervals if kind == "round"]
+        for rank_intervals in intervals.values()
+    ]
     return [
         (spans[0][1], min(e - b for b, e in spans))
         for spans in zip(*by_rank, strict=False)
@@ -161,9 +171,11 @@ def rounds_within(intervals: Intervals, begin_s: float, end_s: float) -> list[tu
 
 
 def staleness(intervals: Intervals, wall_s: float) -> dict[int, int]:
-    """Returns a histogram of the steps between snapshot and merge, for rounds merged before the end of the run.
+    """Returns a histogram of the steps between snapshot and merge, for rounds merged before the end
+    of the run.
 
-    The snapshot is taken when a round begins, and merged at the first step boundary after the round ends.
+    The snapshot is taken when a round begins, and merged at the first step boundary after the round
+    ends.
     """
     counts: Counter[int] = Counter()
     for rank_intervals in intervals.values():
@@ -179,7 +191,10 @@ def staleness(intervals: Intervals, wall_s: float) -> dict[int, int]:
 def distance(first: Mapping[int, int], second: Mapping[int, int]) -> float:
     """Returns the total variation distance between two histograms, from 0 to 1."""
     n_first, n_second = sum(first.values()), sum(second.values())
-    return sum(abs(first.get(k, 0) / n_first - second.get(k, 0) / n_second) for k in {*first, *second}) / 2
+    return (
+        sum(abs(first.get(k, 0) / n_first - second.get(k, 0) / n_second) for k in {*first, *second})
+        / 2
+    )
 
 
 def deviation(predicted: float, measured: float) -> float:
@@ -211,7 +226,9 @@ def command_options(algorithm: str, condition: str, samples: int, seed: int) -> 
     }
 
 
-def predict_stats(algorithm: str, condition: str, samples: int, seed: int, elements: int) -> RunStats:
+def predict_stats(
+    algorithm: str, condition: str, samples: int, seed: int, elements: int
+) -> RunStats:
     """Simulates a run without gradients and returns its statistics."""
     spec = parse_condition(condition)
     compute, network = spec.compute_model(RANKS, seed), spec.network_model(RANKS)
@@ -226,7 +243,10 @@ def predict_stats(algorithm: str, condition: str, samples: int, seed: int, eleme
         steps_per_round=STEPS_PER_ROUND.get(algorithm, 1),
     )
     intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(RANKS)}
-    run = simulate(simulation, lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)))
+    run = simulate(
+        simulation,
+        lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)),
+    )
     rank_counters = [rank.counters for rank in run.ranks]
     return compute_stats(
         algorithm,
@@ -237,14 +257,19 @@ def predict_stats(algorithm: str, condition: str, samples: int, seed: int, eleme
         local_steps=[counters.local_steps for counters in rank_counters],
         waited_s=[counters.waited_s for counters in rank_counters],
         exchanges=[counters.exchanges for counters in rank_counters],
-        staleness_steps=[(counters.staleness.mean_steps, counters.staleness.max_steps) for counters in rank_counters],
+        staleness_steps=[
+            (counters.staleness.mean_steps, counters.staleness.max_steps)
+            for counters in rank_counters
+        ],
         fragments=run.fragments,
     )
 
 
 def measure_stats(run: RunRecord, timeline: bytes) -> RunStats:
     """Returns the statistics of a real run from its run.json and timeline.json.gz."""
-    intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(run.world_size)}
+    intervals: dict[int, list[tuple[str, float, float]]] = {
+        rank: [] for rank in range(run.world_size)
+    }
     for event in json.loads(gzip.decompress(timeline))["traceEvents"]:
         if event["ph"] == "X":
             begin_s = event["ts"] * 1e-6
@@ -258,17 +283,24 @@ def measure_stats(run: RunRecord, timeline: bytes) -> RunStats:
         local_steps=[rank.local_steps for rank in run.ranks],
         waited_s=[rank.waited_s for rank in run.ranks],
         exchanges=[rank.rounds for rank in run.ranks],
-        staleness_steps=[(rank.staleness_steps.mean or 0.0, rank.staleness_steps.max or 0.0) for rank in run.ranks],
+        staleness_steps=[
+            (rank.staleness_steps.mean or 0.0, rank.staleness_steps.max or 0.0)
+            for rank in run.ranks
+        ],
         fragments=run.fragments,
     )
 
 
-def run_cached(command: str, out: Path, options: Mapping[str, Any], commit: str | None) -> RunRecord:
-    """Runs `lasgd train` or `lasgd simulate`, unless `out` already holds a run with the same options.
+def run_cached(
+    command: str, out: Path, options: Mapping[str, Any], commit: str | None
+) -> RunRecord:
+    """Runs `lasgd train` or `lasgd simulate`, unless `out` already holds a run with the same
+    options.
 
     Returns the run's record. Raises SystemExit with the end of the output on failure.
     """
-    request, note = {"command": command} | {key: str(value) for key, value in options.items()}, out / "calibrate.json"
+    request = {"command": command} | {key: str(value) for key, value in options.items()}
+    note = out / "calibrate.json"
     with contextlib.suppress(OSError, ValueError):
         if json.loads(note.read_text(encoding="utf-8"))["asked"] == request:
             print(f"{out.name}: reusing the existing run", flush=True)
@@ -283,7 +315,10 @@ def run_cached(command: str, out: Path, options: Mapping[str, Any], commit: str 
         text=True,
     )
     if process.returncode != 0:
-        raise SystemExit(f"{out.name}: lasgd {command} ended with {process.returncode}:\n{process.stdout[-4000:]}")
+        raise SystemExit(
+            f"{out.name}: lasgd {command} ended with {process.returncode}:\n"
+            f"{process.stdout[-4000:]}"
+        )
     run = read_run(out)
     if run.status != "finished":
         raise SystemExit(f"{out.name}: lasgd {command} is {run.status}: {run.error}")
@@ -293,7 +328,9 @@ def run_cached(command: str, out: Path, options: Mapping[str, Any], commit: str 
 
 def cached_commits(folder: Path) -> list[str]:
     """Returns the commits at which the cached runs in `folder` were made."""
-    notes = [json.loads(path.read_text(encoding="utf-8")) for path in folder.glob("*/calibrate.json")]
+    notes = [
+        json.loads(path.read_text(encoding="utf-8")) for path in folder.glob("*/calibrate.json")
+    ]
     return sorted({note["commit"] or "unknown" for note in notes})
 
 
@@ -301,7 +338,9 @@ def cached_commits(folder: Path) -> list[str]:
 
 
 def calibrate_network(report: Report, repeats: int) -> None:
-    """Compares all-reduce times, back to back and after a pause that refills the link's token bucket."""
+    """Compares all-reduce times, back to back and after a pause that refills the link's token
+    bucket.
+    """
     from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 
     table = _Table("link", "vector", "quantity", unit="s")
@@ -340,8 +379,8 @@ def calibrate_network(report: Report, repeats: int) -> None:
     if skip_reason is None:
         report.notes += [
             *table.lines,
-            "After a pause an emulated link is quicker than a link of its speed: its token bucket lets 10 ms through "
-            "at once. The simulator does not model the bucket.",
+            "After a pause an emulated link is quicker than a link of its speed: its token bucket "
+            "lets 10 ms through at once. The simulator does not model the bucket.",
         ]
 
 
@@ -360,27 +399,43 @@ def calibrate_messages(report: Report, repeats: int) -> None:
         assert condition.bandwidth_bytes_per_s is not None
         network = condition.network_model(world_size)
         alone_s = network.message_s(1, 0, n_bytes)
-        cases = {name: [fraction * alone_s for fraction in fractions] for name, fractions in SEND_OFFSETS.items()}
+        cases = {
+            name: [fraction * alone_s for fraction in fractions]
+            for name, fractions in SEND_OFFSETS.items()
+        }
         timings = None
         if skip_reason is None:
-            timings = messages.measure(condition.bandwidth_bytes_per_s, n_bytes, list(cases.values()), alone_s, repeats)
+            timings = messages.measure(
+                condition.bandwidth_bytes_per_s, n_bytes, list(cases.values()), alone_s, repeats
+            )
         for k, (name, begins_s) in enumerate(cases.items()):
             what = f"messages: {link}, {name}, last arrival"
             if timings is None:
                 report.add(_bar(what, None))
                 continue
-            predicted_s = [took_s for _, took_s in sorted(simulate_messages(network, begins_s, n_bytes).items())]
+            predicted_s = [
+                took_s
+                for _, took_s in sorted(simulate_messages(network, begins_s, n_bytes).items())
+            ]
             figures[f"{link}, {name}"] = {"predicted_s": predicted_s, "measured_s": timings[k]}
             last_s = max(map(sum, zip(begins_s, predicted_s, strict=True)))
-            measured_last_s = [max(map(sum, zip(begins_s, took_s, strict=True))) for took_s in timings[k]]
+            measured_last_s = [
+                max(map(sum, zip(begins_s, took_s, strict=True))) for took_s in timings[k]
+            ]
             report.add(_bar(what, [deviation(last_s, value) for value in measured_last_s]))
             for index, took_s in enumerate(zip(*timings[k], strict=True)):
-                table.add((link, name, str(index + 1)), predicted_s[index], statistics.fmean(took_s))
+                table.add(
+                    (link, name, str(index + 1)), predicted_s[index], statistics.fmean(took_s)
+                )
     report.notes += table.lines
 
 
-def simulate_messages(network: NetworkModel, begins_s: Sequence[float], n_bytes: int) -> dict[int, float]:
-    """Simulates messages from ranks 1, 2, ... to rank 0 and returns their durations, by index in `begins_s`."""
+def simulate_messages(
+    network: NetworkModel, begins_s: Sequence[float], n_bytes: int
+) -> dict[int, float]:
+    """Simulates messages from ranks 1, 2, ... to rank 0 and returns their durations, by index in
+    `begins_s`.
+    """
     flows, took_s = NetworkFlowSimulator(network), {}
     for sender, begin_s in enumerate(begins_s, start=1):
         flows.start(begin_s, sender, 0, n_bytes)
@@ -408,12 +463,18 @@ def calibrate_timing(
             samples = samples_for(algorithm, condition, seconds, elements)
             pairs, overrun = [], 0.0
             for seed in seeds:
-                options = command_options(algorithm, condition, samples, seed) | {"data": data, "lr": 0.01}
+                options = command_options(algorithm, condition, samples, seed) | {
+                    "data": data,
+                    "lr": 0.01,
+                }
                 out = folder / f"time-{algorithm}-{condition}-{seed}"
                 run = run_cached("train", out, options, report.card["commit"])
                 timeline = (out / "timeline.json.gz").read_bytes()
                 pairs.append(
-                    (predict_stats(algorithm, condition, samples, seed, elements), measure_stats(run, timeline))
+                    (
+                        predict_stats(algorithm, condition, samples, seed, elements),
+                        measure_stats(run, timeline),
+                    )
                 )
                 overrun = max(overrun, run.padding_overrun)
             name = f"{algorithm}, {condition}"
@@ -425,15 +486,24 @@ def calibrate_timing(
             }
             for bar in time_bars(name, pairs):
                 report.add(bar)
-            report.add(Bar(f"{name}: steps that outlast their padding", overrun, at_most=MAX_PADDING_OVERRUN))
+            report.add(
+                Bar(
+                    f"{name}: steps that outlast their padding",
+                    overrun,
+                    at_most=MAX_PADDING_OVERRUN,
+                )
+            )
             for quantity, values in quantities(pairs).items():
                 table.add((algorithm, condition, quantity), *map(_mean, zip(*values, strict=True)))
             if pairs[0][0].staleness:
                 variation = statistics.median(
-                    distance(prediction.staleness, measurement.staleness) for prediction, measurement in pairs
+                    distance(prediction.staleness, measurement.staleness)
+                    for prediction, measurement in pairs
                 )
                 report.figures[name]["staleness_distance"] = variation
-                table.add((algorithm, condition, "staleness histogram, total variation"), variation, None)
+                table.add(
+                    (algorithm, condition, "staleness histogram, total variation"), variation, None
+                )
     report.notes += table.lines
 
 
@@ -459,35 +529,52 @@ def quantities(pairs: Pairs) -> dict[str, list[tuple[float, float]]]:
     ]
     if first.all_reduce_s:
         values["all-reduces of the vector, s"] = [
-            (prediction.all_reduce_s or 0.0, measurement.all_reduce_s or 0.0) for prediction, measurement in pairs
+            (prediction.all_reduce_s or 0.0, measurement.all_reduce_s or 0.0)
+            for prediction, measurement in pairs
         ]
     if first.staleness:
         values["staleness, mean steps"] = [
-            (prediction.staleness_mean, measurement.staleness_mean) for prediction, measurement in pairs
+            (prediction.staleness_mean, measurement.staleness_mean)
+            for prediction, measurement in pairs
         ]
         values["staleness, max steps"] = [
-            (prediction.staleness_max, measurement.staleness_max) for prediction, measurement in pairs
+            (prediction.staleness_max, measurement.staleness_max)
+            for prediction, measurement in pairs
         ]
         values["fragments"] = [
-            (prediction.fragments or 0, measurement.fragments or 0) for prediction, measurement in pairs
+            (prediction.fragments or 0, measurement.fragments or 0)
+            for prediction, measurement in pairs
         ]
-    values["wait fraction"] = [(prediction.waited_share, measurement.waited_share) for prediction, measurement in pairs]
+    values["wait fraction"] = [
+        (prediction.waited_share, measurement.waited_share) for prediction, measurement in pairs
+    ]
     return values
 
 
-CHECKED_QUANTITIES = ("local steps/s, all ranks", "time per round, s", "all-reduces of the vector, s")
+CHECKED_QUANTITIES = (
+    "local steps/s, all ranks",
+    "time per round, s",
+    "all-reduces of the vector, s",
+)
 
 
 def time_bars(name: str, pairs: Pairs) -> list[Bar]:
-    """Returns bars on the error in total and worst-rank throughput, round interval and all-reduce time."""
+    """Returns bars on the error in total and worst-rank throughput, round interval and all-reduce
+    time.
+    """
     compared = quantities(pairs)
-    by_rank = {key: values for key, values in compared.items() if key.startswith("local steps/s, rank")}
+    by_rank = {
+        key: values for key, values in compared.items() if key.startswith("local steps/s, rank")
+    }
     bars = [
         _bar(f"{name}: {key}", [deviation(*pair) for pair in compared[key]])
         for key in CHECKED_QUANTITIES
         if key in compared
     ]
-    worst = max(by_rank.values(), key=lambda values: abs(statistics.median(deviation(*pair) for pair in values)))
+    worst = max(
+        by_rank.values(),
+        key=lambda values: abs(statistics.median(deviation(*pair) for pair in values)),
+    )
     bars.insert(1, _bar(f"{name}: local steps/s, worst rank", [deviation(*pair) for pair in worst]))
     return bars
 
@@ -526,13 +613,17 @@ def calibrate_accuracy(
             continue
         curves: dict[str, list[list[dict[str, Any]]]] = {"simulate": [], "train": []}
         for seed in seeds:
-            options = command_options(algorithm, LEARNING_CONDITION, samples, seed) | {"data": data, "evaluations": 5}
+            options = command_options(algorithm, LEARNING_CONDITION, samples, seed) | {
+                "data": data,
+                "evaluations": 5,
+            }
             for command, seed_curves in curves.items():
                 out = folder / f"learning-{command}-{algorithm}-{seed}"
                 run_cached(command, out, options | extra_options, report.card["commit"])
                 seed_curves.append(read_metrics(out / "metrics.jsonl"))
         final = {
-            command: spread([curve[-1]["top1"] for curve in seed_curves]) for command, seed_curves in curves.items()
+            command: spread([curve[-1]["top1"] for curve in seed_curves])
+            for command, seed_curves in curves.items()
         }
         report.figures[name] = {"final_top1": final, "metrics": curves}
         report.add(top1_bar(name, final["simulate"]["values"], final["train"]["values"]))
@@ -558,7 +649,11 @@ def _bar(what: str, deviations: Sequence[float] | None) -> Bar:
     percent = [100 * value for value in deviations]
     value_range = min(map(abs, percent)), max(map(abs, percent))
     return Bar(
-        f"{what}, error", abs(statistics.median(percent)), at_most=100 * MAX_ERROR, unit=" %", value_range=value_range
+        f"{what}, error",
+        abs(statistics.median(percent)),
+        at_most=100 * MAX_ERROR,
+        unit=" %",
+        value_range=value_range,
     )
 
 
@@ -576,25 +671,39 @@ class _Table:
             off = f"{100 * deviation(predicted, measured):+.1f} %" if measured else "-"
             values = [f"{predicted:.4g}", f"{measured:.4g}", off]
         self._rows.append(f"| {' | '.join([*names, *values])} |")
-        print(f"    {', '.join(names)}: {values[0]} predicted, {values[1]} measured, {values[2]}", flush=True)
+        print(
+            f"    {', '.join(names)}: {values[0]} predicted, {values[1]} measured, {values[2]}",
+            flush=True,
+        )
 
     @property
     def lines(self) -> list[str]:
         """The table as a list with one report note, or an empty list if it has no rows."""
         head = [*self._columns, f"predicted{self._unit}", f"measured{self._unit}", "off"]
-        return ["\n".join([f"| {' | '.join(head)} |", f"|{'---|' * len(head)}", *self._rows])] if self._rows else []
+        return (
+            ["\n".join([f"| {' | '.join(head)} |", f"|{'---|' * len(head)}", *self._rows])]
+            if self._rows
+            else []
+        )
 
 
 def figure_data(result: Mapping[str, Any]) -> list[list[Any]]:
-    """Returns the label and the median ratio of predicted to measured value for each point of the figure."""
+    """Returns the label and the median ratio of predicted to measured value for each point of the
+    figure.
+    """
     return [
-        [f"{name}: {quantity.removesuffix(', s')}", 1 + statistics.median(deviation(*pair) for pair in values)]
+        [
+            f"{name}: {quantity.removesuffix(', s')}",
+            1 + statistics.median(deviation(*pair) for pair in values),
+        ]
         for name, figures in result["figures"].items()
         if isinstance(figures, dict) and "predicted" in figures
         for quantity, values in quantities(
             [
                 (_from_json(prediction), _from_json(measurement))
-                for prediction, measurement in zip(figures["predicted"], figures["measured"], strict=True)
+                for prediction, measurement in zip(
+                    figures["predicted"], figures["measured"], strict=True
+                )
             ]
         ).items()
         if quantity in CHECKED_QUANTITIES
@@ -619,30 +728,56 @@ def draw(result: Mapping[str, Any]) -> None:
 
 
 def _from_json(fields: Mapping[str, Any]) -> RunStats:
-    return RunStats(**dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}})
+    return RunStats(
+        **dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}}
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the chosen parts; returns the exit code."""
     parser = make_parser("calibrate", __doc__)
     parser.add_argument(
-        "--part", type=_subset_parser(PARTS), default=PARTS, help=f"some of {','.join(PARTS)}; default all"
+        "--part",
+        type=_subset_parser(PARTS),
+        default=PARTS,
+        help=f"some of {','.join(PARTS)}; default all",
     )
     parser.add_argument(
-        "--algorithms", type=_subset_parser(ALGORITHMS), default=ALGORITHMS, help="algorithms for `time`; default all"
+        "--algorithms",
+        type=_subset_parser(ALGORITHMS),
+        default=ALGORITHMS,
+        help="algorithms for `time`; default all",
     )
     parser.add_argument(
-        "--conditions", type=_conditions, default=CONDITIONS, help="comma-separated conditions for `time`"
+        "--conditions",
+        type=_conditions,
+        default=CONDITIONS,
+        help="comma-separated conditions for `time`",
     )
     parser.add_argument(
-        "--learning", type=_subset_parser(ALGORITHMS), default=("lasgd",), help="algorithms of the part `learning`"
+        "--learning",
+        type=_subset_parser(ALGORITHMS),
+        default=("lasgd",),
+        help="algorithms of the part `learning`",
     )
-    parser.add_argument("--seeds", type=_numbers, help="comma-separated; default 0,1,2, and 0 alone with --quick")
-    parser.add_argument("--seconds", type=float, help="length of a run of the part `time`; default 60")
-    parser.add_argument("--samples", type=int, help=f"sample budget for `learning`; default {LEARNING_SAMPLES:,}")
-    parser.add_argument("--lr", type=float, help="learning rate for `learning`; default that of `lasgd train`")
-    parser.add_argument("--data", type=Path, help="CIFAR-10, a folder or an archive in ImageNet layout")
-    parser.add_argument("--runs", type=Path, help="folder for the runs; finished runs in it are reused")
+    parser.add_argument(
+        "--seeds", type=_numbers, help="comma-separated; default 0,1,2, and 0 alone with --quick"
+    )
+    parser.add_argument(
+        "--seconds", type=float, help="length of a run of the part `time`; default 60"
+    )
+    parser.add_argument(
+        "--samples", type=int, help=f"sample budget for `learning`; default {LEARNING_SAMPLES:,}"
+    )
+    parser.add_argument(
+        "--lr", type=float, help="learning rate for `learning`; default that of `lasgd train`"
+    )
+    parser.add_argument(
+        "--data", type=Path, help="CIFAR-10, a folder or an archive in ImageNet layout"
+    )
+    parser.add_argument(
+        "--runs", type=Path, help="folder for the runs; finished runs in it are reused"
+    )
     arguments = parser.parse_args(argv)
     quick = arguments.quick
     seeds = arguments.seeds or ([arguments.seed] if quick else [0, 1, 2])
@@ -669,9 +804,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         if "messages" in arguments.part:
             calibrate_messages(report, 3 if quick else 10)
         if "time" in arguments.part:
-            calibrate_timing(report, arguments.algorithms, arguments.conditions, seeds, seconds, folder)
+            calibrate_timing(
+                report, arguments.algorithms, arguments.conditions, seeds, seconds, folder
+            )
         if "learning" in arguments.part:
-            calibrate_accuracy(report, arguments.learning, seeds, arguments.data, samples, extra_options, folder)
+            calibrate_accuracy(
+                report, arguments.learning, seeds, arguments.data, samples, extra_options, folder
+            )
         commits = cached_commits(folder)
     if commits not in ([], [report.card["commit"] or "unknown"]):
         report.notes.append(f"Runs were kept from commits {', '.join(commits)}.")
@@ -688,7 +827,9 @@ def _subset_parser(known: Sequence[str]) -> Any:
     def parse_subset(text: str) -> tuple[str, ...]:
         names = tuple(dict.fromkeys(text.split(",")))
         if unknown := [name for name in names if name not in known]:
-            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not known; known: {', '.join(known)}")
+            raise argparse.ArgumentTypeError(
+                f"{unknown[0]!r} is not known; known: {', '.join(known)}"
+            )
         return names
 
     return parse_subset

@@ -4,9 +4,10 @@
     stragglers   one of 16 ranks is up to 16 times slower
     crossover    the round duration at which synchronous SGD loses 5 % of its throughput
 
-The simulations compute no gradients and use the size and timing of ResNet-50 (102 MB, 0.2 s per local step). Retention
-is the total throughput relative to ranks that never communicate. Each all-reduce includes the header and uses the
-fastest method for its size, as MPI libraries do. LASGD uses the number of fragments to which `auto` converges.
+The simulations compute no gradients and use the size and timing of ResNet-50 (102 MB, 0.2 s per
+local step). Retention is the total throughput relative to ranks that never communicate. Each
+all-reduce includes the header and uses the fastest method for its size, as MPI libraries do. LASGD
+uses the number of fragments to which `auto` converges.
 
     python benchmarks/simulator/clusters.py            about 5 minutes; draws three figures in docs/images
     python benchmarks/simulator/clusters.py --quick    smoke test
@@ -46,7 +47,8 @@ METHODS = ("ring", "halving_doubling")
 """On equal links a tree is never faster than both."""
 MIN_STEPS, MIN_ROUNDS = 40, 3
 DRIFTING_STEPS = 200
-"""The minimum length of LASGD runs. Ranks start in phase, and staleness changes once they are out of phase."""
+"""The minimum length of LASGD runs. Ranks start in phase, and staleness changes once they are out
+of phase."""
 
 
 @dataclass(frozen=True)
@@ -91,7 +93,28 @@ STRAGGLING = (16, LINKS[1:])
 THROUGHPUT_LOSS = 0.05
 CROSSOVER_RANKS = (4, 16, 64, 256, 1_024)
 SIGMAS = (0.0, 0.01, 0.02, 0.05, 0.1)
-ROUND_STEPS = (0.1, 0.15, 0.2, 0.25, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.2, 1.5, 2.0, 3.0, 5.0, 8.0, 12.0, 20.0)
+ROUND_STEPS = (
+    0.1,
+    0.15,
+    0.2,
+    0.25,
+    0.3,
+    0.4,
+    0.5,
+    0.6,
+    0.7,
+    0.8,
+    0.9,
+    1.0,
+    1.2,
+    1.5,
+    2.0,
+    3.0,
+    5.0,
+    8.0,
+    12.0,
+    20.0,
+)
 CURVE_RANKS, CURVE_SIGMAS, CURVE_STEPS = 16, (0.0, 0.02, 0.05, 0.1), 1_000
 
 
@@ -111,20 +134,29 @@ def round_s(network: NetworkModel, num_fragments: int = 1) -> float:
 
 
 def settled_fragments(delay_steps: Callable[[int], float], elements: int = VECTOR.elements) -> int:
-    """Returns the count to which `--fragments auto` converges if a round takes `delay_steps(count)` steps."""
+    """Returns the count to which `--fragments auto` converges if a round takes `delay_steps(count)`
+    steps.
+    """
     controller = CommunicationController("fp32", "auto", 1, elements, VECTOR.element_bytes)
     for _ in range(100):  # converges after one or two changes
         controller.record(1.0, controller.fragments, delay_steps(controller.fragments))
     return controller.fragments
 
 
-def run(line: Series, compute: ComputeModel, network: NetworkModel, min_steps: int) -> tuple[SimulationResult, str]:
-    """Simulates enough steps to measure throughput. Returns the result and the all-reduce method."""
+def run(
+    line: Series, compute: ComputeModel, network: NetworkModel, min_steps: int
+) -> tuple[SimulationResult, str]:
+    """Simulates enough steps to measure throughput.
+
+    Returns the result and the all-reduce method.
+    """
     ranks, fragments = network.world_size, 1
     algorithm = registry.find(line.algorithm)
     steps = line.steps_per_round * -(-min_steps // line.steps_per_round)
     if algorithm.supports_fragments:
-        fragments = settled_fragments(lambda num_fragments: round_s(network, num_fragments) / STEP_S)
+        fragments = settled_fragments(
+            lambda num_fragments: round_s(network, num_fragments) / STEP_S
+        )
         steps = max(steps, round(MIN_ROUNDS * round_s(network, fragments) / STEP_S))
     method = best_method(network, VECTOR.nbytes / fragments + HEADER_BYTES * ranks)
     simulation = SimulationConfig(
@@ -146,19 +178,30 @@ def baseline_steps_per_s(compute: ComputeModel, ranks: int) -> float:
     """Returns the total local steps per second of ranks that never communicate."""
     samples = ranks * 2 * MIN_STEPS
     simulation = SimulationConfig(
-        registry.find("independent"), ranks, compute, NetworkModel(ranks, 1.0), VECTOR, samples, batch_size=1
+        registry.find("independent"),
+        ranks,
+        compute,
+        NetworkModel(ranks, 1.0),
+        VECTOR,
+        samples,
+        batch_size=1,
     )
     return simulate(simulation).steps_per_s
 
 
 def simulate_point(
-    line: Series, compute: ComputeModel, network: NetworkModel, baseline_per_s: float, min_steps: int | None = None
+    line: Series,
+    compute: ComputeModel,
+    network: NetworkModel,
+    baseline_per_s: float,
+    min_steps: int | None = None,
 ) -> dict[str, Any]:
     """Simulates one configuration and returns its retention, wait fraction and staleness."""
     default_steps = DRIFTING_STEPS if line.algorithm == "lasgd" else MIN_STEPS
     outcome, method = run(line, compute, network, min_steps or default_steps)
     local_steps = sum(rank.counters.local_steps for rank in outcome.ranks) / len(outcome.ranks)
-    rounds = outcome.rounds - outcome.fragments * (line.algorithm == "lasgd")  # excludes the final average
+    # excludes the final average
+    rounds = outcome.rounds - outcome.fragments * (line.algorithm == "lasgd")
     return {
         "retention": outcome.steps_per_s / baseline_per_s,
         "waited_share": outcome.wait_fraction,
@@ -208,19 +251,25 @@ def sweep_straggler(factors: Sequence[float], seed: int) -> list[dict[str, Any]]
 
 
 def network_with_delay(ranks: int, round_steps: float) -> NetworkModel:
-    """Returns a network without latency on which a round of the whole model takes `round_steps` local steps."""
+    """Returns a network without latency on which a round of the whole model takes `round_steps`
+    local steps.
+    """
     n_bytes = VECTOR.nbytes + HEADER_BYTES * ranks
     return NetworkModel(ranks, 2 * (ranks - 1) / ranks * n_bytes / (round_steps * STEP_S))
 
 
 def crossover(ranks: int, sigma: float, seed: int) -> float | None:
-    """Returns the round duration, in steps, at which synchronous SGD loses 5 % throughput; None if it always does."""
+    """Returns the round duration, in steps, at which synchronous SGD loses 5 % throughput; None if
+    it always does.
+    """
     sync, compute = LINES[-1], step_times(sigma, seed)
     baseline_per_s = baseline_steps_per_s(compute, ranks)
 
     def loses(round_steps: float) -> bool:
         return (
-            simulate_point(sync, compute, network_with_delay(ranks, round_steps), baseline_per_s)["retention"]
+            simulate_point(sync, compute, network_with_delay(ranks, round_steps), baseline_per_s)[
+                "retention"
+            ]
             < 1 - THROUGHPUT_LOSS
         )
 
@@ -236,12 +285,14 @@ def crossover(ranks: int, sigma: float, seed: int) -> float | None:
 def crossover_of_equal_steps(ranks: int) -> float:
     """Returns the crossover in closed form, for constant step times.
 
-    A step ends with the later of two transfers: the last bucket, which starts at the end of the backward pass, and the
-    whole model, which starts when the first bucket is ready.
+    A step ends with the later of two transfers: the last bucket, which starts at the end of the
+    backward pass, and the whole model, which starts when the first bucket is ready.
     """
     buckets, header_bytes = DDPOverlapModel(), HEADER_BYTES * ranks
     late = 1 / (1 - THROUGHPUT_LOSS) - 1
-    last_fraction = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (VECTOR.nbytes + header_bytes)
+    last_fraction = (buckets.last_bytes(VECTOR.nbytes) + header_bytes) / (
+        VECTOR.nbytes + header_bytes
+    )
     return min(late / last_fraction, late + buckets.overlap_s(VECTOR.nbytes, 1.0))
 
 
@@ -255,9 +306,15 @@ def curves(seed: int) -> list[dict[str, Any]]:
             for line, min_steps in ((LINES[-1], None), (LINES[0], CURVE_STEPS)):
                 if line.algorithm == "sync_sgd" or sigma == SIGMA:
                     metrics = simulate_point(
-                        line, compute, network_with_delay(CURVE_RANKS, steps), baseline_per_s, min_steps
+                        line,
+                        compute,
+                        network_with_delay(CURVE_RANKS, steps),
+                        baseline_per_s,
+                        min_steps,
                     )
-                    points.append({"sigma": sigma, "round_steps": steps, "line": line.name} | metrics)
+                    points.append(
+                        {"sigma": sigma, "round_steps": steps, "line": line.name} | metrics
+                    )
     return points
 
 
@@ -276,19 +333,31 @@ def draw(result: dict[str, Any]) -> None:
 
 
 def draw_ranks(points: list[dict[str, Any]], path: Path) -> None:
-    """Plots retention and LASGD's staleness against the world size, with one column per kind of link."""
+    """Plots retention and LASGD's staleness against the world size, with one column per kind of
+    link.
+    """
     plt = pyplot()
-    figure, axes = plt.subplots(2, 3, figsize=(8, 5.2), sharex=True, sharey="row", height_ratios=(1.35, 1))
+    figure, axes = plt.subplots(
+        2, 3, figsize=(8, 5.2), sharex=True, sharey="row", height_ratios=(1.35, 1)
+    )
     for column, links in enumerate(LINKS):
         top, bottom = axes[0][column], axes[1][column]
         top.set_title(links.name, loc="left")
         for line in LINES:
             line_points = [p for p in points if (p["links"], p["line"]) == (links.name, line.name)]
             ranks = [p["ranks"] for p in line_points]
-            top.plot(ranks, [p["retention"] for p in line_points], line.mark + "-", color=line.color)
+            top.plot(
+                ranks, [p["retention"] for p in line_points], line.mark + "-", color=line.color
+            )
             if line.algorithm == "lasgd":
                 bottom.plot(ranks, [p["staleness_steps"] for p in line_points], "o-", color=BLUE)
-                bottom.plot(ranks, [p["steps_between_averages"] for p in line_points], "o:", color=BLUE, markersize=3)
+                bottom.plot(
+                    ranks,
+                    [p["steps_between_averages"] for p in line_points],
+                    "o:",
+                    color=BLUE,
+                    markersize=3,
+                )
         top.set_xscale("log", base=4)
         top.set_ylim(0, 1.05)
         top.grid(axis="y")
@@ -347,13 +416,27 @@ def draw_crossover(points: list[dict[str, Any]], path: Path) -> None:
     label_y = 0.0
     left.axhspan(1 - THROUGHPUT_LOSS, 1, color=ORANGE, alpha=0.18, linewidth=0)
     for number, sigma in enumerate(CURVE_SIGMAS):
-        sync_points = [p for p in points if (p["sigma"], p["line"]) == (sigma, "sync_sgd") and p["round_steps"] <= 2]
+        sync_points = [
+            p
+            for p in points
+            if (p["sigma"], p["line"]) == (sigma, "sync_sgd") and p["round_steps"] <= 2
+        ]
         x, y = [p["round_steps"] for p in sync_points], [p["retention"] for p in sync_points]
         left.plot(x, y, "-", color=ORANGE, alpha=1 - 0.16 * number, linewidth=2 - 0.2 * number)
-        left.text(x[0] * 0.93, y[0], f"{sigma:g}", color=ORANGE, ha="right", va="center", fontsize=8)
+        left.text(
+            x[0] * 0.93, y[0], f"{sigma:g}", color=ORANGE, ha="right", va="center", fontsize=8
+        )
         label_y = max(label_y, y[0])
     left.text(0.093, label_y + 0.012, "sigma", color=ORANGE, ha="right", va="bottom", fontsize=8)
-    left.text(1.9, 1 - THROUGHPUT_LOSS / 2, "less than 5 % lost", color=ORANGE, ha="right", va="center", fontsize=9)
+    left.text(
+        1.9,
+        1 - THROUGHPUT_LOSS / 2,
+        "less than 5 % lost",
+        color=ORANGE,
+        ha="right",
+        va="center",
+        fontsize=9,
+    )
     left.set_title("sync_sgd: retention", loc="left", color=ORANGE)
     left.set_xscale("log")
     left.set_xlim(0.06, 2)
@@ -364,9 +447,19 @@ def draw_crossover(points: list[dict[str, Any]], path: Path) -> None:
     left.minorticks_off()
     lasgd_points = [p for p in points if (p["sigma"], p["line"]) == (SIGMA, "lasgd")]
     x = [p["round_steps"] for p in lasgd_points]
-    right.plot(x, [p["steps_between_averages"] for p in lasgd_points], "o:", color=BLUE, markersize=3)
+    right.plot(
+        x, [p["steps_between_averages"] for p in lasgd_points], "o:", color=BLUE, markersize=3
+    )
     right.plot(x, [p["staleness_steps"] for p in lasgd_points], "o-", color=BLUE)
-    right.text(9, 13, "between two averages\nof an element", color=BLUE, ha="right", va="center", fontsize=9)
+    right.text(
+        9,
+        13,
+        "between two averages\nof an element",
+        color=BLUE,
+        ha="right",
+        va="center",
+        fontsize=9,
+    )
     right.text(20, 1.55, "staleness", color=BLUE, ha="right", va="center", fontsize=9)
     right.set_title("lasgd: local steps", loc="left", color=BLUE)
     right.set_xscale("log")
@@ -427,16 +520,33 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def evaluate(figures: dict[str, Any]) -> list[Bar]:
     """Returns the bars on LASGD's retention and staleness and on the accuracy of the crossover."""
-    retentions = [p["retention"] for p in figures["ranks"] + figures["stragglers"] if p["line"] == "lasgd"]
-    errors = [
-        abs(p["round_steps"] - crossover_of_equal_steps(p["ranks"])) for p in figures["crossover"] if p["sigma"] == 0
+    retentions = [
+        p["retention"] for p in figures["ranks"] + figures["stragglers"] if p["line"] == "lasgd"
     ]
-    within_a_step = [p["staleness_steps"] for p in figures["curves"] if p["line"] == "lasgd" and p["round_steps"] < 1]
+    errors = [
+        abs(p["round_steps"] - crossover_of_equal_steps(p["ranks"]))
+        for p in figures["crossover"]
+        if p["sigma"] == 0
+    ]
+    within_a_step = [
+        p["staleness_steps"]
+        for p in figures["curves"]
+        if p["line"] == "lasgd" and p["round_steps"] < 1
+    ]
     return [
         Bar("lasgd: retention, minimum over all clusters", min(retentions), at_least=0.97),
         Bar("lasgd: retention, maximum over all clusters", max(retentions), at_most=1.05),
-        Bar("lasgd, rounds shorter than a step: staleness", max(within_a_step), at_most=2.0, unit=" steps"),
-        Bar("sync_sgd, equal steps: crossover, largest error to the closed form", max(errors), at_most=0.01),
+        Bar(
+            "lasgd, rounds shorter than a step: staleness",
+            max(within_a_step),
+            at_most=2.0,
+            unit=" steps",
+        ),
+        Bar(
+            "sync_sgd, equal steps: crossover, largest error to the closed form",
+            max(errors),
+            at_most=0.01,
+        ),
     ]
 
 

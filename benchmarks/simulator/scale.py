@@ -4,8 +4,9 @@
     b   step=100ms, free links           one round per local step, the maximum
     c   log-normal steps, free links     also few simultaneous events, the most expensive case
 
-With n = ranks x local steps, growth is seconds / (n log2 n) at the largest size, divided by its minimum over the
-smaller sizes. The event heap costs n log n, and the bar leaves a margin for CPU cache misses.
+With n = ranks x local steps, growth is seconds / (n log2 n) at the largest size, divided by its
+minimum over the smaller sizes. The event heap costs n log n, and the bar leaves a margin for CPU
+cache misses.
 
 Each size runs in a fresh process on one core. Both CPU time and wall time are reported.
 
@@ -64,17 +65,27 @@ CELLS = {
 
 
 def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
-    """Simulates one size in this process and returns its time and peak memory. Short runs are repeated."""
+    """Simulates one size in this process and returns its time and peak memory.
+
+    Short runs are repeated.
+    """
     from lasgd.emulation.cluster.spec import parse_compute, parse_network
     from lasgd.lab.simulator.simulation import SimulationConfig, simulate
     from lasgd.lab.simulator.size_only_replica import ModelSize
     from lasgd.library.algorithms import registry
 
     def run(ranks: int, steps: int) -> dict[str, Any]:
-        compute, network = parse_compute(cell.compute, ranks, seed), parse_network(cell.network, ranks)
+        compute = parse_compute(cell.compute, ranks, seed)
+        network = parse_network(cell.network, ranks)
         samples = ranks * BATCH_SIZE * steps
         simulation = SimulationConfig(
-            registry.find("lasgd"), ranks, compute, network, ModelSize(ELEMENTS), samples, BATCH_SIZE
+            registry.find("lasgd"),
+            ranks,
+            compute,
+            network,
+            ModelSize(ELEMENTS),
+            samples,
+            BATCH_SIZE,
         )
         cpu_s, wall_s = time.process_time(), time.perf_counter()
         outcome = simulate(simulation)
@@ -99,16 +110,22 @@ def measure(cell: Cell, ranks: int, steps: int, seed: int) -> dict[str, Any]:
 
 
 def measure_in_subprocess(key: str, ranks: int, steps: int, seed: int) -> dict[str, Any]:
-    """Measures one simulation size in a subprocess. Raises SystemExit with its output on failure."""
+    """Measures one simulation size in a subprocess.
+
+    Raises SystemExit with its output on failure.
+    """
     command = [sys.executable, __file__, f"--one={key},{ranks},{steps}", f"--seed={seed}"]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     process = subprocess.run(command, capture_output=True, text=True, timeout=3600, env=environment)
     if process.returncode != 0:
-        raise SystemExit(f"{ranks} ranks x {steps} steps ended with {process.returncode}:\n{process.stderr[-4000:]}")
+        raise SystemExit(
+            f"{ranks} ranks x {steps} steps ended with {process.returncode}:\n"
+            f"{process.stderr[-4000:]}"
+        )
     size = json.loads(process.stdout.splitlines()[-1])
     print(
-        f"{key}: {ranks:6} ranks x {steps:5} steps: {size['cpu_s']:7.2f} s of a core, {size['wall_s']:7.2f} s, "
-        f"{size['peak_bytes'] / 1e6:5.0f} MB",
+        f"{key}: {ranks:6} ranks x {steps:5} steps: {size['cpu_s']:7.2f} s of a core, "
+        f"{size['wall_s']:7.2f} s, {size['peak_bytes'] / 1e6:5.0f} MB",
         flush=True,
     )
     return size
@@ -121,7 +138,8 @@ def cost(size: dict[str, Any]) -> float:
 
 
 def growth(sizes: Sequence[dict[str, Any]]) -> float | None:
-    """Returns the normalized cost of the largest size relative to the cheapest smaller size, or None without one.
+    """Returns the normalized cost of the largest size relative to the cheapest smaller size, or
+    None without one.
 
     The minimum is used because noise in a small run would otherwise hide growth.
     """
@@ -144,21 +162,38 @@ def evaluate(sizes: dict[str, list[dict[str, Any]]]) -> tuple[list[Bar], list[st
     bars = []
     name, largest = CELLS["a"].name, sizes["a"][-1]
     size_label = f"{largest['ranks']:,} ranks x {largest['steps']:,} local steps"
-    bars.append(Bar(f"{name}, {size_label}: CPU time", largest["cpu_s"], at_most=MAX_SECONDS, unit=" s"))
-    bars.append(Bar(f"{name}, {size_label}: wall time", largest["wall_s"], at_most=MAX_SECONDS, unit=" s"))
+    bars.append(
+        Bar(f"{name}, {size_label}: CPU time", largest["cpu_s"], at_most=MAX_SECONDS, unit=" s")
+    )
+    bars.append(
+        Bar(f"{name}, {size_label}: wall time", largest["wall_s"], at_most=MAX_SECONDS, unit=" s")
+    )
     for key, results in sizes.items():
         peak_gb = results[-1]["peak_bytes"] / 1e9
-        bars.append(Bar(f"{CELLS[key].name}, {size_label}: peak memory", peak_gb, at_most=MAX_BYTES / 1e9, unit=" GB"))
-        bars.append(Bar(f"{CELLS[key].name}: growth of seconds / (n log n)", growth(results), at_most=MAX_GROWTH))
+        bars.append(
+            Bar(
+                f"{CELLS[key].name}, {size_label}: peak memory",
+                peak_gb,
+                at_most=MAX_BYTES / 1e9,
+                unit=" GB",
+            )
+        )
+        bars.append(
+            Bar(
+                f"{CELLS[key].name}: growth of seconds / (n log n)",
+                growth(results),
+                at_most=MAX_GROWTH,
+            )
+        )
     others = [
-        f"{CELLS[key].name}: {results[-1]['cpu_s']:.0f} s of one core, {results[-1]['rounds']:,} rounds"
+        f"{CELLS[key].name}: {results[-1]['cpu_s']:.0f} s of one core, {results[-1]['rounds']:,} "
+        "rounds"
         for key, results in sizes.items()
         if key != "a"
     ]
     return bars, [
-        f"The same {size_label} under conditions without a time limit, because they have more rounds: "
-        + "; ".join(others)
-        + f". (With {name} there are {largest['rounds']:,}.)"
+        f"The same {size_label} under conditions without a time limit, because they have more "
+        "rounds: " + "; ".join(others) + f". (With {name} there are {largest['rounds']:,}.)"
     ]
 
 
@@ -168,7 +203,9 @@ def draw(result: dict[str, Any]) -> None:
     figure, (left, right) = plt.subplots(1, 2, figsize=(8, 3.3), width_ratios=(1.15, 1))
     for key, sizes in result["figures"]["sizes"].items():
         for series, style in (("steps", "o-"), ("ranks", "o:")):
-            points = [size for size in sizes if size[series] == {"steps": 100, "ranks": 1_000}[series]] + sizes[-1:]
+            points = [
+                size for size in sizes if size[series] == {"steps": 100, "ranks": 1_000}[series]
+            ] + sizes[-1:]
             n, color = [size["local_steps"] for size in points], CELLS[key].color
             left.plot(n, [size["cpu_s"] for size in points], style, color=color)
             right.plot(n, [cost(size) * 1e9 for size in points], style, color=color)
@@ -211,7 +248,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     }
     report = Report("scale", run_card(settings, [arguments.seed]))
     sizes = {
-        key: [measure_in_subprocess(key, *size, arguments.seed) for size in plan(arguments.quick)] for key in CELLS
+        key: [measure_in_subprocess(key, *size, arguments.seed) for size in plan(arguments.quick)]
+        for key in CELLS
     }
     report.figures["sizes"] = sizes
     bars, report.notes = evaluate(sizes)

@@ -1,7 +1,9 @@
-"""Compares unchanged programs on two machines under `lasgd run` with one process that has the joint batch.
+"""Compares unchanged programs on two machines under `lasgd run` with one process that has the joint
+batch.
 
-The metric is the validation loss. For Ultralytics it is one minus the top-1 accuracy or the mAP50, and its packages
-must be installed with `make .venv/vision`. A stored result is updated for the programs that are given.
+The metric is the validation loss. For Ultralytics it is one minus the top-1 accuracy or the mAP50,
+and its packages must be installed with `make .venv/vision`. A stored result is updated for the
+programs that are given.
 
     python benchmarks/unchanged/trainers.py                          all programs, with three seeds
     python benchmarks/unchanged/trainers.py --programs yolo_detect   one of them
@@ -30,7 +32,8 @@ PROGRAMS: dict[str, tuple[str, dict[str, object]]] = {
     "accelerate_loop": ("accelerate_loop", {}),
     "lightning_trainer": ("lightning_trainer", {}),
     "fabric_loop": ("fabric_loop", {}),
-    # Batch normalization sees only a rank's batch, as with DDP. These four show the result without that effect.
+    # Batch normalization sees only a rank's batch, as with DDP. These four show the result without
+    # that effect.
     "plain_loop_layer_norm": ("plain_loop", {"norm": "layer"}),
     "accelerate_loop_layer_norm": ("accelerate_loop", {"norm": "layer"}),
     "lightning_trainer_layer_norm": ("lightning_trainer", {"norm": "layer"}),
@@ -58,20 +61,36 @@ def measure(name: str, seed: int, is_quick: bool) -> dict[str, Any]:
     file, options = PROGRAMS[name]
     options = {**options, **(QUICK_OPTIONS if is_quick else {}), "seed": seed}
     environment, unpadded = ({}, {"step_s": 0}) if file != "yolo" else (vision_environment(), {})
-    with tempfile.TemporaryDirectory(prefix="lasgd-") as folder, Cluster(Path(folder), environment) as cluster:
+    with (
+        tempfile.TemporaryDirectory(prefix="lasgd-") as folder,
+        Cluster(Path(folder), environment) as cluster,
+    ):
         machines = cluster.run([program(file, batch_size=BATCH_SIZE, **options)] * MACHINES)
-        alone = cluster.run_alone(program(file, batch_size=MACHINES * BATCH_SIZE, **options, **unpadded))
+        alone = cluster.run_alone(
+            program(file, batch_size=MACHINES * BATCH_SIZE, **options, **unpadded)
+        )
         outcome = {"lasgd": machines[0].result["loss"], "alone": alone.result["loss"]}
         return outcome | {"is_identical": have_same_weights(machines)}
 
 
 def bars(name: str, runs: list[Mapping[str, Any]]) -> list[Bar]:
-    """Returns the bars of one program. The spread is the range of the single process over the seeds."""
+    """Returns the bars of one program.
+
+    The spread is the range of the single process over the seeds.
+    """
     shared, alone = ([run[key] for run in runs] for key in ("lasgd", "alone"))
     limit = statistics.mean(alone) + max(alone) - min(alone)
-    what = f"`{name}`: metric; one process has {statistics.mean(alone):.4g} ({min(alone):.4g} to {max(alone):.4g})"
+    what = (
+        f"`{name}`: metric; one process has {statistics.mean(alone):.4g} ({min(alone):.4g} to "
+        f"{max(alone):.4g})"
+    )
     return [
-        Bar(what, round(statistics.mean(shared), 4), at_most=round(limit, 4), value_range=(min(shared), max(shared))),
+        Bar(
+            what,
+            round(statistics.mean(shared), 4),
+            at_most=round(limit, 4),
+            value_range=(min(shared), max(shared)),
+        ),
         Bar(f"`{name}`: identical saved weights", all(run["is_identical"] for run in runs)),
     ]
 
@@ -82,12 +101,14 @@ def main() -> int:
     arguments = parser.parse_args()
     seeds = range(arguments.seed, arguments.seed + (1 if arguments.quick else SEEDS))
     settings = {"batch_size": BATCH_SIZE, "machines": MACHINES, "quick": arguments.quick}
-    report, out = Report("unchanged_trainers", run_card(settings, seeds)), result_path("unchanged_trainers", arguments)
+    report = Report("unchanged_trainers", run_card(settings, seeds))
+    out = result_path("unchanged_trainers", arguments)
     if out is not None and out.exists():
         report.figures = json.loads(out.read_text())["figures"]
     for name in arguments.programs:
         report.figures[name] = [
-            measure(name, seed, arguments.quick) | {"commit": report.card["commit"]} for seed in seeds
+            measure(name, seed, arguments.quick) | {"commit": report.card["commit"]}
+            for seed in seeds
         ]
         print(name, report.figures[name], flush=True)
     for name in PROGRAMS:

@@ -1,6 +1,7 @@
 """Builds the documentation as a site: `make docs`, or `python docs/site/build.py [FOLDER]`.
 
-The script copies the Markdown pages to a staging folder with the same layout and runs zensical there. While copying, it
+The script copies the Markdown pages to a staging folder with the same layout and runs zensical
+there. While copying, it
 
 - expands comments such as `::: lasgd.attach` to API documentation (mkdocstrings);
 - expands the comment `<!-- lasgd --help -->` to the options of all commands (cyclopts);
@@ -42,14 +43,19 @@ DIAGRAM_STYLE = "%%{{init: {{'theme': 'base', 'themeVariables': {{{}}}}}}}%%\n".
 
 
 def build(out: Path) -> None:
-    """Writes the site to `out`/html. Raises SystemExit if a page has a problem, which is then on standard error."""
+    """Writes the site to `out`/html.
+
+    Raises SystemExit if a page has a problem, which is then on standard error.
+    """
     shutil.rmtree(out, ignore_errors=True)
     for path in _files(*PAGES):
         _write(out / "pages" / path, _page(path, out / "pages"))
     for path in _files(*ASSETS):
         _write(out / "pages" / path, (ROOT / path).read_text("utf-8"))
     (out / "src").symlink_to(ROOT / "src")
-    _write(out / "zensical.toml", _expand_globs((ROOT / "docs/site/zensical.toml").read_text("utf-8")))
+    _write(
+        out / "zensical.toml", _expand_globs((ROOT / "docs/site/zensical.toml").read_text("utf-8"))
+    )
     result = subprocess.run(
         [Path(sys.executable).with_name("zensical"), "build", "--strict"],
         cwd=out,
@@ -59,7 +65,8 @@ def build(out: Path) -> None:
     )
     # With --strict, zensical prints an irrelevant traceback and ignores warnings from mkdocstrings.
     if result.returncode or re.search(r"\b(error|warning)\b", result.stdout, re.IGNORECASE):
-        output = re.sub(r"\x1b\[[\d;]*m", "", result.stdout)  # zensical emits color codes even to a pipe
+        # zensical emits color codes even to a pipe
+        output = re.sub(r"\x1b\[[\d;]*m", "", result.stdout)
         problems, _, traceback = output.partition("Traceback")
         raise SystemExit(problems if "--strict" in traceback else output)
 
@@ -109,7 +116,10 @@ def _diagram(match: re.Match[str]) -> str:
 def _source_page(path: Path) -> str:
     language = {".py": "python"}.get(path.suffix, "text")
     text = (ROOT / path).read_text("utf-8")
-    return f"---\nhide: [navigation, toc]\nsearch:\n  exclude: true\n---\n# {path}\n\n````{language}\n{text}````\n"
+    return (
+        f"---\nhide: [navigation, toc]\nsearch:\n  exclude: true\n---\n# {path}\n\n````{language}\n"
+        f"{text}````\n"
+    )
 
 
 def _expand_globs(settings: str) -> str:

@@ -13,7 +13,9 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
-parser.add_argument("--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch")
+parser.add_argument(
+    "--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch"
+)
 args = parser.parse_args()
 
 digits = load_digits()
@@ -58,4 +60,6 @@ for epoch in range(args.resume, args.epochs):
         optimizer.step()
     scheduler.step()
     print(f"epoch {epoch + 1}: {accuracy(model):.1%} test accuracy")
-    torch.save({name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt")
+    torch.save(
+        {name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt"
+    )

@@ -1,4 +1,6 @@
-"""Tests that a store and a rank reject the attacks of attacks.py, and that a successful attack would be detected."""
+"""Tests that a store and a rank reject the attacks of attacks.py, and that a successful attack
+would be detected.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,10 @@ SECRET = Secret("correct horse battery staple")
 
 @pytest.mark.parametrize("what", ATTEMPTS)
 def test_an_unauthenticated_client_is_rejected(what):
-    with StoreServer("127.0.0.1", 0, SECRET) as server, contextlib.closing(Messenger(SECRET, "127.0.0.1")) as rank:
+    with (
+        StoreServer("127.0.0.1", 0, SECRET) as server,
+        contextlib.closing(Messenger(SECRET, "127.0.0.1")) as rank,
+    ):
         assert not ATTEMPTS[what](parse_address(server.address))
         assert not ATTEMPTS[what](parse_address(rank.contact.address))
 
@@ -33,12 +38,16 @@ def test_a_client_with_the_secret_is_accepted(monkeypatch):
         assert relay_attack(SECRET)((host, int(number)))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the flood comes from several loopback addresses")
+@pytest.mark.skipif(
+    sys.platform != "linux", reason="the flood comes from several loopback addresses"
+)
 @pytest.mark.slow
 def test_a_flood_of_the_relay_does_not_close_the_connections_of_ranks(monkeypatch):
     monkeypatch.setattr("resilience.attacks.FLOOD_CONNECTIONS", 300)
     with StoreServer("127.0.0.1", 0, SECRET) as server, contextlib.ExitStack() as stack:
-        sender, receiver = (Messenger(SECRET, "127.0.0.1", server.address, announced=UNREACHABLE) for _ in range(2))
+        sender, receiver = (
+            Messenger(SECRET, "127.0.0.1", server.address, announced=UNREACHABLE) for _ in range(2)
+        )
         stack.callback(sender.close, flush=False)
         stack.callback(receiver.close, flush=False)
 

@@ -29,9 +29,13 @@ def test_messages_that_share_a_link_are_predicted_from_when_each_begins():
     from lasgd.emulation.cluster.network_model import NetworkModel
     from simulator.calibrate import simulate_messages
 
-    assert simulate_messages(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx({0: 1.5, 1: 1.5})
+    assert simulate_messages(NetworkModel(3, 100.0), [0.0, 0.5], 100) == pytest.approx(
+        {0: 1.5, 1: 1.5}
+    )
     assert (
-        simulate_messages(NetworkModel(3, 100.0, initial_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100)[0]
+        simulate_messages(
+            NetworkModel(3, 100.0, initial_window_bytes=1.0, full_window_s=10.0), [0.0, 0.5], 100
+        )[0]
         < 1.2
     )
 
@@ -67,9 +71,12 @@ def as_real(virtual, folder, algorithm):
             timeline.add(kind, begin_s + timeline.start_s, end_s + timeline.start_s)
     write_chrome_trace(folder / "timeline.json.gz", timelines)
     ranks = [
-        rank_record(rank, steps, 0.0, waited_s, virtual["rounds"]) | {"staleness_steps": {"mean": mean, "max": maximum}}
+        rank_record(rank, steps, 0.0, waited_s, virtual["rounds"])
+        | {"staleness_steps": {"mean": mean, "max": maximum}}
         for rank, (steps, waited_s, (mean, maximum)) in enumerate(
-            zip(virtual["local_steps"], virtual["waited_s"], virtual["staleness_steps"], strict=True)
+            zip(
+                virtual["local_steps"], virtual["waited_s"], virtual["staleness_steps"], strict=True
+            )
         )
     ]
     changes = {key: virtual[key] for key in ("samples", "fragments")}
@@ -78,7 +85,9 @@ def as_real(virtual, folder, algorithm):
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
-def test_a_real_run_that_went_as_predicted_is_measured_as_predicted(algorithm, tmp_path, monkeypatch):
+def test_a_real_run_that_went_as_predicted_is_measured_as_predicted(
+    algorithm, tmp_path, monkeypatch
+):
     from simulator import calibrate
 
     virtual = {}
@@ -89,17 +98,23 @@ def test_a_real_run_that_went_as_predicted_is_measured_as_predicted(algorithm, t
         return compute_stats(name, intervals, **figures)
 
     monkeypatch.setattr(calibrate, "compute_stats", keep)
-    # Not 6400, of which half is the very moment at which a round ends: it counts or not by a microsecond.
+    # Not 6400, of which half is the very moment at which a round ends: it counts or not by a
+    # microsecond.
     prediction = calibrate.predict_stats(algorithm, LINK, 6336, 0, 391_466)
     monkeypatch.undo()
     measured = calibrate.measure_stats(*as_real(virtual, tmp_path, algorithm))
     assert measured.staleness == prediction.staleness
     compared = calibrate.quantities([(prediction, measured)])
-    assert {"local steps/s, all ranks", "local steps/s, rank 3", "time per round, s"} <= compared.keys()
+    assert {
+        "local steps/s, all ranks",
+        "local steps/s, rank 3",
+        "time per round, s",
+    } <= compared.keys()
     for key, [(predicted, actual)] in compared.items():
         assert actual == pytest.approx(predicted, rel=1e-4, abs=1e-9), key
     assert all(
-        bar.value == pytest.approx(0.0, abs=0.01) for bar in calibrate.time_bars("x", [(prediction, measured)] * 2)
+        bar.value == pytest.approx(0.0, abs=0.01)
+        for bar in calibrate.time_bars("x", [(prediction, measured)] * 2)
     )
 
 
@@ -114,7 +129,10 @@ def test_an_all_reduce_of_cnn4_is_predicted_with_frames_and_header():
         1.5 * (4 * elements + 4 * len(RankStatusField) * 8) / 2.5e6 * 9014 / 8948
     )
     assert prediction.s_per_round == pytest.approx(1.0 + prediction.all_reduce_s)
-    assert prediction.staleness == {} and predict_stats("sync_sgd", LINK, 6400, 0, elements).all_reduce_s is None
+    assert (
+        prediction.staleness == {}
+        and predict_stats("sync_sgd", LINK, 6400, 0, elements).all_reduce_s is None
+    )
 
 
 def test_a_bar_is_missed_by_more_than_ten_per_cent_either_way():
@@ -122,7 +140,9 @@ def test_a_bar_is_missed_by_more_than_ten_per_cent_either_way():
 
     assert deviation(1.1, 1.0) == pytest.approx(0.1) and deviation(0.8, 1.0) == pytest.approx(-0.2)
     assert math.isnan(deviation(1.0, 0.0))
-    assert _bar("x", [0.09, -0.2, 0.05]).holds and _bar("x", [0.09, -0.2, 0.05]).value == pytest.approx(5.0)
+    assert _bar("x", [0.09, -0.2, 0.05]).holds and _bar(
+        "x", [0.09, -0.2, 0.05]
+    ).value == pytest.approx(5.0)
     assert not _bar("x", [-0.11]).holds and not _bar("x", [math.nan]).holds
     assert _bar("x", None).holds is None
 
@@ -166,7 +186,10 @@ def test_a_cached_run_is_not_run_again_unless_asked_for_otherwise(tmp_path, monk
 def test_all_reduces_are_timed_from_the_last_joining():
     from shared.all_reduces import all_reduce_durations_s
 
-    assert all_reduce_durations_s([[(0.0, 3.0), (4.0, 5.0)], [(2.5, 3.5), (3.0, 5.0)]]) == [1.0, 1.0]
+    assert all_reduce_durations_s([[(0.0, 3.0), (4.0, 5.0)], [(2.5, 3.5), (3.0, 5.0)]]) == [
+        1.0,
+        1.0,
+    ]
 
 
 def test_learning_compares_the_same_options_of_both_commands(tmp_path, monkeypatch, capsys):
@@ -179,12 +202,16 @@ def test_learning_compares_the_same_options_of_both_commands(tmp_path, monkeypat
         requests[command, options["seed"]] = options
         out.mkdir()
         top1 = {"simulate": 0.44, "train": 0.45}[command] + 0.01 * options["seed"]
-        lines = [{"wall_s": 1.0, "samples": 100 * k, "top1": top1 * k / 2, "loss": 1.0} for k in (1, 2)]
+        lines = [
+            {"wall_s": 1.0, "samples": 100 * k, "top1": top1 * k / 2, "loss": 1.0} for k in (1, 2)
+        ]
         (out / "metrics.jsonl").write_text("\n".join(map(json.dumps, lines)))
 
     monkeypatch.setattr(calibrate, "run_cached", run_cached)
     report = Report("calibrate", {"commit": None})
-    calibrate.calibrate_accuracy(report, ["lasgd"], [0, 1], tmp_path / "data", 200, {"lr": 0.05}, tmp_path)
+    calibrate.calibrate_accuracy(
+        report, ["lasgd"], [0, 1], tmp_path / "data", 200, {"lr": 0.05}, tmp_path
+    )
     [bar] = report.bars
     assert bar.value == pytest.approx(1.0) and bar.holds
     assert requests["simulate", 1] == requests["train", 1] and requests["train", 1]["lr"] == 0.05
@@ -198,6 +225,9 @@ def test_the_figure_shows_how_far_each_prediction_was_off():
     from simulator import calibrate
 
     prediction = calibrate.predict_stats("lasgd", LINK, 3200, 0, 391_466)
-    figures = {"lasgd, x": {"predicted": [vars(prediction)], "measured": [vars(prediction)]}, "network": {}}
+    figures = {
+        "lasgd, x": {"predicted": [vars(prediction)], "measured": [vars(prediction)]},
+        "network": {},
+    }
     points = calibrate.figure_data(json.loads(json.dumps({"figures": figures})))
     assert ["lasgd, x: local steps/s, all ranks", 1.0] in points

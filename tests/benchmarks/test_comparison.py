@@ -11,11 +11,19 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings
 
 
-def run(label, condition="slow", seed=0, seconds=10.0, top1=0.8, status="finished", budget="900 samples"):
+def run(
+    label, condition="slow", seed=0, seconds=10.0, top1=0.8, status="finished", budget="900 samples"
+):
     """A run that gets to `top1` in a straight line, in `seconds`."""
     curve = [[seconds * part / 10, 100 * part, top1 * part / 10, None] for part in range(1, 11)]
     rates = {"steps_per_s": 1000 / seconds}
-    common = {"algorithm": label, "condition": condition, "seed": seed, "status": status, "final_top1": top1}
+    common = {
+        "algorithm": label,
+        "condition": condition,
+        "seed": seed,
+        "status": status,
+        "final_top1": top1,
+    }
     common["budget"] = budget
     return common | rates | {"curve": curve if status == "finished" else []}
 
@@ -27,7 +35,11 @@ def bars_by_label(study, runs):
 
 
 def test_lasgd_is_compared_with_the_reference_the_blocking_ones_and_the_others():
-    runs = [run("lasgd"), run("sync_sgd", seconds=39.0), run("local_sgd:steps-per-round=10", seconds=11.0)]
+    runs = [
+        run("lasgd"),
+        run("sync_sgd", seconds=39.0),
+        run("local_sgd:steps-per-round=10", seconds=11.0),
+    ]
     runs += [run("ad_psgd", seconds=9.5), run("peer:torchft_diloco", top1=0.5)]
     bars = bars_by_label("cifar10", runs)
     ddp = bars["slow, 900 samples: speedup over sync_sgd (DDP)"]
@@ -39,34 +51,56 @@ def test_lasgd_is_compared_with_the_reference_the_blocking_ones_and_the_others()
 
 
 def test_lasgd_is_compared_with_torchs_own_ddp_as_to_the_reference():
-    bars = bars_by_label("cifar10", [run("lasgd"), run("sync_sgd", seconds=50.0), run("peer:torch_ddp", seconds=39.0)])
-    held = [bars[f"slow, 900 samples: speedup over {name}"].holds for name in ("sync_sgd (DDP)", "peer:torch_ddp")]
+    bars = bars_by_label(
+        "cifar10",
+        [run("lasgd"), run("sync_sgd", seconds=50.0), run("peer:torch_ddp", seconds=39.0)],
+    )
+    held = [
+        bars[f"slow, 900 samples: speedup over {name}"].holds
+        for name in ("sync_sgd (DDP)", "peer:torch_ddp")
+    ]
     assert held == [True, False]
 
 
 def test_lasgd_is_held_at_its_best_settings_as_the_others_are_and_to_ddp_at_its_defaults_too():
     best = "lasgd:outer-momentum=0.8:momentum=0.5"
     runs = [run("lasgd", seconds=12.0) | {"final_loss": 1.4}, run(best) | {"final_loss": 1.3}]
-    bars = bars_by_label("cifar10", [*runs, run("sync_sgd", seconds=45.0), run("ad_psgd", seconds=9.5)])
-    assert bars[f"slow, 900 samples, {best}: speedup over sync_sgd (DDP)"].value == pytest.approx(4.5)
-    assert bars["slow, 900 samples, lasgd at its defaults: speedup over sync_sgd (DDP)"].value == pytest.approx(3.75)
+    bars = bars_by_label(
+        "cifar10", [*runs, run("sync_sgd", seconds=45.0), run("ad_psgd", seconds=9.5)]
+    )
+    assert bars[f"slow, 900 samples, {best}: speedup over sync_sgd (DDP)"].value == pytest.approx(
+        4.5
+    )
+    assert bars[
+        "slow, 900 samples, lasgd at its defaults: speedup over sync_sgd (DDP)"
+    ].value == pytest.approx(3.75)
     assert bars[f"slow, 900 samples, {best}: not 10 % later than ad_psgd"].holds is True
     assert not any("than lasgd" in what for what in bars)
 
 
 def test_lasgd_that_never_reaches_the_target_misses_every_bar():
-    bars = bars_by_label("cifar10", [run("lasgd", top1=0.5), run("sync_sgd"), run("ad_psgd", top1=0.5)])
+    bars = bars_by_label(
+        "cifar10", [run("lasgd", top1=0.5), run("sync_sgd"), run("ad_psgd", top1=0.5)]
+    )
     assert bars["slow, 900 samples: speedup over sync_sgd (DDP)"].holds is False
     assert bars["slow, 900 samples: not 10 % later than ad_psgd"].holds is False
 
 
 def test_an_entry_with_a_failed_run_was_not_measured():
     runs = [run("lasgd"), run("sync_sgd"), run("ad_psgd"), run("ad_psgd", seed=1, status="failed")]
-    assert bars_by_label("cifar10", runs)["slow, 900 samples: not 10 % later than ad_psgd"].holds is None
+    assert (
+        bars_by_label("cifar10", runs)["slow, 900 samples: not 10 % later than ad_psgd"].holds
+        is None
+    )
 
 
 def test_a_condition_without_the_reference_is_not_measured_and_not_passed_over():
-    assert bars_by_label("cifar10", [run("lasgd")])["slow, 900 samples: speedup over sync_sgd (DDP)"].holds is None
+    assert (
+        bars_by_label("cifar10", [run("lasgd")])[
+            "slow, 900 samples: speedup over sync_sgd (DDP)"
+        ].holds
+        is None
+    )
 
 
 def test_a_run_that_was_cut_short_is_not_kept():
@@ -86,11 +120,18 @@ def test_a_run_that_is_found_again_keeps_the_commit_at_which_it_was_made():
 
 def test_one_seed_that_misses_the_target_is_a_miss():
     runs = [run("lasgd"), run("lasgd", seed=1, top1=0.7), run("sync_sgd"), run("sync_sgd", seed=1)]
-    assert bars_by_label("cifar10", runs)["slow, 900 samples: speedup over sync_sgd (DDP)"].value == 0.0
+    assert (
+        bars_by_label("cifar10", runs)["slow, 900 samples: speedup over sync_sgd (DDP)"].value
+        == 0.0
+    )
 
 
 def test_gossip_is_compared_with_synchronous_sgd_in_points():
-    runs = [run("sync_sgd", "fast"), run("ad_psgd", "fast", top1=0.79), run("sgp", "fast", top1=0.77)]
+    runs = [
+        run("sync_sgd", "fast"),
+        run("ad_psgd", "fast", top1=0.79),
+        run("sgp", "fast", top1=0.77),
+    ]
     bars = bars_by_label("digits", runs)
     assert bars["fast: ad_psgd behind sync_sgd, 1 seeds"].holds is True
     assert bars["fast: sgp behind sync_sgd, 1 seeds"].holds is False
@@ -98,7 +139,9 @@ def test_gossip_is_compared_with_synchronous_sgd_in_points():
 
 
 def test_digits_without_a_run_at_equal_samples_are_not_measured_and_not_passed_over():
-    bars = bars_by_label("digits", [run("sync_sgd", "fast", budget="30 seconds"), run("ad_psgd", "slow")])
+    bars = bars_by_label(
+        "digits", [run("sync_sgd", "fast", budget="30 seconds"), run("ad_psgd", "slow")]
+    )
     assert len(bars) == 3
     assert all(bar.holds is None for bar in bars.values())
 
@@ -108,7 +151,12 @@ def test_runs_made_again_replace_earlier_ones_and_others_stay():
 
     earlier = [run("lasgd"), run("sync_sgd"), run("lasgd", seed=1)]
     runs = merge_runs(earlier, [run("lasgd", seconds=5.0), run("osgp")])
-    assert [(r["algorithm"], r["seed"]) for r in runs] == [("lasgd", 0), ("sync_sgd", 0), ("lasgd", 1), ("osgp", 0)]
+    assert [(r["algorithm"], r["seed"]) for r in runs] == [
+        ("lasgd", 0),
+        ("sync_sgd", 0),
+        ("lasgd", 1),
+        ("osgp", 0),
+    ]
     assert runs[0]["curve"][-1][0] == 5.0
 
 
@@ -116,7 +164,9 @@ def test_a_peer_is_started_with_what_all_share_and_its_own():
     from accuracy.comparison import peer_entry
 
     entry = peer_entry("torchft_diloco:delay=0:fragments=1")
-    settings = entry.settings(TrainSettings(samples=1000, ranks=4, checkpoints=0, device="cpu"), "slow", 3, lr=0.1)
+    settings = entry.settings(
+        TrainSettings(samples=1000, ranks=4, checkpoints=0, device="cpu"), "slow", 3, lr=0.1
+    )
     command = entry.command(settings, Path("here"))
     assert Path(command[1]).parts[-2:] == ("peers", "run.py")
     assert command[2] == "torchft_diloco"
@@ -133,7 +183,8 @@ def test_runs_of_another_budget_are_compared_separately():
     assert merge_runs([], runs) == runs
     bars = bars_by_label("cifar10", runs)
     assert bars["slow, 900 samples: speedup over sync_sgd (DDP)"].value == pytest.approx(1.0)
-    assert bars["slow, 60 seconds: speedup over sync_sgd (DDP)"].holds is None  # its reference was not run
+    # its reference was not run
+    assert bars["slow, 60 seconds: speedup over sync_sgd (DDP)"].holds is None
 
 
 def test_a_condition_has_the_studys_seconds_unless_samples_are_asked_for():
@@ -142,7 +193,9 @@ def test_a_condition_has_the_studys_seconds_unless_samples_are_asked_for():
     study = STUDIES["cifar10"]
     assert format_budget(study.budget("slow", None)) == "200 seconds"
     assert (
-        format_budget(study.budget("slow", "samples")) == format_budget(study.budget("fast", None)) == "60,000 samples"
+        format_budget(study.budget("slow", "samples"))
+        == format_budget(study.budget("fast", None))
+        == "60,000 samples"
     )
     with pytest.raises(ConfigurationError, match="none for 'fast'"):
         study.budget("fast", "seconds")
@@ -151,7 +204,13 @@ def test_a_condition_has_the_studys_seconds_unless_samples_are_asked_for():
 def test_a_learning_rate_that_is_tried_again_is_stored_once():
     from accuracy.comparison import merge_trials
 
-    tried = {"algorithm": "lasgd", "condition": "slow", "lr": 0.1, "final_loss": 1.0, "final_top1": 0.5}
+    tried = {
+        "algorithm": "lasgd",
+        "condition": "slow",
+        "lr": 0.1,
+        "final_loss": 1.0,
+        "final_top1": 0.5,
+    }
     tried |= {"chosen": True, "at_edge": True, "virtual": True}
     stored = merge_trials([], [tried], "60 seconds")
     assert merge_trials(stored, [tried | {"final_loss": 0.9}], "60 seconds")[0]["final_loss"] == 0.9

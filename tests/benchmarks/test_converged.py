@@ -25,20 +25,35 @@ def test_a_learning_rate_at_an_end_of_the_search_is_an_error():
 def run(entry, top1, seconds, is_trial=False):
     curve = [{"top1": top1, "virtual_s": seconds, "samples": 1000}]
     shared = {"ranks": 8, "epochs": 8}
-    return {"entry": entry, "is_trial": is_trial, "seed": 0, "shared": shared, "top1": top1, "curve": curve}
+    return {
+        "entry": entry,
+        "is_trial": is_trial,
+        "seed": 0,
+        "shared": shared,
+        "top1": top1,
+        "curve": curve,
+    }
 
 
 def test_the_headline_compares_with_the_fastest_synchronous_entry_that_reaches_the_target():
-    runs = [run("lasgd", 0.85, 10), run("sync_sgd", 0.85, 90), run("powersgd", 0.8, 5), run("muon", 0.86, 31.086)]
+    runs = [
+        run("lasgd", 0.85, 10),
+        run("sync_sgd", 0.85, 90),
+        run("powersgd", 0.8, 5),
+        run("muon", 0.86, 31.086),
+    ]
     text = " ".join(headline({"converged_cifar10": {"figures": {"runs": runs}}}).split())
     assert "3.0 times as fast" in text and "Muon" in text
     assert "times as fast" not in headline({"converged_cifar10": {"figures": {"runs": runs[:2]}}})
 
 
 @pytest.mark.parametrize(
-    ("entry", "top1", "seconds"), [("powersgd", 0.797, 5), ("powersgd", 0.794, math.inf), ("lasgd", 0.797, math.inf)]
+    ("entry", "top1", "seconds"),
+    [("powersgd", 0.797, 5), ("powersgd", 0.794, math.inf), ("lasgd", 0.797, math.inf)],
 )
-def test_only_a_baseline_that_ends_just_below_the_target_counts_as_reaching_it(entry, top1, seconds):
+def test_only_a_baseline_that_ends_just_below_the_target_counts_as_reaching_it(
+    entry, top1, seconds
+):
     assert Entry(entry, [run(entry, top1, 5)]).seconds_to(80) == seconds
 
 
@@ -71,8 +86,11 @@ def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient(memory_fo
     SharedMuon().add(optimizer := torch.optim.SGD(model.parameters(), lr=0.1), model)
     (1000 * model(torch.randn(8, 1, 8, 8)).square().sum()).backward()
     optimizer.step()
-    singular_values = torch.linalg.svdvals((before - model[1].weight).flatten(1) / (0.1 * MUON_LR_RATIO))
-    assert 0.5 < singular_values.min() <= singular_values.max() < 1.5  # Newton-Schulz is approximate
+    singular_values = torch.linalg.svdvals(
+        (before - model[1].weight).flatten(1) / (0.1 * MUON_LR_RATIO)
+    )
+    # Newton-Schulz is approximate
+    assert 0.5 < singular_values.min() <= singular_values.max() < 1.5
 
 
 def test_replicas_that_share_muon_take_the_steps_of_one_that_is_alone():
@@ -80,9 +98,13 @@ def test_replicas_that_share_muon_take_the_steps_of_one_that_is_alone():
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3))
     models, shared = [copy.deepcopy(model) for _ in range(3)], SharedMuon()
     optimizers = [torch.optim.SGD(each.parameters(), lr=0.1) for each in models]
-    for muon, optimizer, each in zip((shared, shared, SharedMuon()), optimizers, models, strict=True):
+    for muon, optimizer, each in zip(
+        (shared, shared, SharedMuon()), optimizers, models, strict=True
+    ):
         muon.add(optimizer, each)
-    for order, batch in zip(((0, 1, 2), (1, 0, 2), (0, 1, 2)), torch.randn(3, 8, 1, 8, 8), strict=True):
+    for order, batch in zip(
+        ((0, 1, 2), (1, 0, 2), (0, 1, 2)), torch.randn(3, 8, 1, 8, 8), strict=True
+    ):
         for index in order:
             models[index](batch).square().mean().backward()
             optimizers[index].step()

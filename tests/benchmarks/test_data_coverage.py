@@ -18,5 +18,7 @@ def test_three_elastic_ranks_resume_the_epoch_of_two_killed_ones_from_the_only_d
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_restarted_rank_joins_and_the_others_have_taken_over_its_samples():
-    figures = data_coverage.measure("1 of 3 elastic ranks killed and restarted", 0, server, samples=2400)
+    figures = data_coverage.measure(
+        "1 of 3 elastic ranks killed and restarted", 0, server, samples=2400
+    )
     assert figures["has_joined"] and figures["distinct"] >= 0.99

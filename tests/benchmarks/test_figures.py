@@ -24,14 +24,18 @@ ARCHIVED = {"drift", "learning_delay", "learning_screen", "timeline"}
 """Figures of completed studies, whose scripts and data are only in the git history."""
 
 
-@pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg") if path.stem not in ARCHIVED))
+@pytest.mark.parametrize(
+    "name", sorted(path.stem for path in IMAGES.glob("*.svg") if path.stem not in ARCHIVED)
+)
 def test_a_figure_shows_the_stored_figures(name):
     shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
     assert data_fingerprint(FIGURE_DATA[name]()) in shown, "run python benchmarks/figures.py"
 
 
 def test_a_figure_of_other_figures_is_marked_otherwise():
-    assert data_fingerprint({"a": 1.0}) == data_fingerprint({"a": 1.0}) != data_fingerprint({"a": 1.5})
+    assert (
+        data_fingerprint({"a": 1.0}) == data_fingerprint({"a": 1.0}) != data_fingerprint({"a": 1.5})
+    )
 
 
 def test_an_unknown_figure_is_refused_by_name(capsys):

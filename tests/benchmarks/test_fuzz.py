@@ -23,16 +23,29 @@ def test_a_decoder_accepts_valid_inputs_and_rejects_others_cleanly(name):
     with target.running() as run:
         seeds = target.seeds()
         assert all(map(run, seeds)), "a seed in benchmarks/decoders is outdated"
-        for data in [*target.found(), *(mutate(generator.choice(seeds), generator) for _ in range(MUTATIONS))]:
+        for data in [
+            *target.found(),
+            *(mutate(generator.choice(seeds), generator) for _ in range(MUTATIONS)),
+        ]:
             run(data)
 
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is installed only on Linux with x86-64")
+@pytest.mark.skipif(
+    find_spec("atheris") is None, reason="atheris is installed only on Linux with x86-64"
+)
 def test_a_short_run_of_the_fuzzer_finds_nothing(tmp_path):
-    command = [sys.executable, FOLDER / "resilience" / "fuzz.py", "--quick", "--out", tmp_path / "fuzz.json"]
+    command = [
+        sys.executable,
+        FOLDER / "resilience" / "fuzz.py",
+        "--quick",
+        "--out",
+        tmp_path / "fuzz.json",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stdout + done.stderr
     figures = json.loads((tmp_path / "fuzz.json").read_text())["figures"]
-    assert figures.keys() == TARGETS.keys() and all(each["covered edges"] for each in figures.values())
+    assert figures.keys() == TARGETS.keys() and all(
+        each["covered edges"] for each in figures.values()
+    )

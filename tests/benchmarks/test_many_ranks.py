@@ -20,11 +20,21 @@ def test_each_delay_is_measured_by_synchronous_sgd_of_as_many_ranks():
     from accuracy.many_ranks import sample_efficiency_table
 
     def record(ranks, algorithm, delay, steps, loss):
-        return {"ranks": ranks, "algorithm": algorithm, "delay": delay, "steps": steps, "loss": loss}
+        return {
+            "ranks": ranks,
+            "algorithm": algorithm,
+            "delay": delay,
+            "steps": steps,
+            "loss": loss,
+        }
 
     baselines = [(4, 9, 1.4), (4, 4, 1.5), (16, 9, 1.0), (16, 4, 1.2)]
     records = [record(ranks, "sync_sgd", 10.0, steps, loss) for ranks, steps, loss in baselines]
-    records += [record(4, "lasgd", 1.0, 9, 1.4), record(16, "lasgd", 1.0, 9, 1.2), record(16, "lasgd", 30.0, 9, 1.4)]
+    records += [
+        record(4, "lasgd", 1.0, 9, 1.4),
+        record(16, "lasgd", 1.0, 9, 1.2),
+        record(16, "lasgd", 30.0, 9, 1.4),
+    ]
     records += [record(16, "lasgd", 10.0, 18, 0.9), record(16, "osgp", 10.0, 9, 1.4)]
     assert sample_efficiency_table(records) == {"4": {"1": 1}, "16": {"1": 0.5, "30": 0.25}}
 
@@ -33,10 +43,17 @@ def test_twice_the_samples_count_only_if_they_come_to_the_accuracy_of_synchronou
     from accuracy.many_ranks import REFERENCE_DELAY, STEPS, bars
 
     def sooner(top1):
-        kinds = [("sync_sgd", STEPS, 50.0, 500.0), ("lasgd", STEPS, 49.5, 50.0), ("lasgd", 2 * STEPS, top1, 100.0)]
+        kinds = [
+            ("sync_sgd", STEPS, 50.0, 500.0),
+            ("lasgd", STEPS, 49.5, 50.0),
+            ("lasgd", 2 * STEPS, top1, 100.0),
+        ]
         names = ("ranks", "delay", "algorithm", "steps", "top1", "seconds")
         return [
-            bar.holds for bar in bars([dict(zip(names, (16, REFERENCE_DELAY, *kind), strict=True)) for kind in kinds])
+            bar.holds
+            for bar in bars(
+                [dict(zip(names, (16, REFERENCE_DELAY, *kind), strict=True)) for kind in kinds]
+            )
         ]
 
     assert sooner(50.0) == [True, True]
@@ -46,7 +63,12 @@ def test_twice_the_samples_count_only_if_they_come_to_the_accuracy_of_synchronou
 def test_the_largest_runs_take_the_rates_of_sixteen_ranks_and_longer_ones_their_own():
     from accuracy.many_ranks import Run, rates_for
 
-    rates = {(4, "lasgd", 9): 0.1, (4, "lasgd", 4): 0.2, (16, "lasgd", 9): 0.3, (16, "lasgd", 4): 0.4}
+    rates = {
+        (4, "lasgd", 9): 0.1,
+        (4, "lasgd", 4): 0.2,
+        (16, "lasgd", 9): 0.3,
+        (16, "lasgd", 4): 0.4,
+    }
     names = ("ranks", "algorithm", "steps", "lr", "delay")
     tuned = [dict(zip(names, (*key, lr, 10.0), strict=True)) for key, lr in rates.items()]
     requested = [(64, 9), (64, 4), (64, 18), (16, 18), (4, 18)]
@@ -68,4 +90,8 @@ def test_it_trains(tmp_path, algorithm):
         np.save(tmp_path / f"{split}.npy", draw.integers(0, 256, (40, 3, SIZE, SIZE), np.uint8))
         np.save(tmp_path / f"{split}_labels.npy", draw.integers(0, 10, 40))
     record = measure(Run(2, algorithm, 10.0, steps=6), 0.1, tmp_path)
-    assert math.isfinite(record["loss"]) and (record["ranks"], record["algorithm"], record["lr"]) == (2, algorithm, 0.1)
+    assert math.isfinite(record["loss"]) and (
+        record["ranks"],
+        record["algorithm"],
+        record["lr"],
+    ) == (2, algorithm, 0.1)

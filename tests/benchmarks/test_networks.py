@@ -1,4 +1,7 @@
-"""The short case of each measurement of networks.py. Durations depend on the machine, so their bounds are loose."""
+"""The short case of each measurement of networks.py.
+
+Durations depend on the machine, so their bounds are loose.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ def warm_ranks(monkeypatch):
 
 
 def timed_bars(case: str) -> list[Bar]:
-    """Runs a case, checks all bars that do not depend on the machine's speed, and returns the others."""
+    """Runs a case, checks all bars that do not depend on the machine's speed, and returns the
+    others.
+    """
     if reason := namespaces_unavailable_reason(parse_condition(networks.MIXED).links(4)):
         pytest.skip(reason)
     bars = networks.run_case(case, is_quick=True).bars
@@ -80,9 +85,11 @@ def test_a_round_on_a_thin_link_costs_little_more_than_two_packets_per_peer():
     if reason := namespaces_unavailable_reason(parse_condition(link).links(4)):
         pytest.skip(reason)
     figures = thin_links.measure(link, True, thin_links.exchange_rows, 10, 2.0)
-    assert figures["overhead"] < 2400 and figures["idle"] < 1500  # one more packet per message would add 1,200
+    # one more packet per message would add 1,200
+    assert figures["overhead"] < 2400 and figures["idle"] < 1500
 
 
 def test_the_encrypted_transport_is_not_starved_by_a_busy_training_thread():
     rates = transport_probes.measure_rates("zeromq", "Python loop", megabytes=8, repeats=1)
-    assert min(rates.values()) > 2.0  # MB/s; waiting for the GIL after every 16 kB would give about that
+    # MB/s; waiting for the GIL after every 16 kB would give about that
+    assert min(rates.values()) > 2.0

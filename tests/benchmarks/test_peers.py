@@ -28,7 +28,9 @@ LIMIT_S = 100.0
 # How many steps, and which replicas
 
 
-@pytest.mark.parametrize(("every", "first", "expected"), [(1, 1, 63), (10, 10, 70), (10, 4, 64), (10, 100, 100)])
+@pytest.mark.parametrize(
+    ("every", "first", "expected"), [(1, 1, 63), (10, 10, 70), (10, 4, 64), (10, 100, 100)]
+)
 def test_the_last_step_is_a_synchronisation_and_the_budget_is_used_up(every, first, expected):
     from peers.common import steps_for
 
@@ -64,7 +66,9 @@ def test_replicas_of_all_ranks_come_back_by_evaluation_and_the_files_are_gone(tm
 
 
 @pytest.mark.parametrize("fragments", [1, 2, 3])
-def test_diloco_gets_fragments_that_hold_every_parameter_once_and_are_as_equal_as_layers_allow(fragments):
+def test_diloco_gets_fragments_that_hold_every_parameter_once_and_are_as_equal_as_layers_allow(
+    fragments,
+):
     from lasgd.recipe.models import build_model
     from peers.torchft_diloco import split_model
 
@@ -73,7 +77,8 @@ def test_diloco_gets_fragments_that_hold_every_parameter_once_and_are_as_equal_a
     assert len(parts) == fragments
     held = [parameter for part in parts for parameter in part.parameters()]
     assert [id(p) for p in held] == [id(p) for p in model.parameters()]
-    if fragments == 2:  # the last convolution holds 75 % of all parameters, so no cut is fairer than just before it
+    # the last convolution holds 75 % of all parameters, so no cut is fairer than just before it
+    if fragments == 2:
         assert sum(p.numel() for p in parts[1].parameters()) < 0.8 * sum(p.numel() for p in held)
 
 
@@ -81,7 +86,11 @@ def test_hiveminds_groups_are_counted_from_what_it_logs():
     from peers.hivemind_optimizer import _GroupSizeHandler
 
     group_log = _GroupSizeHandler()
-    for text in ("Averaged parameters with 4 peers", "Averaged parameters with 2 peers", "Averaging failed with X"):
+    for text in (
+        "Averaged parameters with 4 peers",
+        "Averaged parameters with 2 peers",
+        "Averaging failed with X",
+    ):
         group_log.emit(logging.makeLogRecord({"msg": text}))
     logging.getLogger("hivemind").removeHandler(group_log)
     assert group_log.groups == [4, 2]
@@ -98,7 +107,9 @@ def test_a_condition_that_a_peer_cannot_have_is_refused(monkeypatch):
     with pytest.raises(ConfigurationError, match="round= is emulated in lasgd's transport"):
         run.check_condition(TrainSettings(condition="round=1s"), 4)
     monkeypatch.setattr(
-        run.network_namespaces, "namespaces_unavailable_reason", lambda *_: "network namespaces need root"
+        run.network_namespaces,
+        "namespaces_unavailable_reason",
+        lambda *_: "network namespaces need root",
     )
     with pytest.raises(ConfigurationError, match=r"network namespaces only.*need root"):
         run.check_condition(TrainSettings(condition="link=20mbit"), 4)
@@ -110,7 +121,9 @@ def test_a_peer_of_another_version_says_what_to_install(monkeypatch):
     from peers import registry
 
     monkeypatch.setattr(registry, "installed_version", lambda package: None)
-    with pytest.raises(ConfigurationError, match=r"hivemind 1\.1\.12, which is not installed.*requirements\.txt"):
+    with pytest.raises(
+        ConfigurationError, match=r"hivemind 1\.1\.12, which is not installed.*requirements\.txt"
+    ):
         registry.load("hivemind_optimizer")
     monkeypatch.setattr(registry, "installed_version", lambda package: "0.1.0")
     assert "and 0.1.0 is installed here" in registry.unavailable_reason("torchft_diloco")
@@ -122,7 +135,9 @@ def test_the_versions_that_are_measured_are_those_of_the_requirements():
 
     lines = (BENCHMARKS / "peers" / "requirements.txt").read_text().splitlines()
     pinned = {line for line in lines if line and not line.startswith("#")}
-    assert pinned == {f"{peer.package}=={peer.version}" for peer in registry.PEERS.values() if peer.version}
+    assert pinned == {
+        f"{peer.package}=={peer.version}" for peer in registry.PEERS.values() if peer.version
+    }
 
 
 def test_wrong_options_are_reported_without_a_traceback(tmp_path, capsys):
@@ -143,7 +158,8 @@ def test_a_budget_in_seconds_is_as_many_samples_as_take_so_long():
     settings = TrainSettings(seconds=30.0, batch_size=16)
     assert with_sample_budget(settings, 30.0, 62.4, ranks=4).samples == 1872
     assert with_sample_budget(settings, 30.0, 62.4, ranks=4).seconds is None
-    assert with_sample_budget(settings, 30.0, 0.1, ranks=4).samples == 64  # a step of every rank at least
+    # a step of every rank at least
+    assert with_sample_budget(settings, 30.0, 0.1, ranks=4).samples == 64
 
 
 @pytest.mark.slow
@@ -163,7 +179,19 @@ def test_diloco_with_fragments_that_would_overtake_themselves_is_refused():
 
 # Real runs
 
-SHARED = (*WIDE, "--ranks", "2", "--samples", "1500", "--workers", "0", "--evaluations", "3", "--seed", "1")
+SHARED = (
+    *WIDE,
+    "--ranks",
+    "2",
+    "--samples",
+    "1500",
+    "--workers",
+    "0",
+    "--evaluations",
+    "3",
+    "--seed",
+    "1",
+)
 
 
 def run_command(*options: str, cwd: Path) -> str:
@@ -196,7 +224,17 @@ def run_peer(name: str, out: Path, *options: str) -> RunRecord:
 def test_ddp_ends_with_the_weights_of_sync_sgd(tmp_path):
     condition = "step=15ms"
     peer = run_peer("torch_ddp", tmp_path / "peer", "--condition", condition)
-    options = ("--algorithm", "sync_sgd", "--condition", condition, *SHARED, "--checkpoints", "0", "--device", "cpu")
+    options = (
+        "--algorithm",
+        "sync_sgd",
+        "--condition",
+        condition,
+        *SHARED,
+        "--checkpoints",
+        "0",
+        "--device",
+        "cpu",
+    )
     with running(Command(*options, "--out", "own", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     own = read_run(tmp_path / "own")
@@ -204,8 +242,8 @@ def test_ddp_ends_with_the_weights_of_sync_sgd(tmp_path):
     theirs, ours = (load_file(tmp_path / which / "model.safetensors") for which in ("peer", "own"))
     assert theirs.keys() == ours.keys()
     for name, tensor in theirs.items():
-        # The same sums in another order: 2^-24 each, grown over 24 steps. Another order of samples, another learning
-        # rate in one step or another seed moves weights by more than 1e-2.
+        # The same sums in another order: 2^-24 each, grown over 24 steps. Another order of samples,
+        # another learning rate in one step or another seed moves weights by more than 1e-2.
         torch.testing.assert_close(tensor, ours[name], rtol=0, atol=1e-4, msg=name)
     assert peer.replicas_identical
     assert peer.final and own.final
@@ -217,7 +255,18 @@ def test_ddp_ends_with_the_weights_of_sync_sgd(tmp_path):
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_a_peers_throughput_decides_what_fits_into_seconds(tmp_path):
-    options = ("--model", "cnn4", "--ranks", "2", "--workers", "0", "--condition", "step=20ms", "--seconds", "1")
+    options = (
+        "--model",
+        "cnn4",
+        "--ranks",
+        "2",
+        "--workers",
+        "0",
+        "--condition",
+        "step=20ms",
+        "--seconds",
+        "1",
+    )
     out = run_command("torch_ddp", *options, "--out", "run", cwd=tmp_path)
     record = read_run(tmp_path / "run")
     # The actual duration depends on the machine's load, so it is not checked.
@@ -225,7 +274,11 @@ def test_a_peers_throughput_decides_what_fits_into_seconds(tmp_path):
     assert match, out
     batch, step_s = record.settings["batch_size"], 0.02
     assert 0 < int(match[1]) <= 2 * batch / step_s
-    assert record.settings["samples"] == int(match[2].replace(",", "")) == pytest.approx(int(match[1]), abs=1)
+    assert (
+        record.settings["samples"]
+        == int(match[2].replace(",", ""))
+        == pytest.approx(int(match[1]), abs=1)
+    )
     assert record.samples == pytest.approx(record.settings["samples"], abs=2 * batch)
     assert not (tmp_path / "run" / "probe").exists()
 
@@ -234,7 +287,9 @@ def test_a_peers_throughput_decides_what_fits_into_seconds(tmp_path):
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_post_local_sgd_averages_as_often_as_configured(tmp_path):
-    record = run_peer("torch_post_local_sgd", tmp_path / "run", "--sync-every", "6", "--ddp-share", "0.2")
+    record = run_peer(
+        "torch_post_local_sgd", tmp_path / "run", "--sync-every", "6", "--ddp-share", "0.2"
+    )
     assert record.settings["peer"] == {"sync_every": 6, "ddp_share": 0.2}
     for rank in record.ranks:
         assert rank.local_steps == 24  # 5 by DDP; averages after the 6th, 12th, 18th and 24th
@@ -263,7 +318,9 @@ def test_a_peer_that_is_installed_trains(tmp_path, name):
 
 
 @pytest.mark.parametrize("matrix_rank", [1, 4])
-def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(matrix_rank, monkeypatch):
+def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(
+    matrix_rank, monkeypatch
+):
     from peers import torch_powersgd
 
     init = partial(dist.init_process_group, store=dist.HashStore(), rank=0, world_size=1)
@@ -277,7 +334,12 @@ def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(ma
         gradient_ranks.append(int(torch.linalg.matrix_rank(model.weight.grad)))
 
     run = Mock(
-        model=model, settings=TrainSettings(), budget=32, global_batch_size=8, gradient=gradient, counts=Mock(rounds=0)
+        model=model,
+        settings=TrainSettings(),
+        budget=32,
+        global_batch_size=8,
+        gradient=gradient,
+        counts=Mock(rounds=0),
     )
     run.batches, run.padded_hook = lambda: iter(torch.randn(4, 8, 32)), lambda hook: hook
     torch_powersgd.train(run, torch_powersgd.Options(matrix_rank))
@@ -290,4 +352,7 @@ def test_powersgd_ranks_end_with_identical_replicas(tmp_path):
     record = run_peer("torch_powersgd", tmp_path / "run", "--matrix-rank", "2")
     assert record.settings["peer"] == {"matrix_rank": 2}
     assert record.replicas_identical
-    assert all(rank.rounds == rank.local_steps and 0 < rank.waited_s < record.wall_s for rank in record.ranks)
+    assert all(
+        rank.rounds == rank.local_steps and 0 < rank.waited_s < record.wall_s
+        for rank in record.ranks
+    )

@@ -1,4 +1,6 @@
-"""Elastic runs keep their invariants under random faults, and the checks detect defects that the library once had."""
+"""Elastic runs keep their invariants under random faults, and the checks detect defects that the
+library once had.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +32,19 @@ def test_no_invariant_is_violated(seed):
 def test_only_one_rank_leads_if_ranks_that_were_frozen_confirm_the_final_average_in_different_generations():
     outcome = random_faults.run_virtual(346)
     assert outcome.violation is None, outcome.trace()
-    assert sorted(event.details["is_leader"] for event in outcome.events if event.kind == "finished") == [False, True]
+    assert sorted(
+        event.details["is_leader"] for event in outcome.events if event.kind == "finished"
+    ) == [False, True]
 
 
 def test_the_seeds_include_every_fault_a_restart_of_the_first_machine_and_a_loss_of_all():
     schedules = [draw_virtual_schedule(seed) for seed in range(200)]
     assert {fault.kind for each in schedules for fault in each.faults} == set(KINDS)
     crashes = [
-        (fault.machines, len(each.ranks)) for each in schedules for fault in each.faults if fault.kind == "crash"
+        (fault.machines, len(each.ranks))
+        for each in schedules
+        for fault in each.faults
+        if fault.kind == "crash"
     ]
     assert ((0,), 2) in crashes and ((0, 1), 2) in crashes
 
@@ -49,8 +56,11 @@ def test_a_seed_has_the_same_trace_every_time():
 @pytest.mark.slow
 @pytest.mark.processes
 def test_one_command_replays_a_seed_in_another_process():
-    command, environment = [sys.executable, random_faults.__file__, "--replay", "3"], {"PYTHONHASHSEED": "1"}
-    result = subprocess.run(command, capture_output=True, text=True, timeout=100, env=os.environ | environment)
+    command = [sys.executable, random_faults.__file__, "--replay", "3"]
+    environment = {"PYTHONHASHSEED": "1"}
+    result = subprocess.run(
+        command, capture_output=True, text=True, timeout=100, env=os.environ | environment
+    )
     assert (result.returncode, result.stdout) == (0, random_faults.run_virtual(3).trace() + "\n")
 
 
@@ -61,7 +71,9 @@ def test_one_command_replays_a_seed_in_another_process():
             "majority-wins",
             "training only moves forward",
             Schedule(
-                (1, 2), (Fault("partition", (1,), 3.0, 0.1), Fault("freeze", (1,), 3.0, 9.0)), Workload(samples=100)
+                (1, 2),
+                (Fault("partition", (1,), 3.0, 0.1), Fault("freeze", (1,), 3.0, 9.0)),
+                Workload(samples=100),
             ),
         ),
         (
@@ -72,7 +84,13 @@ def test_one_command_replays_a_seed_in_another_process():
         (
             "joins-before-merge",
             "no step without the model",
-            Schedule((1,), (Fault("join", (1,), 4.0),), Workload(samples=30, saves=False), (0.5,), preemption_rate=1.0),
+            Schedule(
+                (1,),
+                (Fault("join", (1,), 4.0),),
+                Workload(samples=30, saves=False),
+                (0.5,),
+                preemption_rate=1.0,
+            ),
         ),
     ],
     ids=list(DEFECTS),
@@ -89,7 +107,9 @@ def model(steps: int) -> dict:
 
 
 def finished(digest: str = "a", progress: float = 1.0, is_leader: bool = False) -> dict:
-    return {"progress": progress, "digest": digest, "is_leader": is_leader, "weights": {}} | model(1)
+    return {"progress": progress, "digest": digest, "is_leader": is_leader, "weights": {}} | model(
+        1
+    )
 
 
 @pytest.mark.parametrize(
@@ -100,12 +120,21 @@ def finished(digest: str = "a", progress: float = 1.0, is_leader: bool = False) 
             [(0, "finished", finished("a", is_leader=True)), (1, "finished", finished("b"))],
         ),
         ("one leader saves the model", [(0, "finished", finished()), (1, "finished", finished())]),
-        ("one leader saves the model", [(each, "finished", finished(is_leader=True)) for each in (0, 1)]),
+        (
+            "one leader saves the model",
+            [(each, "finished", finished(is_leader=True)) for each in (0, 1)],
+        ),
         ("every end is truthful", [(0, "finished", finished(progress=0.9))]),
         ("every end is truthful", [(0, "left", {})]),
-        ("every end is truthful", [(0, "failed", {"error": "PeerError", "message": "without any fault"})]),
+        (
+            "every end is truthful",
+            [(0, "failed", {"error": "PeerError", "message": "without any fault"})],
+        ),
         ("training only moves forward", [(0, "finished", finished() | model(0))]),
-        ("no step without the model", [(None, "disk", {"machine": 0, "samples": n}) for n in (8, 0)]),
+        (
+            "no step without the model",
+            [(None, "disk", {"machine": 0, "samples": n}) for n in (8, 0)],
+        ),
     ],
 )
 def test_the_checker_rejects_the_last_event_of_a_wrong_history(invariant, events):
@@ -114,8 +143,16 @@ def test_the_checker_rejects_the_last_event_of_a_wrong_history(invariant, events
     for process in (0, 1):
         start += [
             (process, "started", {"machine": 0}),
-            (process, "attached", {"number": process, "has_joined": False, "resumed_samples": 0} | model(1)),
-            (process, "round", {"generation": "a", "members": [0, 1], "wire": "fp32", "has_ended": False}),
+            (
+                process,
+                "attached",
+                {"number": process, "has_joined": False, "resumed_samples": 0} | model(1),
+            ),
+            (
+                process,
+                "round",
+                {"generation": "a", "members": [0, 1], "wire": "fp32", "has_ended": False},
+            ),
         ]
     *valid, wrong = [Event(0.0, *each) for each in [*start, *events]]
     for event in valid:
@@ -129,6 +166,9 @@ def test_the_checker_rejects_the_last_event_of_a_wrong_history(invariant, events
 @pytest.mark.timeout(500)
 def test_real_ranks_that_sleep_as_a_majority_lose_no_training(tmp_path):
     workload = Workload(samples=300, max_steps=512, transport="gloo")
-    outcome = run_real(Schedule((1, 2), (Fault("freeze ranks", (1,), 1.0, 5.0),), workload, step_s=(0.1,)), tmp_path)
+    outcome = run_real(
+        Schedule((1, 2), (Fault("freeze ranks", (1,), 1.0, 5.0),), workload, step_s=(0.1,)),
+        tmp_path,
+    )
     assert outcome.violation is None, outcome.trace()
     assert any(event.kind == "fault" for event in outcome.events)

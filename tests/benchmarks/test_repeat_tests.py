@@ -21,14 +21,19 @@ ERROR    lasgd:api.py:12 a captured log record
 
 @pytest.mark.processes
 def test_a_run_reports_the_exit_code_and_the_tests_of_all_calls_of_pytest(tmp_path):
-    outcome = wait_run(["sh", "-c", 'echo "$0"; exit 2', OUTPUT], True, tmp_path / "log", timeout_s=60.0)
+    outcome = wait_run(
+        ["sh", "-c", 'echo "$0"; exit 2', OUTPUT], True, tmp_path / "log", timeout_s=60.0
+    )
     assert (outcome.exit_code, outcome.passed) == (2, 42)
     assert outcome.failed == ["tests/test_a.py::test_b[1 - 2]", "tests/test_c.py"]
 
 
 @pytest.mark.processes
 def test_a_run_that_hangs_is_killed(tmp_path):
-    assert wait_run(["sleep", "600"], False, tmp_path / "log", timeout_s=0.01).exit_code == -signal.SIGKILL
+    assert (
+        wait_run(["sleep", "600"], False, tmp_path / "log", timeout_s=0.01).exit_code
+        == -signal.SIGKILL
+    )
 
 
 @pytest.mark.processes
@@ -47,5 +52,10 @@ def test_every_run_must_pass_but_only_those_on_an_idle_machine_must_be_fast():
     def outcome(is_busy: bool, duration_s: float, exit_code: int = 0) -> Outcome:
         return Outcome(is_busy, duration_s, exit_code, passed=1, failed=[])
 
-    assert [bar.holds for bar in bars("test", [outcome(False, 200), outcome(True, 300)])] == [True, True]
-    assert [bar.holds for bar in bars("test", [outcome(False, 250), outcome(True, 1, exit_code=1)])] == [False, False]
+    assert [bar.holds for bar in bars("test", [outcome(False, 200), outcome(True, 300)])] == [
+        True,
+        True,
+    ]
+    assert [
+        bar.holds for bar in bars("test", [outcome(False, 250), outcome(True, 1, exit_code=1)])
+    ] == [False, False]

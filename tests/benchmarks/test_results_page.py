@@ -12,8 +12,22 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
 def result(**changes):
     bars = [
-        {"what": "speed", "value": 0.98123, "among": [0.97, 0.99], "unit": "", "bar": ">= 0.97", "holds": True},
-        {"what": "size", "value": 7.0, "among": None, "unit": " MB", "bar": "<= 5 MB", "holds": False},
+        {
+            "what": "speed",
+            "value": 0.98123,
+            "among": [0.97, 0.99],
+            "unit": "",
+            "bar": ">= 0.97",
+            "holds": True,
+        },
+        {
+            "what": "size",
+            "value": 7.0,
+            "among": None,
+            "unit": " MB",
+            "bar": "<= 5 MB",
+            "holds": False,
+        },
     ]
     card = {
         "command": "python benchmarks/x.py",
@@ -27,7 +41,14 @@ def result(**changes):
         "cpu": "some",
         "cpu_count": 2,
     }
-    return {"benchmark": "x", "holds": False, "bars": bars, "figures": {}, "notes": [], "card": card} | changes
+    return {
+        "benchmark": "x",
+        "holds": False,
+        "bars": bars,
+        "figures": {},
+        "notes": [],
+        "card": card,
+    } | changes
 
 
 def rank_record(rank, steps, compute_s, waited_s=0.0, rounds=100):
@@ -68,25 +89,34 @@ def test_the_pages_are_what_render_makes_of_the_stored_results():
         assert render.render(page, render.read_results()) == page, "run python benchmarks/render.py"
 
 
-def test_check_names_the_page_that_is_out_of_date_and_changes_nothing(tmp_path, monkeypatch, capsys):
+def test_check_names_the_page_that_is_out_of_date_and_changes_nothing(
+    tmp_path, monkeypatch, capsys
+):
     import render
 
     assert render.main(["--check"]) == 0
     page = tmp_path / "results.md"
     page.write_text(
-        "<!-- begin: throughput_retention -->\nstale\n<!-- end: throughput_retention -->\n", encoding="utf-8"
+        "<!-- begin: throughput_retention -->\nstale\n<!-- end: throughput_retention -->\n",
+        encoding="utf-8",
     )
     monkeypatch.setattr(render, "PAGES", (page,))
     monkeypatch.setattr(render, "FOLDER", tmp_path)
     assert render.main(["--check"]) == 1
-    assert "results.md is out of date" in capsys.readouterr().out and "stale" in page.read_text(encoding="utf-8")
+    assert "results.md is out of date" in capsys.readouterr().out and "stale" in page.read_text(
+        encoding="utf-8"
+    )
     assert render.main([]) == 0 and render.main(["--check"]) == 0
 
 
 def test_every_stored_result_is_shown_on_a_page():
     import render
 
-    shown = {name for path in render.PAGES for _, name, _ in render._BLOCK.findall(path.read_text(encoding="utf-8"))}
+    shown = {
+        name
+        for path in render.PAGES
+        for _, name, _ in render._BLOCK.findall(path.read_text(encoding="utf-8"))
+    }
     assert set(render.read_results()) <= shown
 
 
@@ -148,7 +178,13 @@ def test_the_run_card_names_no_folder():
     from shared.reporting import _command
 
     command = _command(
-        ["/home/me/benchmarks/overhead/retention.py", "--data", "/home/me/images/", "--out=/tmp/x.json", "--quick"]
+        [
+            "/home/me/benchmarks/overhead/retention.py",
+            "--data",
+            "/home/me/images/",
+            "--out=/tmp/x.json",
+            "--quick",
+        ]
     )
     assert command == "python benchmarks/overhead/retention.py --data images --out=x.json --quick"
 
@@ -167,7 +203,9 @@ def test_an_independent_straggler_takes_at_most_twice_the_wanted_time():
     cell = CELLS["c"]
     share = samples_for(cell, "independent", cell.condition, 30.0) / cell.ranks / cell.batch_size
     assert share * 0.4 == pytest.approx(60.0, abs=0.5)
-    assert samples_for(cell, "lasgd", cell.condition, 30.0) / cell.batch_size == pytest.approx(30 * 32.5, abs=1)
+    assert samples_for(cell, "lasgd", cell.condition, 30.0) / cell.batch_size == pytest.approx(
+        30 * 32.5, abs=1
+    )
 
 
 def test_a_rank_is_timed_while_it_steps():
@@ -177,7 +215,9 @@ def test_a_rank_is_timed_while_it_steps():
     alone = run_record("independent", ranks, wall_s=10.0)
     assert (steps_per_s(alone, 0), steps_per_s(alone, 1)) == (10.0, 2.5)
     together = run_record("lasgd", [rank_record(0, 90, 9.0), rank_record(1, 25, 10.4)], wall_s=10.0)
-    assert steps_per_s(together, 0) == 9.0, "time that no step accounts for counts against the averaging"
+    assert steps_per_s(together, 0) == 9.0, (
+        "time that no step accounts for counts against the averaging"
+    )
     assert steps_per_s(together, 1) == 25 / 10.4
 
 
@@ -188,7 +228,10 @@ def test_one_slow_rank_waiting_or_disturbed_pair_is_a_missed_bar():
 
     def bars(steps=100, waited_s=0.0, others=100):
         independent = run_record("independent", [rank_record(rank, 100, 10.0) for rank in range(4)])
-        ranks = [rank_record(0, steps, 10.0, waited_s), *(rank_record(rank, others, 10.0) for rank in (1, 2, 3))]
+        ranks = [
+            rank_record(0, steps, 10.0, waited_s),
+            *(rank_record(rank, others, 10.0) for rank in (1, 2, 3)),
+        ]
         lasgd = run_record("lasgd", ranks, link_emulation="namespaces")
         runs = {("independent", cell.condition): independent, ("lasgd", cell.condition): lasgd}
         return [bar.what.rpartition(": ")[2] for bar in evaluate(cell, [runs])[1] if not bar.holds]
@@ -204,11 +247,29 @@ def test_a_table_of_several_calls_says_when_and_how_each_was_made():
 
     def run(label, seed, **made):
         curve = [[1.0, 100, 0.5, None], [2.0, 200, 0.9, None]]
-        common = {"algorithm": label, "condition": "slow", "budget": "9 seconds", "seed": seed, "status": "finished"}
-        return common | {"lr": 0.1, "final_top1": 0.9, "wall_s": 2.0, "waited_s": 0.0, "curve": curve} | made
+        common = {
+            "algorithm": label,
+            "condition": "slow",
+            "budget": "9 seconds",
+            "seed": seed,
+            "status": "finished",
+        }
+        return (
+            common
+            | {"lr": 0.1, "final_top1": 0.9, "wall_s": 2.0, "waited_s": 0.0, "curve": curve}
+            | made
+        )
 
-    first = {"date": "2026-01-01", "commit": "aaa", "command": "python benchmarks/accuracy/comparison.py x --seeds 0"}
-    second = {"date": "2026-01-02", "commit": "bbb", "command": "python benchmarks/accuracy/comparison.py x --seeds 1"}
+    first = {
+        "date": "2026-01-01",
+        "commit": "aaa",
+        "command": "python benchmarks/accuracy/comparison.py x --seeds 0",
+    }
+    second = {
+        "date": "2026-01-02",
+        "commit": "bbb",
+        "command": "python benchmarks/accuracy/comparison.py x --seeds 1",
+    }
     figures = {"runs": [run("sync_sgd", 0, **first), run("sync_sgd", 1, **second)], "grid": []}
     shown = render.render(
         "<!-- begin: comparison_x -->\n<!-- end: comparison_x -->\n",

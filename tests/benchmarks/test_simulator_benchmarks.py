@@ -51,7 +51,10 @@ def test_slow_large_or_steep_runs_miss_their_bars():
     from simulator.scale import evaluate
 
     def missed(of_a, of_b=()):
-        sizes = {"a": [size(10**5, 0.8), size(10**7, 110.0) | dict(of_a)], "b": [size(10**7, 900.0) | dict(of_b)]}
+        sizes = {
+            "a": [size(10**5, 0.8), size(10**7, 110.0) | dict(of_a)],
+            "b": [size(10**7, 900.0) | dict(of_b)],
+        }
         return [bar.what.rpartition(": ")[2] for bar in evaluate(sizes)[0] if bar.holds is False]
 
     assert missed({"cpu_s": 59.0, "wall_s": 59.0}) == []
@@ -64,7 +67,9 @@ def test_slow_large_or_steep_runs_miss_their_bars():
 def test_conditions_that_are_more_expensive_than_the_promised_one_are_reported_beside_it():
     from simulator.scale import evaluate
 
-    _, [note] = evaluate({"a": [size(10**7, 50.0)], "b": [size(10**7, 70.0)], "c": [size(10**7, 130.0)]})
+    _, [note] = evaluate(
+        {"a": [size(10**7, 50.0)], "b": [size(10**7, 70.0)], "c": [size(10**7, 130.0)]}
+    )
     assert "70 s of one core" in note and "130 s of one core" in note
 
 
@@ -113,14 +118,19 @@ def test_fragments_settle_where_auto_does_in_a_run():
             samples=2 * 2_000,
             batch_size=1,
         )
-        assert simulate(simulation).fragments == settled_fragments(delay, 10_000), (latency_s, bytes_per_s)
+        assert simulate(simulation).fragments == settled_fragments(delay, 10_000), (
+            latency_s,
+            bytes_per_s,
+        )
 
 
 def test_the_method_is_the_one_that_suits_the_message():
     from lasgd.emulation.cluster.network_model import NetworkModel
     from simulator.clusters import best_method
 
-    assert best_method(NetworkModel(12, 1e6, latency_s=1e-6), 1e8) == "ring", "12 is no power of two"
+    assert best_method(NetworkModel(12, 1e6, latency_s=1e-6), 1e8) == "ring", (
+        "12 is no power of two"
+    )
     assert best_method(NetworkModel(16, 1e6, latency_s=1e-6), 1e8) == "halving_doubling"
     assert best_method(NetworkModel(12, 1e6, latency_s=1.0), 8) == "halving_doubling", (
         "22 messages on end in a ring, 8 here"
@@ -133,7 +143,9 @@ def test_a_network_that_takes_so_many_steps_takes_them():
 
     network = network_with_delay(16, 2.5)
     assert round_s(network) == pytest.approx(2.5 * STEP_S)
-    assert network.all_reduce_s(VECTOR.nbytes + 8 * len(RankStatusField) * 16, range(16)) == pytest.approx(2.5 * STEP_S)
+    assert network.all_reduce_s(
+        VECTOR.nbytes + 8 * len(RankStatusField) * 16, range(16)
+    ) == pytest.approx(2.5 * STEP_S)
 
 
 @pytest.mark.parametrize("ranks", [2, 4])
@@ -158,7 +170,9 @@ def test_lasgd_that_waits_or_a_crossover_that_is_off_misses_its_bar():
             "ranks": [{"line": "lasgd", "retention": 1.0}, {"line": "sync_sgd", "retention": 0.1}],
             "stragglers": [point],
             "curves": [{"line": "lasgd", "round_steps": 0.5, "staleness_steps": staleness}],
-            "crossover": [{"ranks": 4, "sigma": 0.0, "round_steps": crossover_of_equal_steps(4) + off}],
+            "crossover": [
+                {"ranks": 4, "sigma": 0.0, "round_steps": crossover_of_equal_steps(4) + off}
+            ],
         }
         return [bar.what for bar in evaluate(figures) if not bar.holds]
 
@@ -166,7 +180,9 @@ def test_lasgd_that_waits_or_a_crossover_that_is_off_misses_its_bar():
     assert missed(retention=0.96) == ["lasgd: retention, minimum over all clusters"]
     assert missed(retention=1.06) == ["lasgd: retention, maximum over all clusters"]
     assert missed(staleness=2.1) == ["lasgd, rounds shorter than a step: staleness"]
-    assert missed(off=0.02) == ["sync_sgd, equal steps: crossover, largest error to the closed form"]
+    assert missed(off=0.02) == [
+        "sync_sgd, equal steps: crossover, largest error to the closed form"
+    ]
 
 
 def test_the_stored_figures_are_what_the_code_says_today():

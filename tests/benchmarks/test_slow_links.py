@@ -17,7 +17,9 @@ from shared.slow_link_tables import seconds_to
 @pytest.mark.parametrize("delay", SLOW_LINK_LOSS)
 def test_the_advisor_uses_the_stored_losses(delay):
     runs = read_results()["slow_links"]["figures"]["runs"].values()
-    assert SLOW_LINK_LOSS[delay] == pytest.approx(fmean(r["loss"] for r in runs if r.get("delay") == delay), abs=0.002)
+    assert SLOW_LINK_LOSS[delay] == pytest.approx(
+        fmean(r["loss"] for r in runs if r.get("delay") == delay), abs=0.002
+    )
 
 
 def test_the_time_to_a_loss_is_interpolated_and_never_extrapolated():

@@ -70,7 +70,8 @@ def refused(capsys, *options: str) -> str:
 
 
 def test_trackers_are_checked_before_any_rank_starts(launched, capsys, monkeypatch):
-    monkeypatch.setattr("lasgd.library.common.extras.find_spec", lambda package: object())  # as if they were installed
+    # as if they were installed
+    monkeypatch.setattr("lasgd.library.common.extras.find_spec", lambda package: object())
     assert main(["train", "--trackers", "tensorboard, wandb"]) == 0
     assert launched.trackers == ("tensorboard", "wandb")
     assert "tracker 'wandbb' is not known" in refused(capsys, "--trackers", "wandbb")
@@ -93,9 +94,14 @@ def test_two_runs_in_one_second_get_two_folders(launched):
 
 
 def test_options_reach_the_settings(launched, tmp_path):
-    options = "--ranks 2 --lr 0.2 --fragments 5 --batch-size 8 --samples 999 --condition step=10ms --out there"
+    options = (
+        "--ranks 2 --lr 0.2 --fragments 5 --batch-size 8 --samples 999 --condition step=10ms --out "
+        "there"
+    )
     assert main(["train", *options.split()]) == 0
-    wanted = TrainSettings(ranks=2, lr=0.2, fragments=5, batch_size=8, samples=999, condition="step=10ms")
+    wanted = TrainSettings(
+        ranks=2, lr=0.2, fragments=5, batch_size=8, samples=999, condition="step=10ms"
+    )
     assert launched.calls == [(wanted, Path("there"), None)]
     assert (tmp_path / "there" / "logs").is_dir()
 
@@ -113,7 +119,11 @@ def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
         ("--ranks 0", "lasgd: --ranks: must be greater than or equal to 1, got 0"),
         ("--batch-sze 3", "Unknown option: --batch-sze. Did you mean --batch-size?"),
         ("digits", "unexpected: digits"),
-        ("--samples 60", "60 is less than one batch on every rank: 4 ranks times a batch of 32 need at least 128"),
+        (
+            "--samples 60",
+            "60 is less than one batch on every rank: 4 ranks times a batch of 32 need at least "
+            "128",
+        ),
         ("--algorithm lasdg", "algorithm 'lasdg' is not known"),
         ("--algorithm lasdg", "Did you mean 'lasgd'?"),
         ("--condition stpe=10ms", "Did you mean 'step'?"),
@@ -169,12 +179,18 @@ def test_a_resumed_run_continues_in_its_folder_with_its_settings(launched, tmp_p
     assert main(["train", "--resume", "run"]) == 0
     assert launched.calls == [(settings, Path("run"), Path("run"))]
     assert main(["train", "--resume", "run", "--out", "elsewhere", "--workers", "0"]) == 0
-    assert launched.calls[1] == (TrainSettings(ranks=3, lr=0.3, workers=0), Path("elsewhere"), Path("run"))
+    assert launched.calls[1] == (
+        TrainSettings(ranks=3, lr=0.3, workers=0),
+        Path("elsewhere"),
+        Path("run"),
+    )
     assert main(["train", "--resume", "run", "--ranks", "5"]) == 0
     assert launched.calls[2] == (TrainSettings(ranks=5, lr=0.3), Path("run"), Path("run"))
 
 
-def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(launched, capsys, tmp_path, monkeypatch):
+def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(
+    launched, capsys, tmp_path, monkeypatch
+):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "planted_model.py").write_text(
         "from torch import nn\nopen('imported', 'w').close()\n"
@@ -188,7 +204,9 @@ def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(launched, cap
 
 def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_path):
     started_run(tmp_path / "run", TrainSettings(ranks=3))
-    assert "--lr: 0.2 differs from the resumed run's 0.1" in refused(capsys, "--resume", "run", "--lr", "0.2")
+    assert "--lr: 0.2 differs from the resumed run's 0.1" in refused(
+        capsys, "--resume", "run", "--lr", "0.2"
+    )
     for shard in tmp_path.glob("run/checkpoints/*/*.pt"):
         shard.unlink()
     assert "holds no checkpoint to continue from" in refused(capsys, "--resume", "run")
@@ -198,7 +216,13 @@ def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_pat
 def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_path):
     run = started_run(tmp_path / "run", TrainSettings(ranks=3))
     record = RunRecord(
-        status="finished", algorithm="lasgd", condition="fast", settings={}, environment={}, world_size=3, samples=77
+        status="finished",
+        algorithm="lasgd",
+        condition="fast",
+        settings={},
+        environment={},
+        world_size=3,
+        samples=77,
     )
     write_run(run, record)
     before = {path: path.stat().st_mtime_ns for path in run.rglob("*")}
@@ -214,14 +238,24 @@ def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_
 
 def finished_run(folder: Path, **settings) -> Path:
     run = started_run(folder, TrainSettings(ranks=3, **settings))
-    fields = {"algorithm": "lasgd", "condition": "fast", "settings": {}, "environment": {}, "world_size": 3}
+    fields = {
+        "algorithm": "lasgd",
+        "condition": "fast",
+        "settings": {},
+        "environment": {},
+        "world_size": 3,
+    }
     write_run(run, RunRecord(status="finished", samples=77, **fields))
     (run / "model.safetensors").write_text("trained")
     return run
 
 
-@pytest.mark.parametrize("stored, option", [({}, "epochs"), ({"samples": 600}, "samples"), ({"seconds": 6}, "seconds")])
-def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(launched, capsys, tmp_path, stored, option):
+@pytest.mark.parametrize(
+    "stored, option", [({}, "epochs"), ({"samples": 600}, "samples"), ({"seconds": 6}, "seconds")]
+)
+def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(
+    launched, capsys, tmp_path, stored, option
+):
     run = finished_run(tmp_path / "run", warmup=0.0, **stored)
     budget = 2 * stored.get(option, 60)
     (run / "progress.jsonl").write_text('{"samples":77,"elapsed_s":1,"ranks":{"state":["left"]}}\n')
@@ -230,7 +264,10 @@ def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(launched, ca
     assert settings == TrainSettings(ranks=3, warmup=0.0, **{option: budget})
     assert f"to {budget:,} {option}" in said and "continues at 0.05 and decays to zero" in said
     assert "the finished model is kept in run/finished-at-77" in said
-    assert sorted(path.name for path in (run / "finished-at-77").iterdir()) == ["model.safetensors", "run.json"]
+    assert sorted(path.name for path in (run / "finished-at-77").iterdir()) == [
+        "model.safetensors",
+        "run.json",
+    ]
     assert (run / "model.safetensors").read_text() == "trained" and not (run / "run.json").exists()
     assert (run / "progress.jsonl").read_text() == '{"samples":77,"elapsed_s":1}\n'
 
@@ -243,7 +280,9 @@ def test_extending_into_another_folder_leaves_the_finished_run_as_it_is(launched
 
 
 @pytest.mark.parametrize("budget", ["--epochs=5", "--seconds=100"])
-def test_a_smaller_or_different_budget_is_refused_with_a_total_that_would_do(launched, capsys, tmp_path, budget):
+def test_a_smaller_or_different_budget_is_refused_with_a_total_that_would_do(
+    launched, capsys, tmp_path, budget
+):
     run = finished_run(tmp_path / "run", epochs=10)
     assert "larger total, such as --epochs 20." in refused(capsys, "--resume", "run", budget)
     assert (run / "run.json").exists()
@@ -254,7 +293,13 @@ def test_a_start_that_failed_does_not_block_the_next_attempt(launched, capsys, t
     assert "run is not empty" in refused(capsys, "--out", "run")
     shutil.rmtree(tmp_path / "run" / "checkpoints")
     record = RunRecord(
-        status="failed", algorithm="lasgd", condition="fast", settings={}, environment={}, world_size=4, error="no GPU"
+        status="failed",
+        algorithm="lasgd",
+        condition="fast",
+        settings={},
+        environment={},
+        world_size=4,
+        error="no GPU",
     )
     write_run(tmp_path / "run", record)
     (tmp_path / "run" / "logs").mkdir()
@@ -277,7 +322,9 @@ def test_errors_during_the_run_exit_with_one_and_mistakes_with_two(launched, cap
 
 
 def test_names_that_are_not_utf8_are_refused(launched, capsys):
-    assert r"caf\udce9: file and folder names must be valid UTF-8" in refused(capsys, "--out", "caf\udce9")
+    assert r"caf\udce9: file and folder names must be valid UTF-8" in refused(
+        capsys, "--out", "caf\udce9"
+    )
     assert launched.calls == []
 
 
@@ -320,7 +367,10 @@ def test_under_torchrun_the_process_is_a_rank_and_starts_none(torchrun, launched
     assert main(["train", "--out", "there"]) == 0
     assert main(["train", "--out", "there", "--condition", "link=20mbit", "--ranks", "3"]) == 0
     slow = TrainSettings(ranks=3, condition="link=20mbit")
-    asked = [(TrainSettings(ranks=3), Path("there"), None, "none", ()), (slow, Path("there"), None, "user space", ())]
+    asked = [
+        (TrainSettings(ranks=3), Path("there"), None, "none", ()),
+        (slow, Path("there"), None, "user space", ()),
+    ]
     assert torchrun == asked
     assert launched.calls == []
 
@@ -333,8 +383,12 @@ def test_under_torchrun_only_rank_0_prepares_the_folder(torchrun, monkeypatch, t
     assert (tmp_path / "there" / "settings.json").exists()
 
 
-def test_under_torchrun_disagreement_and_a_missing_folder_are_refused(torchrun, capsys, monkeypatch):
-    assert "--ranks 4 disagrees with torchrun, which started 3" in refused(capsys, "--out", "a", "--ranks", "4")
+def test_under_torchrun_disagreement_and_a_missing_folder_are_refused(
+    torchrun, capsys, monkeypatch
+):
+    assert "--ranks 4 disagrees with torchrun, which started 3" in refused(
+        capsys, "--out", "a", "--ranks", "4"
+    )
     assert "give --out" in refused(capsys)
     monkeypatch.setenv("WORLD_SIZE", "1")
     assert "are inconsistent" in refused(capsys)
@@ -363,7 +417,9 @@ def test_help_puts_every_option_in_a_section_with_the_common_ones_first(capsys, 
 
 def test_help_names_every_algorithm():
     text = TrainSettings.model_fields["algorithm"].description or ""
-    assert sorted(re.findall(r"\w+", text.partition(":")[2].partition("(")[0])) == sorted([*registry.names(), "or"])
+    assert sorted(re.findall(r"\w+", text.partition(":")[2].partition("(")[0])) == sorted(
+        [*registry.names(), "or"]
+    )
 
 
 def test_version_is_the_packages(capsys):
@@ -375,13 +431,21 @@ def test_version_is_the_packages(capsys):
 def test_the_command_does_not_load_torch_before_it_must():
     program = "import sys, lasgd.commands.app; sys.exit('torch' in sys.modules)"
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    assert subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=False).returncode == 0
+    assert (
+        subprocess.run(
+            [sys.executable, "-c", program], env=environment, timeout=60, check=False
+        ).returncode
+        == 0
+    )
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("arguments", "says"),
-    [(("-m", "lasgd", "--version"), lasgd.__version__), ((*TRAIN[:-1], "this"), "The Zen of Python")],
+    [
+        (("-m", "lasgd", "--version"), lasgd.__version__),
+        ((*TRAIN[:-1], "this"), "The Zen of Python"),
+    ],
     ids=["command", "rank"],
 )
 def test_a_file_that_is_called_like_a_package_is_not_executed(tmp_path, arguments, says):
@@ -389,7 +453,9 @@ def test_a_file_that_is_called_like_a_package_is_not_executed(tmp_path, argument
         (tmp_path / f"{package}.py").write_text("raise SystemExit('executed')")
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     command = [sys.executable, *arguments]
-    ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
+    ended = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60
+    )
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.startswith(says)
 
@@ -398,11 +464,15 @@ def test_a_file_that_is_called_like_a_package_is_not_executed(tmp_path, argument
 def test_closed_standard_streams_do_no_harm():
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     command = ["sh", "-c", f'"{sys.executable}" -m lasgd --version <&- 2>&-']
-    ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    ended = subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=60, check=False
+    )
     assert (ended.returncode, ended.stdout) == (0, f"{lasgd.__version__}\n")
 
 
-def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(launched, monkeypatch, tmp_path):
+def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(
+    launched, monkeypatch, tmp_path
+):
     seen = {}
     check_settings, before = lasgd.commands.train.check_settings, signal.getsignal(signal.SIGINT)
 
@@ -440,7 +510,9 @@ raise SystemExit("the interrupt was swallowed")
 @pytest.mark.parametrize("launcher", ["-m lasgd", "-c 'import lasgd.__main__ as m; m.main()'"])
 def test_ctrl_c_while_the_command_imports_ends_it_silently(tmp_path, module, launcher):
     (tmp_path / f"{module}.py").write_text(INTERRUPTED)
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *filter(None, sys.path)])}
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join([str(tmp_path), *filter(None, sys.path)])
+    }
     ended = subprocess.run(
         [sys.executable, *shlex.split(launcher), "train", "--out", "out"],
         env=environment,
@@ -455,7 +527,12 @@ def test_ctrl_c_while_the_command_imports_ends_it_silently(tmp_path, module, lau
 
 def test_an_interrupt_after_the_end_is_no_interrupted_run(launched, capsys, tmp_path, monkeypatch):
     record = RunRecord(
-        status="finished", algorithm="lasgd", condition="fast", settings={}, environment={}, world_size=4
+        status="finished",
+        algorithm="lasgd",
+        condition="fast",
+        settings={},
+        environment={},
+        world_size=4,
     )
 
     def launch(settings, out, resume, trackers, join) -> int:

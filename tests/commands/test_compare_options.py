@@ -58,7 +58,10 @@ def refused(capsys, *options: str) -> str:
     ("options", "said"),
     [
         ("--algorithms lasdg", "Did you mean 'lasgd'?"),
-        ("--algorithms lasgd:lr=abc", "entry 'lasgd:lr=abc': --lr: must be a valid number, got abc"),
+        (
+            "--algorithms lasgd:lr=abc",
+            "entry 'lasgd:lr=abc': --lr: must be a valid number, got abc",
+        ),
         ("--algorithms lasgd:lr=-1", "--lr: must be greater than 0, got -1"),
         ("--algorithms lasgd:momntum=1", "Did you mean 'momentum'?"),
         ("--algorithms lasgd:lr", "'lr' is not a setting. Expected setting=value"),
@@ -99,9 +102,19 @@ def test_under_torchrun_it_refuses(capsys, monkeypatch):
 def test_settings_come_from_file_and_command_line(tmp_path):
     Path("c.toml").write_text("lr = 0.3\nbatch-size = 8\nepochs = 3.0\n")
     asked = build_plan(
-        tmp_path, ComparisonOptions(), config=Path("c.toml"), settings=TrainSettings(batch_size=16, samples=1000)
+        tmp_path,
+        ComparisonOptions(),
+        config=Path("c.toml"),
+        settings=TrainSettings(batch_size=16, samples=1000),
     )
-    wanted = {"lr": 0.3, "batch_size": 16, "samples": 1000, "ranks": 4, "evaluations": 20, "checkpoints": 0}
+    wanted = {
+        "lr": 0.3,
+        "batch_size": 16,
+        "samples": 1000,
+        "ranks": 4,
+        "evaluations": 20,
+        "checkpoints": 0,
+    }
     assert asked.shared == TrainSettings(**wanted)
 
 
@@ -112,15 +125,26 @@ def test_what_differs_from_run_to_run_is_refused_in_the_file(tmp_path):
 
 
 def test_the_reference_is_sync_sgd_if_it_is_there_and_else_the_first(tmp_path):
-    assert build_plan(tmp_path, ComparisonOptions(algorithms=["lasgd,sync_sgd"])).reference == "sync_sgd"
-    assert build_plan(tmp_path, ComparisonOptions(algorithms=["local_sgd,lasgd"])).reference == "local_sgd"
     assert (
-        build_plan(tmp_path, ComparisonOptions(algorithms=["sync_sgd,lasgd"], reference="lasgd")).reference == "lasgd"
+        build_plan(tmp_path, ComparisonOptions(algorithms=["lasgd,sync_sgd"])).reference
+        == "sync_sgd"
+    )
+    assert (
+        build_plan(tmp_path, ComparisonOptions(algorithms=["local_sgd,lasgd"])).reference
+        == "local_sgd"
+    )
+    assert (
+        build_plan(
+            tmp_path, ComparisonOptions(algorithms=["sync_sgd,lasgd"], reference="lasgd")
+        ).reference
+        == "lasgd"
     )
 
 
 def test_the_same_entry_twice_gets_two_names():
-    entries = parse_entries(["lasgd, lasgd ,local_sgd:steps-per-round=10:lr=0.10", "lasgd"], TrainSettings())
+    entries = parse_entries(
+        ["lasgd, lasgd ,local_sgd:steps-per-round=10:lr=0.10", "lasgd"], TrainSettings()
+    )
     assert [entry.label for entry in entries] == [
         *("lasgd", "lasgd (2)", "local_sgd:steps-per-round=10:lr=0.1", "lasgd (3)")
     ]
@@ -155,7 +179,14 @@ def test_every_run_is_a_lasgd_train_with_all_settings(started, capsys):
     argv = next(argv for argv in started if "sync_sgd" in argv)
     assert argv[1:5] == ["-P", "-m", "lasgd", "train"]
     said = " ".join(argv[5:])
-    for option in ("--algorithm sync_sgd", "--condition slow", "--seed 0", "--ranks 2", "--samples 1000", "--lr 0.2"):
+    for option in (
+        "--algorithm sync_sgd",
+        "--condition slow",
+        "--seed 0",
+        "--ranks 2",
+        "--samples 1000",
+        "--lr 0.2",
+    ):
         assert option in said
     assert "--evaluations 20 --checkpoints 0" in said
     results = read_json(Path("there/results.json"))
@@ -188,7 +219,11 @@ def test_a_failed_run_gives_exit_code_1_and_one_line(monkeypatch, capsys):
     monkeypatch.setattr(engine, "run_child", run_child)
     assert main(["compare", *OPTIONS]) == 1
     out, err = capsys.readouterr()
-    assert len(err.splitlines()) == 1 and "4 of 4 runs did not finish" in err and "rank 1 of 2 was killed" in err
+    assert (
+        len(err.splitlines()) == 1
+        and "4 of 4 runs did not finish" in err
+        and "rank 1 of 2 was killed" in err
+    )
     assert "rank 1 of 2 was killed" in Path("there/report.md").read_text()
     assert "report: there/report.html" in out
 
@@ -201,9 +236,14 @@ def test_an_interrupt_gives_130_a_report_and_the_resume_command(monkeypatch, cap
     monkeypatch.setattr(engine, "run_child", run_child)
     assert main(["compare", *OPTIONS]) == 130
     err = capsys.readouterr().err
-    assert err.startswith("interrupted; resume with: lasgd compare --algorithms lasgd,sync_sgd:lr=0.2")
+    assert err.startswith(
+        "interrupted; resume with: lasgd compare --algorithms lasgd,sync_sgd:lr=0.2"
+    )
     assert Path("there/report.html").exists()
-    assert {run["status"] for run in read_json(Path("there/results.json"))["runs"]} == {"interrupted", "missing"}
+    assert {run["status"] for run in read_json(Path("there/results.json"))["runs"]} == {
+        "interrupted",
+        "missing",
+    }
 
 
 # lasgd report
@@ -257,10 +297,14 @@ def test_entries_whose_learning_rate_is_given_are_named_where_a_grid_is_tried():
     def said(grid):
         entries = ["lasgd", "sync_sgd:lr=0.4"]
         return _describe_plan(
-            build_plan(Path("there"), ComparisonOptions(algorithms=entries, lr_grid=grid)), Path("there")
+            build_plan(Path("there"), ComparisonOptions(algorithms=entries, lr_grid=grid)),
+            Path("there"),
         )
 
-    assert said(["0.1,0.2"]).splitlines()[1] == "not tuned, because their learning rate is given: sync_sgd:lr=0.4"
+    assert (
+        said(["0.1,0.2"]).splitlines()[1]
+        == "not tuned, because their learning rate is given: sync_sgd:lr=0.4"
+    )
     assert len(said(None).splitlines()) == 1
 
 

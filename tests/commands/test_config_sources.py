@@ -6,7 +6,12 @@ import json
 
 import pytest
 
-from lasgd.commands.config import combine_settings, read_config, read_resumed_settings, validate_settings
+from lasgd.commands.config import (
+    combine_settings,
+    read_config,
+    read_resumed_settings,
+    validate_settings,
+)
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
@@ -27,7 +32,10 @@ def test_the_command_line_wins_over_the_config_file():
 def test_a_budget_on_the_command_line_replaces_the_config_files(given):
     for config in ({"samples": 5}, {"epochs": 5.0}):
         settings = combine_settings(given, config)
-        assert {"samples": settings.samples, "epochs": settings.epochs} == {"samples": None, "epochs": None} | given
+        assert {"samples": settings.samples, "epochs": settings.epochs} == {
+            "samples": None,
+            "epochs": None,
+        } | given
 
 
 def test_both_budgets_from_one_source_are_refused():
@@ -42,13 +50,17 @@ def test_config_keys_are_spelt_like_options_or_like_fields(tmp_path):
 
 def test_an_unknown_config_key_is_named_with_the_nearest(tmp_path):
     path = config_file(tmp_path, "batchsize = 64\n")
-    with pytest.raises(ConfigurationError, match=r"run\.toml: config key 'batchsize' .* Did you mean 'batch-size'"):
+    with pytest.raises(
+        ConfigurationError, match=r"run\.toml: config key 'batchsize' .* Did you mean 'batch-size'"
+    ):
         read_config(path)
 
 
 def test_a_config_key_given_in_both_spellings_is_refused(tmp_path):
     path = config_file(tmp_path, "batch-size = 64\nbatch_size = 32\n")
-    with pytest.raises(ConfigurationError, match=r"run\.toml: config key 'batch-size' is given twice"):
+    with pytest.raises(
+        ConfigurationError, match=r"run\.toml: config key 'batch-size' is given twice"
+    ):
         read_config(path)
 
 
@@ -74,17 +86,26 @@ def test_a_condition_is_parsed_with_the_settings_and_written_as_it_was_given(tmp
     assert settings.condition == parse_condition("link=20mbit+step=100ms")
     assert settings.model_dump(mode="json")["condition"] == "slow"
     assert TrainSettings.model_validate_json(settings.model_dump_json()) == settings
-    assert combine_settings({"condition": parse_condition("link=20mbit+step=100ms")}, {}, stored=settings) == settings
+    assert (
+        combine_settings(
+            {"condition": parse_condition("link=20mbit+step=100ms")}, {}, stored=settings
+        )
+        == settings
+    )
 
 
 def test_integers_are_accepted_as_floats_and_as_fragments(tmp_path):
     for text, value in (("5", 5), ('"auto"', "auto")):
-        settings = combine_settings({}, read_config(config_file(tmp_path, f"lr = 1\nepochs = 2\nfragments = {text}\n")))
+        settings = combine_settings(
+            {}, read_config(config_file(tmp_path, f"lr = 1\nepochs = 2\nfragments = {text}\n"))
+        )
         assert (settings.lr, settings.epochs, settings.fragments) == (1.0, 2.0, value)
 
 
 @pytest.mark.parametrize("name", ["timeout_s", "start_timeout_s"])
-@pytest.mark.parametrize(("value", "said"), [(1e-9, "greater than or equal to 0.001"), (1e15, "less than or equal to")])
+@pytest.mark.parametrize(
+    ("value", "said"), [(1e-9, "greater than or equal to 0.001"), (1e15, "less than or equal to")]
+)
 def test_a_timeout_out_of_range_is_refused(name, value, said):
     with pytest.raises(ConfigurationError, match=f"must be {said}"):
         validate_settings({name: value})
@@ -93,7 +114,9 @@ def test_a_timeout_out_of_range_is_refused(name, value, said):
 
 
 def test_more_than_a_million_steps_per_round_are_refused():
-    with pytest.raises(ConfigurationError, match=r"--steps-per-round: must be less than or equal to 1000000"):
+    with pytest.raises(
+        ConfigurationError, match=r"--steps-per-round: must be less than or equal to 1000000"
+    ):
         validate_settings({"steps_per_round": 1e7})
 
 
@@ -149,7 +172,10 @@ def test_resuming_what_is_no_run_says_so(tmp_path):
     with pytest.raises(ConfigurationError, match=r"--resume: .* is not a run folder"):
         read_resumed_settings(tmp_path)
     (tmp_path / "settings.json").write_text(json.dumps({"learning_rate": 1}))
-    with pytest.raises(ConfigurationError, match=r"--resume: .*settings\.json: setting 'learning_rate' is not known"):
+    with pytest.raises(
+        ConfigurationError,
+        match=r"--resume: .*settings\.json: setting 'learning_rate' is not known",
+    ):
         read_resumed_settings(tmp_path)
     (tmp_path / "settings.json").write_text("[]")
     with pytest.raises(ConfigurationError, match="does not contain settings"):

@@ -15,7 +15,10 @@ from two_hosts import two_hosts
 
 
 def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):
-    found = [DiagnosticResult("cores", "2"), DiagnosticResult("host name", "localhost", "On several hosts, rename it.")]
+    found = [
+        DiagnosticResult("cores", "2"),
+        DiagnosticResult("host name", "localhost", "On several hosts, rename it."),
+    ]
     monkeypatch.setattr(doctor, "check_host", lambda _: found)
     assert main(["doctor"]) == 0
     found.append(failure("disk", "0 GB free", "Free some space."))
@@ -34,7 +37,10 @@ def test_invalid_options_are_reported_before_any_check(monkeypatch, capsys):
     for arguments, said in (
         (["10.0.0.1:29500", "--listen"], "either --listen or HOST:PORT"),
         (["10.0.0.1:http"], "'10.0.0.1:http' should be HOST:PORT"),
-        (["10.0.0.1"], "copy the whole command that `lasgd doctor --listen` prints at 10.0.0.1:29500"),
+        (
+            ["10.0.0.1"],
+            "copy the whole command that `lasgd doctor --listen` prints at 10.0.0.1:29500",
+        ),
     ):
         assert main(["doctor", *arguments]) == 2
         output = capsys.readouterr()
@@ -49,7 +55,8 @@ def test_the_command_that_one_host_prints_finds_nothing_wrong_on_another(tmp_pat
         first, second = both.hosts
         first.start("-m", "lasgd", "doctor", "--listen")
         shown = wait_until(
-            lambda: re.search(r"^ +(LASGD_SECRET_FILE=\S+) (lasgd doctor \S+)$", first.said, re.M), "a command"
+            lambda: re.search(r"^ +(LASGD_SECRET_FILE=\S+) (lasgd doctor \S+)$", first.said, re.M),
+            "a command",
         )
         secret, command = shown[1].partition("=")[2], shlex.split(shown[2])
         assert command[2] == f"{first.address}:29500"

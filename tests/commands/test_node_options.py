@@ -32,11 +32,15 @@ def test_a_machine_of_an_elastic_run_can_be_a_single_node():
 
 def test_torchrun_determines_how_many_nodes_there_are():
     assert nodes({"LOCAL_WORLD_SIZE": "4"}, ranks=8, within_node="sync") == 2
-    assert nodes({"LOCAL_WORLD_SIZE": "8"}, ranks=8, nodes=2) == 2, "one machine that stands for two"
+    assert nodes({"LOCAL_WORLD_SIZE": "8"}, ranks=8, nodes=2) == 2, (
+        "one machine that stands for two"
+    )
 
 
 @pytest.mark.parametrize(("gpus", "found"), [(0, None), (1, None), (4, 2), (8, 2)])
-def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themselves(monkeypatch, gpus, found):
+def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themselves(
+    monkeypatch, gpus, found
+):
     monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
     environment = {"LOCAL_WORLD_SIZE": "4"}
     assert nodes(environment, ranks=8) == found
@@ -80,7 +84,10 @@ def test_the_ranks_of_a_node_are_on_one_machine(monkeypatch, local, size):
     if local % size == 0:
         assert found == [8 // size] * 8
     else:
-        assert all(f"make nodes of {size}, but the machine of rank 0 has {local}" in str(error) for error in found)
+        assert all(
+            f"make nodes of {size}, but the machine of rank 0 has {local}" in str(error)
+            for error in found
+        )
 
 
 def test_with_unequal_machines_every_rank_trains_by_itself(monkeypatch):
@@ -92,13 +99,20 @@ def agreed(nodes_of_ranks: Sequence[int | None], within_node: str = "sync") -> l
     network = ScriptedNetwork(len(nodes_of_ranks), deliver_at_once=True)
     settings = [TrainSettings(nodes=nodes, within_node=within_node) for nodes in nodes_of_ranks]
     groups = [RankGroup.from_transport(network.group(rank)) for rank in range(len(settings))]
-    return wait_all([partial(wait_agreed_nodes, group, own) for group, own in zip(groups, settings, strict=True)])
+    return wait_all(
+        [
+            partial(wait_agreed_nodes, group, own)
+            for group, own in zip(groups, settings, strict=True)
+        ]
+    )
 
 
 def test_ranks_choose_nodes_by_themselves_only_where_machines_are_alike():
     assert agreed([2, 2, 2, 2], "auto") == [2] * 4
     assert agreed([2, 2, 2, 2, 4, 4, 4, 4], "auto") == [None] * 8, "machines with 4, 2 and 2 ranks"
-    assert agreed([None, None, 3, 3, None, None], "auto") == [None] * 6, "only one machine has enough GPUs"
+    assert agreed([None, None, 3, 3, None, None], "auto") == [None] * 6, (
+        "only one machine has enough GPUs"
+    )
 
 
 def test_a_resumed_run_keeps_its_nodes(monkeypatch):
@@ -120,7 +134,10 @@ def test_explicit_nodes_are_distinguished_from_automatic_ones():
 
 def test_mismatched_node_counts_raise_on_all_machines():
     assert agreed([2, 2, 2, 2]) == [2] * 4
-    for words, said in (([4, 4, 2], "4 nodes, rank 2 with 2 nodes"), ([None, 2], "none, rank 1 with 2 nodes")):
+    for words, said in (
+        ([4, 4, 2], "4 nodes, rank 2 with 2 nodes"),
+        ([None, 2], "none, rank 1 with 2 nodes"),
+    ):
         errors = agreed(words)
         assert {type(error) for error in errors} == {ConfigurationError}
         assert {str(error) for error in errors} == {str(errors[0])}
@@ -129,7 +146,12 @@ def test_mismatched_node_counts_raise_on_all_machines():
 
 def test_ranks_that_share_a_gpu_are_named():
     network = ScriptedNetwork(3, deliver_at_once=True)
-    errors = wait_all([lambda rank=rank: _wait_check_gpus(network.group(rank), "ABA"[rank], 10.0) for rank in range(3)])
+    errors = wait_all(
+        [
+            lambda rank=rank: _wait_check_gpus(network.group(rank), "ABA"[rank], 10.0)
+            for rank in range(3)
+        ]
+    )
     assert all("ranks 0 and 2 share a GPU" in str(error) for error in errors)
 
 

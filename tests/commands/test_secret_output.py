@@ -14,7 +14,9 @@ def run_command(monkeypatch, capsys, tmp_path):
     monkeypatch.delenv("LASGD_SECRET_FILE", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("lasgd.commands.doctor.check_host", lambda folder: [])
-    monkeypatch.setattr("lasgd.commands.diagnostics.network_checks.NetworkCheckServer.wait_client", lambda *_: None)
+    monkeypatch.setattr(
+        "lasgd.commands.diagnostics.network_checks.NetworkCheckServer.wait_client", lambda *_: None
+    )
 
     def run(is_terminal: bool) -> str:
         monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)

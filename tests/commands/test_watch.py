@@ -41,7 +41,13 @@ def line(elapsed_s: float, state: str = "training") -> dict:
 
 
 def record(**changes) -> RunRecord:
-    common = {"algorithm": "lasgd", "condition": "fast", "settings": {}, "environment": {}, "world_size": 2}
+    common = {
+        "algorithm": "lasgd",
+        "condition": "fast",
+        "settings": {},
+        "environment": {},
+        "world_size": 2,
+    }
     return RunRecord.model_validate(common | changes)
 
 

@@ -1,7 +1,9 @@
-"""Lets PyPI's torchvision be imported next to a CPU build of PyTorch, if this folder is on PYTHONPATH.
+"""Lets PyPI's torchvision be imported next to a CPU build of PyTorch, if this folder is on
+PYTHONPATH.
 
-Its compiled detection operators need CUDA libraries, and importing it fails unless two of them are at least declared.
-Classifiers and transforms use none of them. If CPU_NMS is set, detectors get a slow non-maximum suppression.
+Its compiled detection operators need CUDA libraries, and importing it fails unless two of them are
+at least declared. Classifiers and transforms use none of them. If CPU_NMS is set, detectors get a
+slow non-maximum suppression.
 """
 
 import os
@@ -20,7 +22,9 @@ def _nms(boxes, scores, iou_threshold):
 
 if torch.version.cuda is None:
     for name in ("nms", "qnms"):
-        torch.library.define(f"torchvision::{name}", "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor")
+        torch.library.define(
+            f"torchvision::{name}", "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor"
+        )
     if "CPU_NMS" in os.environ:
         import torchvision
 

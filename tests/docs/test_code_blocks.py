@@ -38,7 +38,9 @@ def ordinary_loop(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     model = small_model()
     original = lasgd.attach
-    monkeypatch.setattr(lasgd, "attach", lambda *given, **options: original(*given, **{**options, "samples": 320}))
+    monkeypatch.setattr(
+        lasgd, "attach", lambda *given, **options: original(*given, **{**options, "samples": 320})
+    )
     return {
         "lasgd": lasgd,
         "torch": torch,

@@ -45,7 +45,9 @@ def check_lasgd(arguments: list[str]) -> None:
         check_simulation(bound.kwargs["settings"])
         return
     if arguments[0] == "compare":
-        build_plan(**{"out": Path("runs/compared"), "selection": ComparisonOptions()} | bound.kwargs)
+        build_plan(
+            **{"out": Path("runs/compared"), "selection": ComparisonOptions()} | bound.kwargs
+        )
         return
     if arguments[0] in ("report", "watch", "predict", "evaluate"):
         return
@@ -71,7 +73,9 @@ def check_torchrun(arguments: list[str]) -> None:
 def check_make(arguments: list[str]) -> None:
     if shutil.which("make") is None:
         pytest.skip("make is not installed")
-    subprocess.run(["make", "--dry-run", *arguments], cwd=ROOT, check=True, capture_output=True, timeout=30)
+    subprocess.run(
+        ["make", "--dry-run", *arguments], cwd=ROOT, check=True, capture_output=True, timeout=30
+    )
 
 
 def check_script(arguments: list[str]) -> None:
@@ -93,7 +97,8 @@ def check_python(arguments: list[str]) -> None:
 
 
 def check_export(arguments: list[str]) -> None:
-    assert arguments == ["LASGD_SECRET=..."]  # too short to be accepted if a reader copies it unchanged
+    # too short to be accepted if a reader copies it unchanged
+    assert arguments == ["LASGD_SECRET=..."]
 
 
 CHECKS = {
@@ -105,7 +110,9 @@ CHECKS = {
 }
 
 
-@pytest.mark.parametrize(("document", "line", "command"), COMMANDS, ids=[f"{d}:{n}" for d, n, _ in COMMANDS])
+@pytest.mark.parametrize(
+    ("document", "line", "command"), COMMANDS, ids=[f"{d}:{n}" for d, n, _ in COMMANDS]
+)
 def test_a_command_shown_is_understood(document, line, command):
     program, *arguments = shlex.split(command, comments=True)
     assert program in CHECKS, f"{document}:{line}: there is no check for {program!r}"
@@ -113,8 +120,14 @@ def test_a_command_shown_is_understood(document, line, command):
 
 
 def test_every_page_with_a_multi_host_command_sets_the_secret():
-    multi_host = {document for document, _, command in COMMANDS if re.search(r"--nnodes|--join \S+:\d", command)}
-    assert multi_host <= {document for document, _, command in COMMANDS if "LASGD_SECRET=" in command}
+    multi_host = {
+        document
+        for document, _, command in COMMANDS
+        if re.search(r"--nnodes|--join \S+:\d", command)
+    }
+    assert multi_host <= {
+        document for document, _, command in COMMANDS if "LASGD_SECRET=" in command
+    }
 
 
 def test_a_wrong_option_would_be_noticed():
@@ -125,7 +138,11 @@ def test_a_wrong_option_would_be_noticed():
 
 
 def test_the_readme_shows_the_two_commands():
-    shown = [shlex.split(command, comments=True) for document, _, command in COMMANDS if document == "README.md"]
+    shown = [
+        shlex.split(command, comments=True)
+        for document, _, command in COMMANDS
+        if document == "README.md"
+    ]
     assert ["make", "train"] in shown and ["make", "test"] in shown
 
 
@@ -139,6 +156,12 @@ def test_the_readmes_quick_run_runs(tmp_path):
     with running(Command(*arguments, cwd=tmp_path, command=("-m", "lasgd"))) as run:
         assert run.wait() == 0, run.err
         assert f"results: {tmp_path / 'run'}" in run.out
-    for name in ("run.json", "metrics.jsonl", "timeline.json.gz", "model.safetensors", "checkpoints"):
+    for name in (
+        "run.json",
+        "metrics.jsonl",
+        "timeline.json.gz",
+        "model.safetensors",
+        "checkpoints",
+    ):
         assert name in text_of("README.md")
         assert (tmp_path / "run" / name).exists()

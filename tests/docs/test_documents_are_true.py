@@ -27,29 +27,44 @@ SOURCES = sorted((ROOT / "src").rglob("*.py"))
 
 
 def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
-    """Returns a transition table as a Mermaid diagram. Transitions between the same two states share an arrow."""
+    """Returns a transition table as a Mermaid diagram.
+
+    Transitions between the same two states share an arrow.
+    """
     arrows: dict[tuple[Enum, Enum], list[str]] = {}
     for (before, event), after in moves.items():
         arrows.setdefault((before, after), []).append(event)
     lines = ["stateDiagram-v2", f"    [*] --> {first.name.lower()}"]
-    lines += [f"    {a.name.lower()} --> {b.name.lower()}: {', '.join(events)}" for (a, b), events in arrows.items()]
+    lines += [
+        f"    {a.name.lower()} --> {b.name.lower()}: {', '.join(events)}"
+        for (a, b), events in arrows.items()
+    ]
     return "\n".join([*lines, ""])
 
 
 def test_the_state_diagrams_match_the_transition_tables():
     drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
-    expected = [diagram(fragment_state.MOVES, WeightMergeMode.EMPTY), diagram(phase.MOVES, LifecyclePhase.READY)]
-    assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(expected)
+    expected = [
+        diagram(fragment_state.MOVES, WeightMergeMode.EMPTY),
+        diagram(phase.MOVES, LifecyclePhase.READY),
+    ]
+    assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(
+        expected
+    )
 
 
 def test_the_header_is_described_column_by_column():
     table = text_of("docs/explanation/algorithms.md").split("| column |")[1].split("\n\n")[0]
-    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [column.name.lower() for column in RankStatusField]
+    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [
+        column.name.lower() for column in RankStatusField
+    ]
 
 
 def test_the_module_list_matches_the_module_docstrings():
     script = runpy.run_path(str(ROOT / "docs/site/list_modules.py"))
-    assert text_of("docs/explanation/architecture.md") == script["render_page"](), "run docs/site/list_modules.py"
+    assert text_of("docs/explanation/architecture.md") == script["render_page"](), (
+        "run docs/site/list_modules.py"
+    )
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
@@ -66,7 +81,9 @@ def test_links_lead_somewhere(document):
 
 def test_pages_that_error_messages_point_to_exist():
     pointers = {
-        found for path in SOURCES for found in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text("utf-8"))
+        found
+        for path in SOURCES
+        for found in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text("utf-8"))
     }
     assert ("docs/how-to/troubleshooting.md", "silent-rank") in pointers
     for document, anchor in pointers:
@@ -76,7 +93,8 @@ def test_pages_that_error_messages_point_to_exist():
 
 def test_the_messages_quoted_for_troubleshooting_are_in_the_source():
     """Numbers and `...` in a quote stand for variable text."""
-    source = re.sub(r'"\n *f?"', "", "".join(path.read_text("utf-8") for path in SOURCES))  # joins split literals
+    # joins split literals
+    source = re.sub(r'"\n *f?"', "", "".join(path.read_text("utf-8") for path in SOURCES))
     quotes = re.findall(r"^> (.+)", text_of("docs/how-to/troubleshooting.md"), re.M)
     phrases = [phrase for quote in quotes for phrase in re.split(r"[.:()]|(?:rank )?\d+", quote)]
     assert phrases and [phrase for phrase in phrases if phrase.strip() not in source] == []
@@ -88,7 +106,11 @@ def test_no_device_wide_synchronise_is_in_the_source():
 
 
 def test_the_options_that_can_change_on_resume_are_listed():
-    listed = text_of("docs/how-to/checkpoints.md").partition("Only these options can change:")[2].partition("\n\n")[0]
+    listed = (
+        text_of("docs/how-to/checkpoints.md")
+        .partition("Only these options can change:")[2]
+        .partition("\n\n")[0]
+    )
     assert set(re.findall(r"`(--[\w-]+)`", listed)) == {option(name) for name in MAY_DIFFER}
 
 
@@ -100,7 +122,9 @@ def test_the_design_notes_are_all_listed():
 def test_every_page_is_in_the_navigation_of_the_site():
     settings = tomllib.loads(text_of("docs/site/zensical.toml"))
     patterns = re.findall(r"'([^']+\.md)'", str(settings["project"]["nav"]))
-    shown = [path.relative_to(ROOT).as_posix() for pattern in patterns for path in ROOT.glob(pattern)]
+    shown = [
+        path.relative_to(ROOT).as_posix() for pattern in patterns for path in ROOT.glob(pattern)
+    ]
     assert sorted(shown) == DOCUMENTS, "put the page into docs/site/zensical.toml"
 
 
@@ -115,11 +139,20 @@ def test_the_licence_is_the_one_that_the_package_names():
     [("ResNet-50", 25_500_000, 0.1), ("a billion", 10**9, 0.5), ("seven billion", 7 * 10**9, 3.0)],
 )
 def test_the_multi_gpu_throughput_table_matches_the_advisor(model, parameters, step_s):
-    row = next(line for line in text_of("docs/how-to/multi-gpu.md").splitlines() if line.startswith(f"| {model}"))
+    row = next(
+        line
+        for line in text_of("docs/how-to/multi-gpu.md").splitlines()
+        if line.startswith(f"| {model}")
+    )
     for gbit_per_s, cell in zip((10, 25, 100), row.split("|")[2:5], strict=True):
         network = NetworkModel(8, gbit_per_s * 1e9 / 8)
-        cluster = ClusterProfile(8, ConstantStepTime(step_s), network, ModelSize(parameters), batch_size=256)
-        retention = {one.algorithm: one.retention for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))}
+        cluster = ClusterProfile(
+            8, ConstantStepTime(step_s), network, ModelSize(parameters), batch_size=256
+        )
+        retention = {
+            one.algorithm: one.retention
+            for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))
+        }
         assert f"{retention['sync_sgd']:.0%}" == cell.strip().replace(" ", "")
         assert retention["lasgd"] > 0.995
 
@@ -129,9 +162,17 @@ def test_the_imagenet_training_times_match_the_advisor(algorithm):
     minutes = []
     for bytes_per_s in (1.25e9, 1.25e8):
         cluster = ClusterProfile(
-            4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), ModelSize(25_500_000), batch_size=2048
+            4,
+            ConstantStepTime(0.1),
+            NetworkModel(4, bytes_per_s),
+            ModelSize(25_500_000),
+            batch_size=2048,
         )
         best = max(advice.samples_per_s for advice in advise(cluster, algorithms=(algorithm,)))
         minutes.append(round(90 * 1_281_167 / best / 60))
-    (row,) = [line for line in text_of("docs/how-to/imagenet.md").splitlines() if line.startswith(f"| `{algorithm}`")]
+    (row,) = [
+        line
+        for line in text_of("docs/how-to/imagenet.md").splitlines()
+        if line.startswith(f"| `{algorithm}`")
+    ]
     assert [int(cell) for cell in row.split("|")[2:4]] == minutes

@@ -30,19 +30,32 @@ def site(tmp_path_factory):
 
 @pytest.fixture
 def page():
-    """A page of a browser, which by the end of the test has asked no host for anything and met no error."""
+    """A page of a browser, which by the end of the test has asked no host for anything and met no
+    error.
+    """
     playwright = pytest.importorskip("playwright.sync_api")
     path = next(filter(None, map(shutil.which, BROWSERS)), None)
     if path is None:
         pytest.skip(f"there is no browser: none of {', '.join(BROWSERS)}")
     complaints = []
     with playwright.sync_playwright() as started:
-        browser = started.chromium.launch(executable_path=path, args=["--no-sandbox"])  # root may not use the sandbox
+        # root may not use the sandbox
+        browser = started.chromium.launch(executable_path=path, args=["--no-sandbox"])
         page = browser.new_page()
         page.set_default_timeout(60_000)
-        page.on("request", lambda request: request.url.startswith(("file:", "data:")) or complaints.append(request.url))
+        page.on(
+            "request",
+            lambda request: (
+                request.url.startswith(("file:", "data:")) or complaints.append(request.url)
+            ),
+        )
         page.on("requestfailed", lambda request: complaints.append(f"not loaded: {request.url}"))
-        page.on("console", lambda message: message.type in ("error", "warning") and complaints.append(message.text))
+        page.on(
+            "console",
+            lambda message: (
+                message.type in ("error", "warning") and complaints.append(message.text)
+            ),
+        )
         page.on("pageerror", lambda error: complaints.append(str(error)))
         yield page
         browser.close()
@@ -52,7 +65,9 @@ def page():
 def test_a_reader_sees_the_readme_with_its_figure_and_finds_a_method_by_searching(site, page):
     page.goto((site / "index.html").as_uri())
     assert page.locator("h1").inner_text().startswith("LASGD")
-    assert page.locator("img[src$='language_model.svg']").evaluate("image => image.naturalWidth") > 0
+    assert (
+        page.locator("img[src$='language_model.svg']").evaluate("image => image.naturalWidth") > 0
+    )
 
     page.keyboard.press("Control+k")
     page.get_by_role("combobox").fill("mean_weights")
@@ -64,10 +79,14 @@ def test_a_reader_sees_the_readme_with_its_figure_and_finds_a_method_by_searchin
 def test_the_reference_explains_every_parameter_of_attach(site):
     text = (site / "docs/reference/api.html").read_text("utf-8")
     attach = text[text.index('id="lasgd.attach"') : text.index('id="lasgd.Averaging"')]
-    explained = re.findall(r"<li class=\"doc-section-item field-body\">\s*<b><code>(\w+)</code></b>", attach)
+    explained = re.findall(
+        r"<li class=\"doc-section-item field-body\">\s*<b><code>(\w+)</code></b>", attach
+    )
     assert set(explained) == set(inspect.signature(lasgd.attach).parameters)
 
 
 def test_options_and_diagrams_are_in_the_pages_and_need_no_script(site):
     assert "Batch size per rank" in (site / "docs/reference/commands.html").read_text("utf-8")
-    assert (site / "docs/explanation/concurrency.html").read_text("utf-8").count('<div class="diagram"><svg') == 2
+    assert (site / "docs/explanation/concurrency.html").read_text("utf-8").count(
+        '<div class="diagram"><svg'
+    ) == 2

@@ -48,11 +48,14 @@ RETIRED_TERMS = {
     "sample efficiency": ("sample teaches",),
     "troubleshooting": ("footgun",),
 }
-"""The retired terms by their replacement. Words that also have a legitimate use, such as "epoch", are not listed."""
+"""The retired terms by their replacement. Words that also have a legitimate use, such as "epoch",
+are not listed."""
 
 
 def find_retired_terms(text: str) -> list[str]:
-    """Returns a message for each retired term in `text`, including plurals and words within identifiers."""
+    """Returns a message for each retired term in `text`, including plurals and words within
+    identifiers.
+    """
     text = re.sub(r"Command: `[^`]*`", "", text)  # run cards quote commands as they were run
     words = " ".join(["", *re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[.,;:]", text), ""]).lower()
     return [
@@ -73,7 +76,9 @@ def test_no_file_uses_a_retired_term():
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.parametrize("text", ["class RankDiary:", "RAN_AWAY = 2", "has_newcomers", "# it sits\n# out"])
+@pytest.mark.parametrize(
+    "text", ["class RankDiary:", "RAN_AWAY = 2", "has_newcomers", "# it sits\n# out"]
+)
 def test_retired_terms_are_found_in_identifiers_and_across_lines(text):
     assert find_retired_terms(text)
 

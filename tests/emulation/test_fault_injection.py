@@ -56,13 +56,22 @@ class Trial:
     def at(self, seconds, rounds=0, members=()):
         """The supervisor looks, `seconds` after the first local step."""
         self.now_s = 1000.0 + seconds
-        line = {"samples": 1, "elapsed_s": seconds, "at": self.now_s, "rounds": rounds, "ranks": {"rank": members}}
+        line = {
+            "samples": 1,
+            "elapsed_s": seconds,
+            "at": self.now_s,
+            "rounds": rounds,
+            "ranks": {"rank": members},
+        }
         (self.out / "progress.jsonl").write_text(json.dumps(line) + "\n")
         self._injector.poll()
 
     @property
     def happened(self):
-        return [(record.happened_s, record.round) for record in read_fault_records(self.faults, self.out)]
+        return [
+            (record.happened_s, record.round)
+            for record in read_fault_records(self.faults, self.out)
+        ]
 
 
 @pytest.fixture
@@ -168,7 +177,9 @@ class FakeTally:
 
 def test_a_rank_makes_its_own_parameters_nan_at_the_first_boundary_after_the_trigger(tmp_path):
     (tmp_path / "logs").mkdir()
-    faults, model, counters = parse_faults("nan=1@round3+nan=0@round1+kill=1@round1"), nn.Linear(2, 2), FakeTally()
+    faults = parse_faults("nan=1@round3+nan=0@round1+kill=1@round1")
+    model = nn.Linear(2, 2)
+    counters = FakeTally()
     own = RankFaultInjector(faults, 1, tmp_path)
     counters.samples, counters.elapsed_s = 32, 0.5
     own.at_boundary(model, 2, counters)
@@ -176,7 +187,11 @@ def test_a_rank_makes_its_own_parameters_nan_at_the_first_boundary_after_the_tri
     counters.samples, counters.elapsed_s = 64, 0.75
     own.at_boundary(model, 4, counters)
     assert all(torch.isnan(parameter).all() for parameter in model.parameters())
-    assert [record.happened_s for record in read_fault_records(faults, tmp_path)] == [0.75, None, None]
+    assert [record.happened_s for record in read_fault_records(faults, tmp_path)] == [
+        0.75,
+        None,
+        None,
+    ]
     [(rank, steps)] = read_steps(tmp_path).items()
     assert (rank, [(step.samples, step.round) for step in steps]) == (1, [(32, 2), (64, 4)])
     clear_fault_logs(tmp_path)

@@ -44,7 +44,9 @@ def needs_namespaces():
 
 
 class FakeMachine:
-    """Stands in for `ip` and `tc`: knows namespaces and devices, and fails at the command number `fails_at`."""
+    """Stands in for `ip` and `tc`: knows namespaces and devices, and fails at the command number
+    `fails_at`.
+    """
 
     def __init__(self, fails_at: int | None = None) -> None:
         self.fails_at = fails_at
@@ -57,7 +59,9 @@ class FakeMachine:
     def run(self, *command: str) -> str:
         self.commands.append(shlex.join(command))
         if len(self.commands) - 1 == self.fails_at:
-            raise ConfigurationError(f"emulated network: `{shlex.join(command)}` failed (exit 2): as the test says")
+            raise ConfigurationError(
+                f"emulated network: `{shlex.join(command)}` failed (exit 2): as the test says"
+            )
         match command:
             case ("ip", "netns", "list"):
                 return "".join(f"{name} (id: {i})\n" for i, name in enumerate(self.namespaces))
@@ -86,10 +90,14 @@ def machine(monkeypatch, tmp_path):
     fake = FakeMachine()
     monkeypatch.setattr(network_namespaces, "_run", fake.run)
     monkeypatch.setattr(network_namespaces, "_LOCK", tmp_path / "lock")
-    monkeypatch.setattr(network_namespaces, "_path_of", lambda tool, context="": f"/usr/sbin/{tool}")
+    monkeypatch.setattr(
+        network_namespaces, "_path_of", lambda tool, context="": f"/usr/sbin/{tool}"
+    )
     monkeypatch.setattr(ShapedNetwork, "_check_reachable", lambda self: None)
     # /proc decides who is alive: this process has started at tick 77, everybody else is dead
-    monkeypatch.setattr(network_namespaces, "_start_time", lambda pid: 77 if pid == os.getpid() else None)
+    monkeypatch.setattr(
+        network_namespaces, "_start_time", lambda pid: 77 if pid == os.getpid() else None
+    )
     return fake
 
 
@@ -103,7 +111,9 @@ def test_every_rank_has_a_namespace_with_loopback_and_a_link_shaped_on_both_ends
             assert f"tc -n {prefix}r{rank} qdisc add dev link0 {bucket}" in machine.commands
             assert f"tc -n {prefix}hub qdisc add dev r{rank} {bucket}" in machine.commands
             assert f"ip -n {prefix}r{rank} link set link0 mtu 9000 up" in machine.commands
-            assert f"ip -n {prefix}hub link set r{rank} mtu 9000 master bridge0 up" in machine.commands
+            assert (
+                f"ip -n {prefix}hub link set r{rank} mtu 9000 master bridge0 up" in machine.commands
+            )
     assert machine.namespaces == []
     assert machine.devices == ["lo", "eth0"]
 
@@ -116,15 +126,30 @@ def test_firewall_rules_and_system_settings_are_not_touched(machine):
 
 def test_netem_adds_half_of_the_latency_and_the_loss_on_each_link_in_each_direction(machine):
     with ShapedNetwork(3, [Link(1e6, 1e6, latency_s=0.02, loss=0.19)] * 3):
-        delays = [command for command in machine.commands if "netem delay 10000us loss 10.000000%" in command]
-    assert sorted(command.split()[6] for command in delays) == ["link0", "link0", "link0", "r0", "r1", "r2"]
+        delays = [
+            command
+            for command in machine.commands
+            if "netem delay 10000us loss 10.000000%" in command
+        ]
+    assert sorted(command.split()[6] for command in delays) == [
+        "link0",
+        "link0",
+        "link0",
+        "r0",
+        "r1",
+        "r2",
+    ]
 
 
 def test_the_routers_queues_hold_the_buffer_time_at_the_rate_of_their_direction(machine):
     with ShapedNetwork(1, [Link(125e3, 1e6, buffer_s=2.0)]):
         [up, down] = [command for command in machine.commands if "tbf" in command]
-    assert up.endswith("router0 qdisc add dev wan0 root handle 1: tbf rate 1000000bit burst 3028b limit 253028b")
-    assert down.endswith("router0 qdisc add dev lan0 root handle 1: tbf rate 8000000bit burst 10000b limit 2010000b")
+    assert up.endswith(
+        "router0 qdisc add dev wan0 root handle 1: tbf rate 1000000bit burst 3028b limit 253028b"
+    )
+    assert down.endswith(
+        "router0 qdisc add dev lan0 root handle 1: tbf rate 8000000bit burst 10000b limit 2010000b"
+    )
 
 
 def test_a_failure_at_any_command_leaves_nothing_behind(machine):
@@ -135,14 +160,21 @@ def test_a_failure_at_any_command_leaves_nothing_behind(machine):
             continue  # a wish, see the next test
         machine.commands.clear()
         machine.fails_at = fails_at
-        with pytest.raises(ConfigurationError, match="as the test says"), ShapedNetwork(2, LINK_BYTES_PER_S):
+        with (
+            pytest.raises(ConfigurationError, match="as the test says"),
+            ShapedNetwork(2, LINK_BYTES_PER_S),
+        ):
             raise AssertionError("the network must not come up")
         assert (machine.namespaces, machine.devices) == ([], ["lo", "eth0"])
 
 
-def test_a_system_that_does_not_let_us_choose_how_tcp_finds_its_rate_gets_its_links_all_the_same(machine):
+def test_a_system_that_does_not_let_us_choose_how_tcp_finds_its_rate_gets_its_links_all_the_same(
+    machine,
+):
     with ShapedNetwork(2, LINK_BYTES_PER_S):
-        [fails_at, _] = [n for n, command in enumerate(machine.commands) if "tcp_congestion_control" in command]
+        [fails_at, _] = [
+            n for n, command in enumerate(machine.commands) if "tcp_congestion_control" in command
+        ]
     machine.commands.clear()
     machine.fails_at = fails_at
     with ShapedNetwork(2, LINK_BYTES_PER_S):
@@ -197,12 +229,16 @@ def test_addresses_in_use_are_left_alone(machine):
 
 def test_no_free_subnet_is_an_error(machine):
     machine.routes += ["198.18.0.0/15", "10.0.0.0/8"]
-    with pytest.raises(ConfigurationError, match="no free subnet"), ShapedNetwork(2, LINK_BYTES_PER_S):
+    with (
+        pytest.raises(ConfigurationError, match="no free subnet"),
+        ShapedNetwork(2, LINK_BYTES_PER_S),
+    ):
         pass
 
 
 def test_leftovers_of_the_dead_are_removed_and_nothing_else_is(machine):
-    dead, reused = "lasgd-4194304-5-0-", f"lasgd-{os.getpid()}-76-1-"  # the second: an earlier owner of this pid
+    # the second: an earlier owner of this pid
+    dead, reused = "lasgd-4194304-5-0-", f"lasgd-{os.getpid()}-76-1-"
     kept = [f"lasgd-{os.getpid()}-77-3-hub", "lasgd", "lasgd-mine", "other"]
     machine.namespaces += [dead + "hub", dead + "r0", reused + "r1", *kept]
     machine.devices += ["lasgd4194304n0", "lasgd-of-somebody"]
@@ -239,7 +275,12 @@ def test_a_network_is_used_once_at_a_time_and_only_inside_with(machine):
     with pytest.raises(ConfigurationError, match="`with` statement"):
         shaped.command_prefix(0)
     with shaped:
-        assert shaped.command_prefix(1) == ["/usr/sbin/ip", "netns", "exec", f"lasgd-{os.getpid()}-77-0-r1"]
+        assert shaped.command_prefix(1) == [
+            "/usr/sbin/ip",
+            "netns",
+            "exec",
+            f"lasgd-{os.getpid()}-77-0-r1",
+        ]
         assert shaped.environment(1)["GLOO_SOCKET_IFNAME"] == "link0"
         with pytest.raises(ConfigurationError, match="no rank 2 among 2 ranks"):
             shaped.command_prefix(2)
@@ -254,7 +295,11 @@ def test_a_cut_moves_all_sides_but_the_first_to_bridges_of_their_own_until_it_is
         machine.commands.clear()
         shaped.cut([(0,), (1, 3)])
         moves = [f"{hub} link set r1 master cut1", f"{hub} link set r3 master cut1"]
-        assert machine.commands == [f"{hub} link add name cut1 type bridge", f"{hub} link set cut1 up", *moves]
+        assert machine.commands == [
+            f"{hub} link add name cut1 type bridge",
+            f"{hub} link set cut1 up",
+            *moves,
+        ]
         machine.commands.clear()
         shaped.heal([(0,), (1, 3)])
         moves = [f"{hub} link set r1 master bridge0", f"{hub} link set r3 master bridge0"]
@@ -282,7 +327,9 @@ def test_a_missing_tool_is_named(monkeypatch):
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(
-        network_namespaces.shutil, "which", lambda tool, path=None: None if tool == "tc" else f"/sbin/{tool}"
+        network_namespaces.shutil,
+        "which",
+        lambda tool, path=None: None if tool == "tc" else f"/sbin/{tool}",
     )
     assert "`tc` is not installed" in str(namespaces_unavailable_reason())
 
@@ -291,11 +338,16 @@ def test_without_netem_and_wirefilter_both_are_named_and_the_probe_is_gone(machi
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(network_namespaces, "_path_of", PATH_OF)
-    monkeypatch.setattr(network_namespaces.shutil, "which", lambda tool, path=None: tool if len(tool) == 2 else None)
+    monkeypatch.setattr(
+        network_namespaces.shutil, "which", lambda tool, path=None: tool if len(tool) == 2 else None
+    )
     assert namespaces_unavailable_reason([Link(1e6, 1e6, latency_s=0.02)]) is None
     machine.fails_at = next(i for i, command in enumerate(machine.commands) if "netem" in command)
     for link, shown in [
-        (Link(1e6, 1e6, loss=0.01), "netem, which this kernel lacks, or wirefilter: .* package vde-wirefilter"),
+        (
+            Link(1e6, 1e6, loss=0.01),
+            "netem, which this kernel lacks, or wirefilter: .* package vde-wirefilter",
+        ),
         (Link(1e6, 1e6, latency_s=1e-4), "below 2 ms needs netem"),
         (Link(1e6, 1e6, has_nat=True), "`nft` is not installed .* package nftables"),
     ]:
@@ -307,7 +359,9 @@ def test_without_netem_and_wirefilter_both_are_named_and_the_probe_is_gone(machi
 
 @pytest.mark.processes
 def test_a_failing_command_is_shown_with_its_output():
-    with pytest.raises(ConfigurationError, match=r"`/bin/sh -c .*` failed \(exit 2\): no such link"):
+    with pytest.raises(
+        ConfigurationError, match=r"`/bin/sh -c .*` failed \(exit 2\): no such link"
+    ):
         network_namespaces._run("/bin/sh", "-c", "echo no such link >&2; exit 2")
 
 
@@ -323,11 +377,14 @@ def test_a_command_that_hangs_is_given_up(monkeypatch):
 N_ELEMENTS = 392_000  # 1.57 MB in float32
 RING_S = ring_all_reduce_s(4 * N_ELEMENTS, 4, 0.0, LINK_BYTES_PER_S)
 NEAR_S = 1.5 * RING_S
-"""Frame headers take 1 % more than the ring's time, and a machine that is busy with others takes what it likes."""
+"""Frame headers take 1 % more than the ring's time, and a machine that is busy with others takes
+what it likes."""
 
 
 def all_reduce(network: ShapedNetwork, port: int, rank: int, out: Connection) -> None:
-    """In a rank: sends the seconds of each all-reduce, the slowest rank's, until one was near the ring's time."""
+    """In a rank: sends the seconds of each all-reduce, the slowest rank's, until one was near the
+    ring's time.
+    """
     enter_network(network.command_prefix(rank)[-1])
     os.environ.update(network.environment(rank))
     torch.set_num_threads(1)
@@ -337,7 +394,8 @@ def all_reduce(network: ShapedNetwork, port: int, rank: int, out: Connection) ->
     values = torch.full((N_ELEMENTS,), rank + 1.0)
     group.allreduce([torch.zeros(1)]).wait()  # connects
     slowest_s, seconds = torch.full((1,), torch.inf), []
-    while len(seconds) < 2 or (slowest_s > NEAR_S and len(seconds) < 20):  # no rest, in which buckets would fill again
+    # no rest, in which buckets would fill again
+    while len(seconds) < 2 or (slowest_s > NEAR_S and len(seconds) < 20):
         sent, begin_s = values.clone(), time.perf_counter()
         group.allreduce([sent]).wait()
         slowest_s = torch.tensor([time.perf_counter() - begin_s])
@@ -357,7 +415,9 @@ def test_an_all_reduce_over_shaped_links_takes_the_rings_time():
     with ShapedNetwork(4, LINK_BYTES_PER_S) as shaped:
         listening = socket.create_server((shaped.host_address, 0))
         port = listening.getsockname()[1]
-        store = dist.TCPStore(shaped.host_address, port, is_master=True, master_listen_fd=listening.detach())
+        store = dist.TCPStore(
+            shaped.host_address, port, is_master=True, master_listen_fd=listening.detach()
+        )
         try:
             for rank in range(4):
                 processes.append(server.Process(target=all_reduce, args=(shaped, port, rank, sent)))
@@ -369,7 +429,9 @@ def test_an_all_reduce_over_shaped_links_takes_the_rings_time():
                 process.kill()
                 process.join()
             del store
-    assert RING_S - 128 * 1024 / LINK_BYTES_PER_S < min(seconds) < NEAR_S, f"{seconds}, and the ring's is {RING_S}"
+    assert RING_S - 128 * 1024 / LINK_BYTES_PER_S < min(seconds) < NEAR_S, (
+        f"{seconds}, and the ring's is {RING_S}"
+    )
 
 
 def namespaces_of(pid: int) -> list[str]:
@@ -385,7 +447,9 @@ def test_after_an_exception_the_machine_is_as_it_was():
         assert len(namespaces_of(os.getpid())) == 4
         raise RuntimeError("mine")
     assert namespaces_of(os.getpid()) == []
-    assert not any(name.startswith(f"lasgd{os.getpid()}n") for name in network_namespaces._devices())
+    assert not any(
+        name.startswith(f"lasgd{os.getpid()}n") for name in network_namespaces._devices()
+    )
 
 
 OWNER_PROGRAM = """
@@ -404,7 +468,9 @@ def test_what_a_killed_run_leaves_behind_is_gone_when_the_next_network_is_up():
     needs_namespaces()
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", OWNER_PROGRAM], env=environment, text=True, **pipes) as owner:
+    with subprocess.Popen(
+        [sys.executable, "-c", OWNER_PROGRAM], env=environment, text=True, **pipes
+    ) as owner:
         try:
             assert owner.stdout is not None and owner.stdout.readline() == "up\n"
             assert len(namespaces_of(owner.pid)) == 3
@@ -419,7 +485,10 @@ def test_what_a_killed_run_leaves_behind_is_gone_when_the_next_network_is_up():
 
 
 def socket_of(network: ShapedNetwork, rank: int) -> socket.socket:
-    """Returns a UDP socket in a rank's namespace. A new thread enters it, so that the test's own thread stays."""
+    """Returns a UDP socket in a rank's namespace.
+
+    A new thread enters it, so that the test's own thread stays.
+    """
 
     def create() -> socket.socket:
         enter_network(network.namespace(f"r{rank}"))
@@ -437,11 +506,14 @@ def socket_of(network: ShapedNetwork, rank: int) -> socket.socket:
 @pytest.mark.root
 def test_real_packets_are_delayed_lost_kept_in_order_and_translated():
     plain = Link(1e7, 1e7, latency_s=0.1)
-    links = [plain, replace(plain, has_nat=True), replace(plain, loss=0.75)]  # 0.75 is 0.5 on each of two links
+    # 0.75 is 0.5 on each of two links
+    links = [plain, replace(plain, has_nat=True), replace(plain, loss=0.75)]
     if reason := namespaces_unavailable_reason(links):
         pytest.skip(reason)
     with ShapedNetwork(3, links) as network, contextlib.ExitStack() as stack:
-        public, private, lossy = (stack.enter_context(socket_of(network, rank)) for rank in range(3))
+        public, private, lossy = (
+            stack.enter_context(socket_of(network, rank)) for rank in range(3)
+        )
         public.sendto(b"unasked", (network.rank_address(1), 4000))
         time.sleep(0.5)
         private.sendto(b"request", (network.rank_address(0), 4000))
@@ -454,9 +526,11 @@ def test_real_packets_are_delayed_lost_kept_in_order_and_translated():
 
         public.settimeout(0.02)
         numbers, sent = [], 0
-        while len(numbers) < 100 and sent < 2000:  # address resolution may be lost too, and is repeated each second
+        # address resolution may be lost too, and is repeated each second
+        while len(numbers) < 100 and sent < 2000:
             lossy.sendto(b"%d" % (sent := sent + 1), (network.rank_address(0), 4000))
             with contextlib.suppress(TimeoutError):
                 numbers.append(int(public.recv(100)))
         assert numbers == sorted(numbers)
-        assert 0.25 < len(numbers) / (numbers[-1] - numbers[0]) < 0.75  # more than five standard deviations
+        # more than five standard deviations
+        assert 0.25 < len(numbers) / (numbers[-1] - numbers[0]) < 0.75

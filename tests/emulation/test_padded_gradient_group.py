@@ -16,7 +16,9 @@ RING_S = ring_all_reduce_s(4000, 4, 0.01, 1000.0)  # of 1000 float32
 
 
 class FakeGradientGroup:
-    """All members have joined a collective when the clock shows `joins_s` of it; nothing else takes time."""
+    """All members have joined a collective when the clock shows `joins_s` of it; nothing else takes
+    time.
+    """
 
     set_timeout = failure = check_peers = leave = None
 
@@ -105,7 +107,9 @@ def test_a_bucket_takes_its_fraction_of_a_round():
 
 def test_a_bucket_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
     _, gradient_group, _, clock = link()
-    with pytest.raises(PeerError, match=r"gradients of 0.004 MB not finished after 2.0 s on the emulated link"):
+    with pytest.raises(
+        PeerError, match=r"gradients of 0.004 MB not finished after 2.0 s on the emulated link"
+    ):
         gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(1000), 2.0))
     assert clock() - 50.0 == pytest.approx(2.0)
 

@@ -34,7 +34,9 @@ class FakeP2PTransport:
         self.network, self.rank = network, rank
 
     def send(self, peer, channel, values, weight, note, due_s=0.0):
-        self.network.channels.setdefault((peer, channel), []).append(P2PMessage(self.rank, values, weight, note, due_s))
+        self.network.channels.setdefault((peer, channel), []).append(
+            P2PMessage(self.rank, values, weight, note, due_s)
+        )
 
     def wait_receive(self, channel, peer, timeout_s):
         found = self.network.channels.get((self.rank, channel), [])
@@ -50,12 +52,17 @@ class FakeP2PTransport:
 def make_transports(world_size=3, latency_s=0.0, **link):
     network = FakeNetwork()
     emulated = EmulatedLink(
-        ClusterSpec(round_s=link.get("round_s"), bandwidth_bytes_per_s=link.get("rate", RATE), latency_s=latency_s),
+        ClusterSpec(
+            round_s=link.get("round_s"),
+            bandwidth_bytes_per_s=link.get("rate", RATE),
+            latency_s=latency_s,
+        ),
         world_size,
         4 * SIZE,
     )
     return network, [
-        DelayedP2PTransport(FakeP2PTransport(network, r), r, emulated, network.clock) for r in range(world_size)
+        DelayedP2PTransport(FakeP2PTransport(network, r), r, emulated, network.clock)
+        for r in range(world_size)
     ]
 
 

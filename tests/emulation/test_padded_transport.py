@@ -13,7 +13,10 @@ HEADER = torch.zeros(4, 6, dtype=torch.float64)  # 192 bytes
 
 
 class FakeTransport:
-    """Four members, this one rank 1. A collective waits `join_s` for the last member and then takes `inner_s`."""
+    """Four members, this one rank 1.
+
+    A collective waits `join_s` for the last member and then takes `inner_s`.
+    """
 
     links = staticmethod(dict)
 
@@ -178,7 +181,9 @@ def test_a_broadcast_pays_for_the_link_and_not_for_the_round():
 def test_a_round_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
     group, _, clock = padded(inner_s=0.5, round_s=5.0)
     begun_s = clock()
-    with pytest.raises(PeerError, match=r"all-reduce of 0.004 MB not finished after 2.0 s .* ranks 0, 2, 3\. Raise"):
+    with pytest.raises(
+        PeerError, match=r"all-reduce of 0.004 MB not finished after 2.0 s .* ranks 0, 2, 3\. Raise"
+    ):
         group.wait_all_reduce(HEADER.clone(), torch.zeros(1000), 2.0)
     assert clock() - begun_s == pytest.approx(2.0)
 
@@ -262,5 +267,7 @@ def test_real_chunks_that_take_longer_are_not_padded():
 
 def test_chunks_that_outlast_their_timeout_are_a_clear_error():
     group, _, clock = padded(bandwidth_bytes_per_s=1000.0)
-    with pytest.raises(PeerError, match=r"all-to-all of 0\.004 MB not finished after 1\.0 s on the emulated link"):
+    with pytest.raises(
+        PeerError, match=r"all-to-all of 0\.004 MB not finished after 1\.0 s on the emulated link"
+    ):
         seconds_of_pieces(group, clock, 4000, timeout_s=1.0)

@@ -12,10 +12,18 @@ def stall_s(spec, seed, rank, step):
 
 
 def durations(text, compute_s, *, rank=0, world_size=4, seed=0, local_step=0, late_s=0.0):
-    """The length of each step, and the padding afterwards, for a rank that computes for `compute_s` in each."""
+    """The length of each step, and the padding afterwards, for a rank that computes for `compute_s`
+    in each.
+    """
     clock = VirtualClock(late_s)
     padding = SlowStepEmulator(
-        parse_condition(text), rank, world_size, seed, local_step=local_step, clock=clock, sleep=clock.sleep
+        parse_condition(text),
+        rank,
+        world_size,
+        seed,
+        local_step=local_step,
+        clock=clock,
+        sleep=clock.sleep,
     )
     lengths = []
     for seconds in compute_s:
@@ -63,7 +71,12 @@ def test_a_sleep_that_wakes_early_is_taken_up_again():
     clock = VirtualClock()
     wakes = iter([0.5, 0.9, 1.0])  # share of what was asked for
     padding = SlowStepEmulator(
-        parse_condition("step=100ms"), 0, 1, 0, clock=clock, sleep=lambda s: clock.sleep(s * next(wakes))
+        parse_condition("step=100ms"),
+        0,
+        1,
+        0,
+        clock=clock,
+        sleep=lambda s: clock.sleep(s * next(wakes)),
     )
     padding.begin()
     padding.wait_step_end()
@@ -131,9 +144,12 @@ def test_stalls_come_at_the_steps_at_which_they_have_always_come():
 
 @pytest.mark.slow
 def test_stalls_come_as_often_as_their_probability():
-    # 20,000 draws with p = 1 %: 200 expected, standard deviation 14; the draws are fixed, five deviations allowed
+    # 20,000 draws with p = 1 %: 200 expected, standard deviation 14; the draws are fixed, five
+    # deviations allowed
     stalls = sum(
-        stall_s(parse_condition("stall=1s@1%"), 0, rank, step) > 0 for rank in range(4) for step in range(5000)
+        stall_s(parse_condition("stall=1s@1%"), 0, rank, step) > 0
+        for rank in range(4)
+        for step in range(5000)
     )
     assert 130 <= stalls <= 270
 
@@ -161,9 +177,11 @@ def test_a_rank_that_does_not_exist_is_refused():
 
 
 class Step:
-    """A step whose gradients become ready bucket by bucket, on a clock that only computing, sleeping and waiting move.
+    """A step whose gradients become ready bucket by bucket, on a clock that only computing,
+    sleeping and waiting move.
 
-    The last bucket's all-reduce takes `network_s`, in which the rank waits, and the padding is told so.
+    The last bucket's all-reduce takes `network_s`, in which the rank waits, and the padding is told
+    so.
     """
 
     def __init__(self, text: str, *, rank: int = 0, seed: int = 0, late_s: float = 0.0) -> None:
@@ -179,8 +197,12 @@ class Step:
             sleep=self.clock.sleep,
         )
 
-    def take(self, *parts_s: float, network_s: float = 0.0, broadcast_s: float = 0.0) -> list[float]:
-        """Computes for `parts_s`, a bucket being ready after each; the buckets' moments and the end, from the begin."""
+    def take(
+        self, *parts_s: float, network_s: float = 0.0, broadcast_s: float = 0.0
+    ) -> list[float]:
+        """Computes for `parts_s`, a bucket being ready after each; the buckets' moments and the
+        end, from the begin.
+        """
         begun_s = self.clock()
         self.padding.begin()
         self._wait(broadcast_s)
@@ -236,7 +258,8 @@ def test_time_spent_waiting_for_the_network_is_neither_computing_nor_padding():
     assert step.take(0.01, 0.01, network_s=0.9) == pytest.approx([0.05, 0.1, 1.0])
     assert step.take(0.01, 0.01, broadcast_s=0.3) == pytest.approx([0.35, 0.4, 0.4])
     assert step.padding.overruns == 0
-    assert step.take(0.01, 0.01) == pytest.approx([0.05, 0.1, 0.1])  # nor does it count as the step's own length
+    # nor does it count as the step's own length
+    assert step.take(0.01, 0.01) == pytest.approx([0.05, 0.1, 0.1])
 
 
 def test_a_stall_comes_before_all_buckets_and_lengthens_the_step_once():

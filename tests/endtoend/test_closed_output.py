@@ -1,4 +1,6 @@
-"""`lasgd train` when nobody takes its output: piped into a command that ends, or started without any."""
+"""`lasgd train` when nobody takes its output: piped into a command that ends, or started without
+any.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +24,16 @@ def test_a_pipe_that_ends_does_not_end_the_run(tmp_path, last_line):
     """Neither one of both streams, as in `2>&1 | head -1`."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    with running(Python(*TRAIN, *QUICK, cwd=tmp_path, environment=os.environ, out=pipe)) as training:
+    with running(
+        Python(*TRAIN, *QUICK, cwd=tmp_path, environment=os.environ, out=pipe)
+    ) as training:
         with open(pipe) as output:
             assert any(line.startswith(last_line) for line in output)
         assert training.wait(90) == 0
     record = read_run(tmp_path / "run")
     assert record.status == "finished"
-    if last_line == "augmentation:":  # the launcher's last line, so it is a rank that finds the pipe closed
+    # the launcher's last line, so it is a rank that finds the pipe closed
+    if last_line == "augmentation:":
         assert [note for note in record.notes if "Broken pipe" in note]
 
 
@@ -45,6 +50,8 @@ raise SystemExit(main())
 def test_a_run_needs_no_standard_streams(tmp_path):
     (tmp_path / "without_streams.py").write_text(WITHOUT_STREAMS)
     command = ("without_streams.py", *TRAIN[2:], *QUICK)
-    with running(Python(*command, cwd=tmp_path, environment=os.environ, out=tmp_path / "said")) as training:
+    with running(
+        Python(*command, cwd=tmp_path, environment=os.environ, out=tmp_path / "said")
+    ) as training:
         assert training.wait(90) == 0
     assert read_run(tmp_path / "run").status == "finished"

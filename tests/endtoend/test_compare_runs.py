@@ -11,7 +11,17 @@ from training_runs import Command, running, wait_until
 from wide_model import WIDE
 
 OPTIONS = (
-    *("--algorithms", "lasgd,independent", "--ranks", "2", "--samples", "1200", *WIDE, "--batch-size", "16"),
+    *(
+        "--algorithms",
+        "lasgd,independent",
+        "--ranks",
+        "2",
+        "--samples",
+        "1200",
+        *WIDE,
+        "--batch-size",
+        "16",
+    ),
     *("--condition", "step=5ms", "--evaluations", "3", "--workers", "0", "--out", "compared"),
 )
 COMPARE = ("-m", "lasgd", "compare")

@@ -26,8 +26,20 @@ class Net(nn.Sequential):
 @pytest.mark.slow
 def test_a_run_that_loses_rank_0_ends_with_its_model_and_the_record_of_all(tmp_path):
     (tmp_path / "my_models.py").write_text(MODEL)
-    options = ("--elastic", "--ranks", "2", "--model", "my_models:Net", "--workers", "0", "--batch-size", "8")
-    run = Command(*options, "--samples", "4000", "--condition", "step=10ms", "--out", "run", cwd=tmp_path)
+    options = (
+        "--elastic",
+        "--ranks",
+        "2",
+        "--model",
+        "my_models:Net",
+        "--workers",
+        "0",
+        "--batch-size",
+        "8",
+    )
+    run = Command(
+        *options, "--samples", "4000", "--condition", "step=10ms", "--out", "run", cwd=tmp_path
+    )
     out = tmp_path / "run"
     with running(run):
         wait_until(lambda: any(line["rounds"] > 5 for line in read_progress(out)), "some rounds")

@@ -24,7 +24,18 @@ from torch import nn
 def small(num_classes):
     return nn.Sequential(nn.Flatten(), nn.Linear(64, num_classes))
 """
-QUICK = ("--model", "own:small", "--workers", "0", "--evaluations", "0", "--checkpoints", "0", "--ranks", "2")
+QUICK = (
+    "--model",
+    "own:small",
+    "--workers",
+    "0",
+    "--evaluations",
+    "0",
+    "--checkpoints",
+    "0",
+    "--ranks",
+    "2",
+)
 
 
 @pytest.fixture
@@ -35,8 +46,13 @@ def folder(tmp_path):
 
 def longest(out: Path, rank: int, kind: str) -> float:
     """Seconds of the longest interval of this kind in the rank's timeline."""
-    events: list[dict[str, Any]] = json.loads(gzip.decompress((out / "timeline.json.gz").read_bytes()))["traceEvents"]
-    return max(event["dur"] for event in events if event.get("name") == kind and event["pid"] == rank) / 1e6
+    events: list[dict[str, Any]] = json.loads(
+        gzip.decompress((out / "timeline.json.gz").read_bytes())
+    )["traceEvents"]
+    return (
+        max(event["dur"] for event in events if event.get("name") == kind and event["pid"] == rank)
+        / 1e6
+    )
 
 
 def test_a_rank_that_hangs_and_a_rank_that_becomes_nan_cost_the_run_nothing_but_that(folder):
@@ -56,7 +72,9 @@ def test_ranks_that_are_cut_off_average_again_when_the_links_are_whole(folder):
     if (reason := namespaces_unavailable_reason()) is not None:
         pytest.skip(f"links cannot be cut here: {reason}")
     condition = ("--condition", "link=100mbit+step=20ms", "--faults", "cut=0|1@1s:2s")
-    with running(Command(*QUICK, "--seconds", "6", *condition, "--out", "run", cwd=folder)) as command:
+    with running(
+        Command(*QUICK, "--seconds", "6", *condition, "--out", "run", cwd=folder)
+    ) as command:
         assert command.wait() == 0, command.err
     record = finished(folder / "run")
     assert [fault.fault for fault in record.faults] == ["cut=0|1@1s:2s"]
@@ -68,24 +86,47 @@ def test_an_elastic_run_goes_on_without_those_that_are_cut_off_and_merges_them_a
     if (reason := namespaces_unavailable_reason()) is not None:
         pytest.skip(f"links cannot be cut here: {reason}")
     elastic = ("--elastic", "--ranks", "3", "--max-restarts", "0")
-    cut_s = MAX_EVICTION_S + 6  # on a busy machine, heartbeats are slow and the eviction timeout grows up to this limit
+    # on a busy machine, heartbeats are slow and the eviction timeout grows up to this limit
+    cut_s = MAX_EVICTION_S + 6
     condition = ("--condition", "link=1gbit+step=100ms", "--faults", f"cut=0,1|2@round2:{cut_s:g}s")
-    with running(Command(*QUICK[:-2], *elastic, "--seconds", "55", *condition, "--out", "run", cwd=folder)) as command:
+    with running(
+        Command(*QUICK[:-2], *elastic, "--seconds", "55", *condition, "--out", "run", cwd=folder)
+    ) as command:
         assert command.wait() == 0, command.err
     record = finished(folder / "run")
     events = [event.what for event in record.members if event.rank == 2]
     assert events == ["gone", "returned"]
-    assert len(record.counted) == 3 and sum(record.counted.values()) >= record.samples  # rank 2's were repeated
-    rounds = {rank: Counter(step.round for step in log) for rank, log in read_steps(folder / "run").items()}
-    assert max(rounds[2].values()) > max(rounds[0].values()), "rank 2 was without averages for longer"
+    # rank 2's were repeated
+    assert len(record.counted) == 3 and sum(record.counted.values()) >= record.samples
+    rounds = {
+        rank: Counter(step.round for step in log)
+        for rank, log in read_steps(folder / "run").items()
+    }
+    assert max(rounds[2].values()) > max(rounds[0].values()), (
+        "rank 2 was without averages for longer"
+    )
 
 
 def test_chaos_trains_twice_and_judges(folder):
     faults = ("--faults", "kill=1@round1+nan=2@round2")
-    bars = ("--max-gap-s", "30", "--max-pause-s", "30", "--max-points", "30")  # a busy machine is no reason to fail
-    options = ("--model", "own:small", "--workers", "0", "--ranks", "3", "--seconds", "7", "--condition", "step=40ms")
+    # a busy machine is no reason to fail
+    bars = ("--max-gap-s", "30", "--max-pause-s", "30", "--max-points", "30")
+    options = (
+        "--model",
+        "own:small",
+        "--workers",
+        "0",
+        "--ranks",
+        "3",
+        "--seconds",
+        "7",
+        "--condition",
+        "step=40ms",
+    )
     command = ("-m", "lasgd", "chaos")
-    with running(Command(*options, *faults, *bars, "--out", "trial", cwd=folder, command=command)) as run:
+    with running(
+        Command(*options, *faults, *bars, "--out", "trial", cwd=folder, command=command)
+    ) as run:
         assert run.wait() == 0, run.out + run.err
     found = json.loads((folder / "trial/chaos.json").read_text())
     assert found["holds"] is True

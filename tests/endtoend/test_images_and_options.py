@@ -1,4 +1,6 @@
-"""Folders of images with something wrong in them, and the options in combination, each in a short real run."""
+"""Folders of images with something wrong in them, and the options in combination, each in a short
+real run.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,10 @@ def test_a_truncated_jpeg_is_skipped_counted_and_named_in_both_splits(tmp_path):
         damaged.write_bytes(damaged.read_bytes()[:300])
     output = run(tmp_path, "--data", "pictures", "--samples", "600", *PICTURES)
     record = finished(tmp_path / "run")
-    assert sorted(name.split(":")[0] for name in record.skipped_images) == ["train/cat/3.jpg", "val/dog/5.jpg"]
+    assert sorted(name.split(":")[0] for name in record.skipped_images) == [
+        "train/cat/3.jpg",
+        "val/dog/5.jpg",
+    ]
     assert "skipped image train/cat/3.jpg" in output
     assert "2 images could not be decoded and skipped" in " ".join(output.split())
 
@@ -64,7 +69,10 @@ def test_a_truncated_jpeg_is_skipped_counted_and_named_in_both_splits(tmp_path):
 @pytest.mark.parametrize(
     ("damage", "expected"),
     [
-        (lambda root: [file.unlink() for file in (root / "train" / "dog").iterdir()], "train/dog: this class is empty"),
+        (
+            lambda root: [file.unlink() for file in (root / "train" / "dog").iterdir()],
+            "train/dog: this class is empty",
+        ),
         (lambda root: (root / "val" / "dog").rename(root / "val" / "dgo"), "train lacks 'dgo'"),
         (lambda root: (root / "train").rename(root / "test"), "expected train/<class>/<images>"),
         (lambda root: root.rename(root.parent / "elsewhere"), "no file or folder 'pictures'"),
@@ -95,14 +103,26 @@ def test_an_archive_is_unpacked_once_for_all_ranks(tmp_path):
 
 def test_padded_steps_a_straggler_stalls_and_slow_rounds_show_in_the_record(tmp_path):
     condition = "step=20ms+straggler=1:3x+stall=50ms@5%+round=100ms"
-    run(tmp_path, *DIGITS, "--samples", "4000", "--condition", condition, "--fragments", "3", "--wire", "fp32")
+    run(
+        tmp_path,
+        *DIGITS,
+        "--samples",
+        "4000",
+        "--condition",
+        condition,
+        "--fragments",
+        "3",
+        "--wire",
+        "fp32",
+    )
     record = finished(tmp_path / "run")
     assert record.condition == "straggler=1:3x+stall=50ms@5%+step=20ms+round=100ms"
     quick, slow = record.ranks
     assert quick.compute_s >= 0.020 * quick.local_steps
     assert slow.compute_s >= 0.060 * slow.local_steps
     assert record.fragments == 3
-    assert record.wall_s >= 0.1 / 3 * 0.99 * (quick.rounds - 1)  # a third of the vector, a third of the time
+    # a third of the vector, a third of the time
+    assert record.wall_s >= 0.1 / 3 * 0.99 * (quick.rounds - 1)
     assert 0 <= record.padding_overrun <= 1
 
 
@@ -117,7 +137,8 @@ def test_a_link_is_emulated_and_the_run_records_how(tmp_path):
     else:
         assert record.link_emulation == "user space"
         assert reason in command.err
-    # The replica takes 0.49 s at 20 Mbit/s, whatever it is cut into; the last time is after the agreed end.
+    # The replica takes 0.49 s at 20 Mbit/s, whatever it is cut into; the last time is after the
+    # agreed end.
     replicas = record.ranks[0].bytes_sent / BYTES
     assert record.wall_s > 0.8 * BYTES * 8 / 20e6 * (replicas - 1)
 
@@ -139,13 +160,28 @@ def test_a_quantized_wire_format_sends_fewer_bytes_and_ends_with_equal_replicas(
         records[wire] = record.ranks[0]
     in_fp32, in_int8 = records["fp32"].bytes_sent / records["fp32"].rounds, records["int8"]
     assert in_int8.rounds > 1
-    assert in_int8.bytes_sent - in_fp32 < 0.35 * in_fp32 * (in_int8.rounds - 1), "the last average is always exact"
+    assert in_int8.bytes_sent - in_fp32 < 0.35 * in_fp32 * (in_int8.rounds - 1), (
+        "the last average is always exact"
+    )
 
 
 def test_the_recipe_for_imagenet_learns_small_pictures_too(tmp_path):
-    """With BatchNorm: what it has counted of the pictures is averaged as well, and fits the averaged weights."""
+    """With BatchNorm: what it has counted of the pictures is averaged as well, and fits the
+    averaged weights.
+    """
     make_pictures(tmp_path / "pictures")
-    small = ("--data", "pictures", "--image-size", "16", "--batch-size", "8", "--samples", "960", "--ema", "0.9")
+    small = (
+        "--data",
+        "pictures",
+        "--image-size",
+        "16",
+        "--batch-size",
+        "8",
+        "--samples",
+        "960",
+        "--ema",
+        "0.9",
+    )
     run(tmp_path, "--preset", "imagenet", *small, *PICTURES, "--workers", "1")
     record = finished(tmp_path / "run")
     assert record.settings["norm"] == "batch" and record.settings["precision"] == "bf16"
@@ -168,6 +204,7 @@ def test_independent_ranks_send_nothing_and_end_at_their_fraction_of_the_budget(
     assert record.status == "finished"
     assert record.replicas_identical is False
     assert [rank.bytes_sent for rank in record.ranks] == [0, 0]
-    assert [rank.samples for rank in record.ranks] == [1024, 1024]  # half the budget, rounded up to whole batches
+    # half the budget, rounded up to whole batches
+    assert [rank.samples for rank in record.ranks] == [1024, 1024]
     assert record.samples == 2048
     assert read_metrics(tmp_path / "run" / "metrics.jsonl")[-1]["samples"] == 2048

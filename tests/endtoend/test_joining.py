@@ -49,21 +49,36 @@ def test_invalid_elastic_options_are_rejected_before_anything_starts(monkeypatch
 @pytest.mark.timeout(180)
 def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_path):
     (tmp_path / "my_models.py").write_text(MODEL)
-    options = ("--model", "my_models:Net", "--samples", "4000", "--workers", "0", "--batch-size", "8")
+    options = (
+        "--model",
+        "my_models:Net",
+        "--samples",
+        "4000",
+        "--workers",
+        "0",
+        "--batch-size",
+        "8",
+    )
     options += ("--condition", "step=10ms", "--ranks", "1")
 
     def trains(out: Path) -> bool:
         return any(line["rounds"] > 5 for line in read_progress(out))
 
     hosting = ("--host", "127.0.0.1", "--port", "0", "--invitation-file", "invitation")
-    with running(Command(*hosting, cwd=tmp_path, command=("-m", "lasgd", "lighthouse"))) as lighthouse:
+    with running(
+        Command(*hosting, cwd=tmp_path, command=("-m", "lasgd", "lighthouse"))
+    ) as lighthouse:
         wait_until(lambda: "--join invitation" in lighthouse.out, "a command")
         invitation = (tmp_path / "invitation").read_text().strip()
         with running(
-            Command("--join", invitation, *options, "--min-ranks", "2", "--out", "first", cwd=tmp_path)
+            Command(
+                "--join", invitation, *options, "--min-ranks", "2", "--out", "first", cwd=tmp_path
+            )
         ) as first:
             wait_until(lambda: trains(tmp_path / "first"), "the first one trains")
-            with running(Command("--join", "invitation", *options, "--out", "second", cwd=tmp_path)) as second:
+            with running(
+                Command("--join", "invitation", *options, "--out", "second", cwd=tmp_path)
+            ) as second:
                 wait_until(lambda: trains(tmp_path / "second"), "the second one trains")
                 first.signal(signal.SIGTERM)
                 assert first.wait() == 0, first.err
@@ -79,4 +94,7 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
     assert (tmp_path / "second" / "model.safetensors").exists()
     secret = Invitation.read(invitation).secret.environment()["LASGD_SECRET"]
     for file in filter(Path.is_file, tmp_path.rglob("*")):
-        assert invitation.encode() not in file.read_bytes() and secret.encode() not in file.read_bytes(), file
+        assert (
+            invitation.encode() not in file.read_bytes()
+            and secret.encode() not in file.read_bytes()
+        ), file

@@ -1,4 +1,6 @@
-"""A rank that dies, that never comes, that disagrees, or that holds NaN: what the others do and what the user reads."""
+"""A rank that dies, that never comes, that disagrees, or that holds NaN: what the others do and
+what the user reads.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +16,31 @@ import pytest
 from lasgd.library.run_folder.records import has_checkpoint, read_run
 from lasgd.recipe.data.batches import Batch, TrainingBatchDataset
 from lasgd.recipe.loop import TrainingLoop
-from training_runs import Command, Ranks, finished, positions, record_positions, running, wait_checkpoint, wait_until
+from training_runs import (
+    Command,
+    Ranks,
+    finished,
+    positions,
+    record_positions,
+    running,
+    wait_checkpoint,
+    wait_until,
+)
 from wide_model import WIDE
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
-SLOW = (*WIDE, "--samples", "20000", "--checkpoints", "40", "--condition", "step=20ms", "--evaluations", "0")
+SLOW = (
+    *WIDE,
+    "--samples",
+    "20000",
+    "--checkpoints",
+    "40",
+    "--condition",
+    "step=20ms",
+    "--evaluations",
+    "0",
+)
 QUICK = (*WIDE, "--samples", "2000", "--evaluations", "2", "--checkpoints", "0", "--workers", "0")
 in_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for processes in /proc")
 
@@ -37,9 +58,9 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
     assert "Traceback" not in command.out + command.err
     first, *others = command.err.splitlines()
     assert first.startswith("lasgd: rank 1 of 2 was killed by SIGKILL; the other ranks were ended.")
-    assert (
-        others[-1]
-        == "lasgd: The newest checkpoint is kept; resume with: lasgd train --resume run --model wide_model:Net"
+    assert others[-1] == (
+        "lasgd: The newest checkpoint is kept; resume with: lasgd train --resume run --model "
+        "wide_model:Net"
     )
     record = read_run(out)
     assert record.status == "failed"
@@ -53,11 +74,21 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
 
 @in_proc
 def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path):
-    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "-m", "lasgd", "train")
+    torchrun = (
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "-m",
+        "lasgd",
+        "train",
+    )
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
         wait_checkpoint(out, 2)
-        command.signal(signal.SIGTERM)  # torchrun hands it to everything that its ranks have started
+        # torchrun hands it to everything that its ranks have started
+        command.signal(signal.SIGTERM)
         command.wait()
         command.wait_gone()
     record = read_run(out)
@@ -70,14 +101,26 @@ def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path
 
 @in_proc
 def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
-    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "-m", "lasgd", "train")
+    torchrun = (
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "-m",
+        "lasgd",
+        "train",
+    )
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
         wait_checkpoint(out, 2)
         command.signal(signal.SIGKILL)
         command.wait()
         wait_until((out / "run.json").exists, "rank 0 has ended")
-    assert "torchrun, which has started it, was killed; all ranks end their training early" in command.err
+    assert (
+        "torchrun, which has started it, was killed; all ranks end their training early"
+        in command.err
+    )
     assert read_run(out).status == "interrupted"
 
 
@@ -107,7 +150,17 @@ def lose_all_workers(rank: int) -> None:
     TrainingBatchDataset.__getitem__ = dying  # type: ignore[method-assign]
 
 
-WITH_WORKERS = (*WIDE, "--samples", "2000", "--evaluations", "0", "--checkpoints", "0", "--out", "run")
+WITH_WORKERS = (
+    *WIDE,
+    "--samples",
+    "2000",
+    "--evaluations",
+    "0",
+    "--checkpoints",
+    "0",
+    "--out",
+    "run",
+)
 
 
 def test_a_worker_that_is_killed_costs_no_sample_and_is_noted(tmp_path):
@@ -117,12 +170,15 @@ def test_a_worker_that_is_killed_costs_no_sample_and_is_noted(tmp_path):
     drawn = [index for rank in range(2) for batch in positions(tmp_path, rank) for index in batch]
     assert record.samples == 2000 <= len(drawn) and set(drawn) == set(range(1438))
     assert record.notes == [
-        "rank 1: a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"
+        "rank 1: a data loader worker was killed by SIGKILL; it was restarted and no sample was "
+        "lost"
     ]
 
 
 def test_workers_that_die_again_and_again_end_all_ranks_with_the_reason(tmp_path):
-    with running(Ranks(*WITH_WORKERS, cwd=tmp_path, before=f"{__name__}:lose_all_workers")) as ranks:
+    with running(
+        Ranks(*WITH_WORKERS, cwd=tmp_path, before=f"{__name__}:lose_all_workers")
+    ) as ranks:
         assert ranks.wait() == [1, 2], ranks.output(0) + ranks.output(1)
     for rank in range(2):
         assert "workers failed 3 times in a row;" in ranks.output(rank)
@@ -130,7 +186,9 @@ def test_workers_that_die_again_and_again_end_all_ranks_with_the_reason(tmp_path
 
 
 def test_a_rank_that_never_starts_is_named_after_the_time_out(tmp_path):
-    with running(Ranks(*QUICK, "--out", "run", "--start-timeout-s", "2", cwd=tmp_path, started=[0])) as ranks:
+    with running(
+        Ranks(*QUICK, "--out", "run", "--start-timeout-s", "2", cwd=tmp_path, started=[0])
+    ) as ranks:
         assert ranks.wait() == [1]
         assert re.search(r"nothing from rank 1 after 2(\.\d+)? s", ranks.output(0))
         assert "Traceback" not in ranks.output(0)
@@ -142,7 +200,9 @@ def test_a_rank_that_never_starts_is_named_after_the_time_out(tmp_path):
 
 def test_ranks_started_with_different_settings_all_say_which_and_where(tmp_path):
     own = {2: ("--momentum", "0.8")}
-    with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path, world_size=3, own_options=own)) as ranks:
+    with running(
+        Ranks(*QUICK, "--out", "run", cwd=tmp_path, world_size=3, own_options=own)
+    ) as ranks:
         assert ranks.wait() == [2, 2, 2]
     for rank in range(3):
         assert "ranks disagree on momentum: rank 0 has 0.9, rank 2 has 0.8" in ranks.output(rank)
@@ -219,7 +279,9 @@ def test_a_model_that_differs_between_ranks_is_refused_with_the_rank_and_the_par
     for rank in range(2):
         said = ranks.output(rank)
         assert "ranks disagree on the model: rank 0 has 2,410 elements, rank 1 has 2,485." in said
-        assert "'1.weight' float32 (32, 64) on rank 0, '1.weight' float32 (33, 64) on rank 1" in said
+        assert (
+            "'1.weight' float32 (32, 64) on rank 0, '1.weight' float32 (33, 64) on rank 1" in said
+        )
         assert "Traceback" not in said
 
 
@@ -248,7 +310,8 @@ def test_nan_on_one_rank_is_reported_and_the_run_finishes(models):
 
 
 def test_a_diverged_rank_is_reported_and_the_run_finishes(models):
-    options = (*UNHEALTHY[:3], "20000", *UNHEALTHY[4:], "--fragments", "4")  # enough to know the usual drift first
+    # enough to know the usual drift first
+    options = (*UNHEALTHY[:3], "20000", *UNHEALTHY[4:], "--fragments", "4")
     with running(Ranks(*options, cwd=models, UNHEALTHY="1", FACTOR="10000")) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(models / "run")

@@ -1,4 +1,6 @@
-"""Two hosts as Debian sets them up: the guide's command for them, and what is left when one is lost."""
+"""Two hosts as Debian sets them up: the guide's command for them, and what is left when one is
+lost.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,18 @@ GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "multi-host.md"
 LONG = "--seconds 600 --condition step=100ms --checkpoint-every-s 1 --evaluations 0 --timeout-s 5"
 
 
-def start(both: TwoHosts, out: Path, options: str = "", folder: str = "--out", **environment: str) -> list[Python]:
+def start(
+    both: TwoHosts, out: Path, options: str = "", folder: str = "--out", **environment: str
+) -> list[Python]:
     """Starts the guide's command on both hosts, with one rank on each."""
-    extra = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE  # what is resumed keeps its settings
-    [line] = [line for line in GUIDE.read_text().splitlines() if line.startswith("torchrun --nnodes 2")]
-    line = line.replace("--nproc-per-node 4", "--nproc-per-node 1").replace("--out runs/two-hosts", f"{folder} {out}")
+    # what is resumed keeps its settings
+    extra = [*WIDE, "--workers", "0"] if folder == "--out" else WIDE
+    [line] = [
+        line for line in GUIDE.read_text().splitlines() if line.startswith("torchrun --nnodes 2")
+    ]
+    line = line.replace("--nproc-per-node 4", "--nproc-per-node 1").replace(
+        "--out runs/two-hosts", f"{folder} {out}"
+    )
     _, *arguments = shlex.split(line, comments=True)
     index = arguments.index("--node-rank") + 1
     started = []
@@ -44,7 +53,9 @@ def test_the_guides_command_trains_on_two_hosts_whose_own_names_mean_loopback(tm
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
         # On a busy machine, "auto" may measure a long round trip and choose ZeroMQ.
-        codes = [end.wait(200) for end in start(both, out, "--samples 2000", LASGD_TRANSPORT="gloo")]
+        codes = [
+            end.wait(200) for end in start(both, out, "--samples 2000", LASGD_TRANSPORT="gloo")
+        ]
         assert codes == [0, 0], output(both)
         assert finished(out).world_size == 2
         for host in both.hosts:
@@ -54,11 +65,15 @@ def test_the_guides_command_trains_on_two_hosts_whose_own_names_mean_loopback(tm
 def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):
     with two_hosts(tmp_path) as both:
         disks = [host.folder / "run" for host in both.hosts]
-        _, second = start(both, Path("run"), "--samples 20000 --condition step=20ms --checkpoint-every-s 1")
+        _, second = start(
+            both, Path("run"), "--samples 20000 --condition step=20ms --checkpoint-every-s 1"
+        )
         for disk in disks:
             wait_until(lambda disk=disk: any(disk.glob("checkpoints/*/*.pt")), "a checkpoint", 120)
         second.signal(signal.SIGINT)
-        wait_until(lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120)
+        wait_until(
+            lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120
+        )
         codes = [end.wait(200) for end in start(both, Path("run"), folder="--resume")]
         assert codes == [0, 0], output(both)
         assert finished(disks[0]).resumed_from_samples
@@ -86,16 +101,26 @@ print("averaged by ranks", *averaging.run_state.members)
 def test_own_loops_on_two_hosts_rendezvous_at_a_lighthouse_regardless_of_master_addr(tmp_path):
     with two_hosts(tmp_path) as both:
         first = both.hosts[0]
-        environment = {"LASGD_SECRET": "only for these tests", "LASGD_LIGHTHOUSE": f"{first.address}:29600"}
-        first.start("-m", "lasgd", "lighthouse", "--host", first.address, "--ranks", "2", **environment)
+        environment = {
+            "LASGD_SECRET": "only for these tests",
+            "LASGD_LIGHTHOUSE": f"{first.address}:29600",
+        }
+        first.start(
+            "-m", "lasgd", "lighthouse", "--host", first.address, "--ranks", "2", **environment
+        )
         # MASTER_ADDR is what torchrun tells ranks where each host has a torchrun of its own.
-        loops = [host.start("-c", OWN_LOOP, MASTER_ADDR="localhost", **environment) for host in both.hosts]
+        loops = [
+            host.start("-c", OWN_LOOP, MASTER_ADDR="localhost", **environment)
+            for host in both.hosts
+        ]
         assert [loop.wait(120) for loop in loops] == [0, 0], output(both)
         assert output(both).count("averaged by ranks 0 1") == 2, output(both)
 
 
 @pytest.mark.parametrize("lost", ["torchrun", "link"])
-def test_nothing_stays_behind_when_the_first_torchrun_is_killed_or_the_link_is_cut_for_good(tmp_path, lost):
+def test_nothing_stays_behind_when_the_first_torchrun_is_killed_or_the_link_is_cut_for_good(
+    tmp_path, lost
+):
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
         first, _ = start(both, out, LONG)
@@ -105,7 +130,9 @@ def test_nothing_stays_behind_when_the_first_torchrun_is_killed_or_the_link_is_c
         else:
             both.cut()
         # Some twenty seconds on a quiet machine; the run would last for ten minutes.
-        wait_until(lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120)
+        wait_until(
+            lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120
+        )
         message = "was killed; all ranks end" if lost == "torchrun" else "silent: rank 1"
         assert message in output(both).lower()  # a sentence may begin with it
     assert read_run(out).status == ("interrupted" if lost == "torchrun" else "failed")

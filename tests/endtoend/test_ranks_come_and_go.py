@@ -36,7 +36,9 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
 
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    model = torch.nn.Sequential(
+        torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1)
+    )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     averaging = lasgd.attach(
         model,
@@ -56,7 +58,9 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
         optimizer.step()
         optimizer.zero_grad()
         time.sleep(STEP_S)
-        note.with_suffix(".now").write_text(json.dumps([averaging.run_state.round, *averaging.run_state.members]))
+        note.with_suffix(".now").write_text(
+            json.dumps([averaging.run_state.round, *averaging.run_state.members])
+        )
         if Path(folder, "enough").exists():
             break
     averaging.wait_end()
@@ -75,7 +79,9 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
 def connect_and_die(environment: dict[str, str]) -> None:
     """An initial member that is lost while the others still compare their settings."""
     os.environ.update(environment)
-    lasgd.connect(lasgd.AveragingConfig(lighthouse=environment["LASGD_LIGHTHOUSE"], start_timeout_s=LATEST_S))
+    lasgd.connect(
+        lasgd.AveragingConfig(lighthouse=environment["LASGD_LIGHTHOUSE"], start_timeout_s=LATEST_S)
+    )
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -86,7 +92,9 @@ class Run:
         """`lost`: further initial members, which die at once."""
         self.folder, self.record = folder, folder / "run"
         self.secret = Secret.generate()
-        self.server = StoreServer("127.0.0.1", 0, self.secret, [MembershipService(initial_size + lost, is_new=True)])
+        self.server = StoreServer(
+            "127.0.0.1", 0, self.secret, [MembershipService(initial_size + lost, is_new=True)]
+        )
         self.processes = {}
         for rank in range(initial_size):
             self.start(str(rank), rank)
@@ -97,7 +105,10 @@ class Run:
         self.begin(name, train, str(self.folder), name, self.environment(rank))
 
     def environment(self, rank: int | None) -> dict[str, str]:
-        own = {"LASGD_LIGHTHOUSE": self.server.address, "LASGD_RANK": "" if rank is None else str(rank)}
+        own = {
+            "LASGD_LIGHTHOUSE": self.server.address,
+            "LASGD_RANK": "" if rank is None else str(rank),
+        }
         return self.secret.environment() | own
 
     def begin(self, name: str, target: Callable[..., None], *arguments: object) -> None:
@@ -179,15 +190,24 @@ def test_ranks_that_die_stall_leave_and_join_cost_the_others_nothing(run):
 
     ends = run.end("1", "2", "joiner")
     assert {end["end"] for end in ends} == {"LEFT"}
-    assert len({end["model"] for end in ends}) == 1, "all who are there at the end have the same model, bit for bit"
+    assert len({end["model"] for end in ends}) == 1, (
+        "all who are there at the end have the same model, bit for bit"
+    )
     assert len({end["samples"] for end in ends}) == 1
     assert [end["has_joined"] for end in ends] == [False, False, True]
     assert ends[2]["rank"] == 4, "a joining rank never takes the rank of one that was lost"
 
     record = read_run(run.record)
-    assert (record.status, record.replicas_identical, record.samples) == ("finished", True, ends[0]["samples"])
-    assert [rank.rank for rank in record.ranks] == [0, 1, 2, 3, 4], "what lost ranks had done is known"
-    assert sum(record.counted.values()) >= record.samples  # a repeated sample counts once in the latter
+    assert (record.status, record.replicas_identical, record.samples) == (
+        "finished",
+        True,
+        ends[0]["samples"],
+    )
+    assert [rank.rank for rank in record.ranks] == [0, 1, 2, 3, 4], (
+        "what lost ranks had done is known"
+    )
+    # a repeated sample counts once in the latter
+    assert sum(record.counted.values()) >= record.samples
     assert (run.record / "model.safetensors").exists()
     samples = [line["samples"] for line in read_progress(run.record)]
     assert samples[0] <= by_rank_0 < samples[-1], "rank 1 continued where rank 0 ended"

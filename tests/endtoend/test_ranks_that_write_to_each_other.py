@@ -1,4 +1,6 @@
-"""Gossip and servers in real processes, over real sockets: to the end, killed, interrupted, resumed."""
+"""Gossip and servers in real processes, over real sockets: to the end, killed, interrupted,
+resumed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,17 @@ RESUMED = ("ad_psgd", "d_psgd", "parameter_server")
 """Those whose run is interrupted before it ends."""
 QUICK = (*WIDE, "--samples", "1500", "--batch-size", "16", "--checkpoints", "0", "--workers", "0")
 QUICK += ("--evaluations", "3")
-SLOW = (*WIDE, "--samples", "8000", "--batch-size", "64", "--checkpoints", "20", "--condition", "step=40ms")
+SLOW = (
+    *WIDE,
+    "--samples",
+    "8000",
+    "--batch-size",
+    "64",
+    "--checkpoints",
+    "20",
+    "--condition",
+    "step=40ms",
+)
 SLOW += ("--evaluations", "3", "--workers", "0")
 
 
@@ -33,14 +45,17 @@ def assert_complete(out: Path) -> RunRecord:
     assert len(metrics) >= 2 and all("consensus" in line for line in metrics[:-1])
     for rank in record.ranks:
         assert rank.rounds >= 1
-        assert rank.bytes_sent > BYTES * (1 / 200 if record.algorithm == "sparseloco" else 1)  # one message at least
+        # one message at least
+        assert rank.bytes_sent > BYTES * (1 / 200 if record.algorithm == "sparseloco" else 1)
     assert not (out / "replicas").exists()
     return record
 
 
 @pytest.mark.parametrize("algorithm", sorted(WRITING - set(RESUMED)))
 def test_a_run_ends_with_equal_replicas_evaluations_and_counted_bytes(tmp_path, algorithm):
-    with running(Ranks("--algorithm", algorithm, *QUICK, "--out", "run", cwd=tmp_path, world_size=3)) as ranks:
+    with running(
+        Ranks("--algorithm", algorithm, *QUICK, "--out", "run", cwd=tmp_path, world_size=3)
+    ) as ranks:
         assert ranks.wait() == [0, 0, 0], ranks.output(0) + ranks.output(1)
     assert_complete(tmp_path / "run")
 
@@ -58,7 +73,9 @@ def test_on_a_link_in_user_space_a_message_takes_its_time(tmp_path):
 
 @pytest.mark.parametrize("algorithm", ["ad_psgd", "parameter_server"])
 def test_a_rank_that_is_killed_ends_the_others_with_its_name(tmp_path, algorithm):
-    with running(Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)) as ranks:
+    with running(
+        Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)
+    ) as ranks:
         wait_checkpoint(tmp_path / "run", 3, 2)
         ranks.signal(2, signal.SIGKILL)
         killed_s = time.monotonic()
@@ -71,7 +88,9 @@ def test_a_rank_that_is_killed_ends_the_others_with_its_name(tmp_path, algorithm
 @pytest.mark.parametrize("algorithm", RESUMED)
 def test_an_interrupted_run_goes_on_to_its_end(tmp_path, algorithm):
     out = tmp_path / "run"
-    with running(Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)) as ranks:
+    with running(
+        Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)
+    ) as ranks:
         wait_checkpoint(out, 3, 2)
         ranks.signal(1, signal.SIGINT)
         assert ranks.wait() == [130] * 3, ranks.output(0) + ranks.output(1)
@@ -83,11 +102,24 @@ def test_an_interrupted_run_goes_on_to_its_end(tmp_path, algorithm):
 
 
 def test_a_budget_in_seconds_ends_the_run_when_they_are_over(tmp_path):
-    options = ("--algorithm", "lasgd", *WIDE, "--seconds", "3", "--batch-size", "16", "--workers", "0")
+    options = (
+        "--algorithm",
+        "lasgd",
+        *WIDE,
+        "--seconds",
+        "3",
+        "--batch-size",
+        "16",
+        "--workers",
+        "0",
+    )
     with running(
-        Ranks(*options, "--condition", "step=50ms", "--evaluations", "3", "--out", "run", cwd=tmp_path)
+        Ranks(
+            *options, "--condition", "step=50ms", "--evaluations", "3", "--out", "run", cwd=tmp_path
+        )
     ) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
-    assert 3.0 <= record.wall_s < 60.0  # the round that finds them over is the last, however busy the machine is
+    # the round that finds them over is the last, however busy the machine is
+    assert 3.0 <= record.wall_s < 60.0
     assert json.loads((tmp_path / "run" / "run.json").read_text())["settings"]["seconds"] == 3.0

@@ -28,14 +28,27 @@ from wide_model import WIDE
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 BATCH, IMAGES = 64, 1438
-# Steps of 40 ms, so that a test has the time to kill; checkpoints every 500 samples, some 4 steps of two ranks.
-SLOW = (*WIDE, "--samples", "10000", "--lr", "0.1", "--checkpoints", "20", "--condition", "step=40ms")
+# Steps of 40 ms, so that a test has the time to kill; checkpoints every 500 samples, some 4 steps
+# of two ranks.
+SLOW = (
+    *WIDE,
+    "--samples",
+    "10000",
+    "--lr",
+    "0.1",
+    "--checkpoints",
+    "20",
+    "--condition",
+    "step=40ms",
+)
 SLOW += ("--evaluations", "4", "--batch-size", str(BATCH))
 WITHOUT_WORKERS = (*SLOW, "--workers", "0")
 
 
 def load_shard(out, number: int, rank: int) -> dict:
-    return torch.load(out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt", weights_only=True)
+    return torch.load(
+        out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt", weights_only=True
+    )
 
 
 def record_positions_and_initial_state(rank: int) -> None:
@@ -65,15 +78,21 @@ def equal_states(left, right) -> bool:
     if isinstance(left, torch.Tensor):
         return torch.equal(left, right)
     if isinstance(left, dict):
-        return left.keys() == right.keys() and all(equal_states(left[key], right[key]) for key in left)
+        return left.keys() == right.keys() and all(
+            equal_states(left[key], right[key]) for key in left
+        )
     if isinstance(left, list | tuple):
         return len(left) == len(right) and all(map(equal_states, left, right))
     return left == right
 
 
-def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_newest_common_checkpoint(tmp_path):
+def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_newest_common_checkpoint(
+    tmp_path,
+):
     out = tmp_path / "run"
-    with running(Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)) as ranks:
+    with running(
+        Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)
+    ) as ranks:
         wait_checkpoint(out, 2, 8)
         ranks.kill()
     # Both ranks were killed before they had written their newest shards.
@@ -87,7 +106,8 @@ def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_ne
     shards = [load_shard(out, number, rank) for rank in range(2)]
     before = []
     for rank in range(2):
-        # With one fragment and fp32 a step boundary leaves nothing in the residual: put something there.
+        # With one fragment and fp32 a step boundary leaves nothing in the residual: put something
+        # there.
         shards[rank]["averaging"]["residual"] += 1e-4 * (1 - 2 * rank)
         torch.save(shards[rank], out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt")
         before += chain(*positions(tmp_path, rank)[: shards[rank]["averaging"]["local_steps"]])
@@ -106,10 +126,15 @@ def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_ne
         for key in ("residual", "local_steps", "samples"):
             assert equal_states(start["averaging"][key], stored["averaging"][key])
         assert equal_states(start["rng"], stored["rng"]["cpu"]["torch"])
-    # ... and the two attempts together see every image once per epoch, the last of which is cut short.
-    seen = Counter(before + [index for rank in range(2) for batch in positions(tmp_path, rank) for index in batch])
+    # ... and the two attempts together see every image once per epoch, the last of which is cut
+    # short.
+    seen = Counter(
+        before
+        + [index for rank in range(2) for batch in positions(tmp_path, rank) for index in batch]
+    )
     assert len(seen) == IMAGES and min(seen.values()) == 10_000 // IMAGES
-    # After a late round samples can be repeated, and count once. A run that starts again would repeat all of `before`.
+    # After a late round samples can be repeated, and count once. A run that starts again would
+    # repeat all of `before`.
     assert record.samples == 10_000 <= seen.total() < 10_000 + len(before)
     assert len(set(before)) <= record.resumed_from_samples <= len(before)
     assert not unfinished.exists()
@@ -125,12 +150,16 @@ def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_ne
 @pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for processes in /proc")
 def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
     out = tmp_path / "run"
-    with running(Command("--ranks", "2", *WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as command:
+    with running(
+        Command("--ranks", "2", *WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)
+    ) as command:
         number = wait_checkpoint(out, 2, 3)
         command.signal(signal.SIGKILL)
         command.wait_gone()
     assert not (out / "run.json").exists()
-    with running(Command("--ranks", "2", *WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as command:
+    with running(
+        Command("--ranks", "2", *WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)
+    ) as command:
         assert command.wait() == 2
         assert command.err.startswith("lasgd: --out: run is not empty.")
         assert "continue its run with lasgd train --resume run" in command.err
@@ -167,18 +196,27 @@ def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
     first = max(complete_checkpoint_numbers(out, 2))
 
     before = f"{__name__}:{record_positions.__name__}"
-    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=before)) as ranks:
+    with running(
+        Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=before)
+    ) as ranks:
         wait_checkpoint(out, 4, first + 4)
-        wait_until(lambda: not complete_checkpoint_numbers(out, 2), "the four have removed the shards of the two")
+        wait_until(
+            lambda: not complete_checkpoint_numbers(out, 2),
+            "the four have removed the shards of the two",
+        )
         ranks.kill()
     assert len({tuple(positions(tmp_path, rank)[0]) for rank in range(4)}) == 4
     second = max(complete_checkpoint_numbers(out, 4))
-    samples = [torch.load(path, weights_only=True)["averaging"]["samples"] for path in shard_paths(out, second, 4)]
+    samples = [
+        torch.load(path, weights_only=True)["averaging"]["samples"]
+        for path in shard_paths(out, second, 4)
+    ]
 
     with running(Command("--resume", "run", *WIDE, "--ranks", "1", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(out)
-    assert sum(samples) / 2 < record.resumed_from_samples <= sum(samples)  # a repeated sample counts once
+    # a repeated sample counts once
+    assert sum(samples) / 2 < record.resumed_from_samples <= sum(samples)
     assert record.world_size == len(record.ranks) == 1
     assert record.ranks[0].samples >= 10_000
     assert f"checkpoint {second} was saved by 4 ranks" in " ".join(record.notes)
@@ -187,7 +225,10 @@ def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
 
 
 def shard_paths(out, number: int, ranks: int) -> list:
-    return [out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-{ranks}.pt" for rank in range(ranks)]
+    return [
+        out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-{ranks}.pt"
+        for rank in range(ranks)
+    ]
 
 
 def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
@@ -217,12 +258,17 @@ def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_
     assert all(note.startswith(large) for note in refused), record.notes
     assert any(note.startswith(large[0]) for note in refused), record.notes
     others = set(record.notes) - set(refused)  # where the tests' own disk is slow
-    assert all("the disk was busy" in note or "the disk is still busy" in note for note in others), record.notes
+    assert all(
+        "the disk was busy" in note or "the disk is still busy" in note for note in others
+    ), record.notes
     assert "rank 1: run/checkpoints/" in ranks.output(1)  # at once, in its own log
     assert "could not be written: File too large" in ranks.output(0)  # and in the summary
     numbers = complete_checkpoint_numbers(out, 2)
     assert numbers
-    assert all(load_shard(out, numbers[-1], rank)["averaging"]["checkpoint"] == numbers[-1] for rank in range(2))
+    assert all(
+        load_shard(out, numbers[-1], rank)["averaging"]["checkpoint"] == numbers[-1]
+        for rank in range(2)
+    )
     assert not list(out.rglob("*.tmp"))
 
 
@@ -233,8 +279,14 @@ def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
         ranks.kill()
     before = set(out.rglob("*"))
     for options, expected in (
-        (("--resume", "run", "--model", "resnet20"), f"--model: resnet20 differs from the resumed run's {WIDE[1]}."),
-        (("--resume", "run", "--momentum", "0.5"), "--momentum: 0.5 differs from the resumed run's 0.9."),
+        (
+            ("--resume", "run", "--model", "resnet20"),
+            f"--model: resnet20 differs from the resumed run's {WIDE[1]}.",
+        ),
+        (
+            ("--resume", "run", "--momentum", "0.5"),
+            "--momentum: 0.5 differs from the resumed run's 0.9.",
+        ),
     ):
         with running(Ranks(*options, cwd=tmp_path, started=[0])) as ranks:
             assert ranks.wait() == [2]

@@ -49,7 +49,18 @@ RANK_KEYS = {
 
 
 def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says(tmp_path):
-    options = ("--ranks", "2", "--model", "cnn4", "--samples", "3000", "--evaluations", "4", "--checkpoints", "3")
+    options = (
+        "--ranks",
+        "2",
+        "--model",
+        "cnn4",
+        "--samples",
+        "3000",
+        "--evaluations",
+        "4",
+        "--checkpoints",
+        "3",
+    )
     options += ("--batch-size", "32")
     with running(Command(*options, "--out", "run", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
@@ -73,15 +84,20 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     assert sum(rank.samples for rank in record.ranks) >= record.samples
     assert all(rank.bytes_sent > 0 and rank.rounds > 0 for rank in record.ranks)
     assert all(0 <= rank.waited_s <= record.wall_s for rank in record.ranks)
-    assert all("the disk was busy" in note or "the disk is still busy" in note for note in record.notes), record.notes
+    assert all(
+        "the disk was busy" in note or "the disk is still busy" in note for note in record.notes
+    ), record.notes
 
     assert json.loads((out / "settings.json").read_text())["samples"] == 3000
     metrics = read_metrics(out / "metrics.jsonl")
     names = ["loss", "samples", "top1", "wall_s"]
-    assert [sorted(line) for line in metrics] == [["consensus", *names]] * (len(metrics) - 1) + [names]
+    assert [sorted(line) for line in metrics] == [["consensus", *names]] * (len(metrics) - 1) + [
+        names
+    ]
     assert [line["samples"] for line in metrics] == sorted(line["samples"] for line in metrics)
     assert metrics[-1]["samples"] == record.samples
-    assert metrics[-1]["wall_s"] > record.wall_s  # which ends before the last exact average is there
+    # which ends before the last exact average is there
+    assert metrics[-1]["wall_s"] > record.wall_s
     events = json.loads(gzip.decompress((out / "timeline.json.gz").read_bytes()))["traceEvents"]
     assert {(event["pid"], event["name"]) for event in events if event["ph"] == "X"} >= {
         (rank, kind) for rank in (0, 1) for kind in ("compute", "round")
@@ -95,13 +111,18 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     [final], _ = evaluate([model], data, torch.device("cpu"), workers=0)
     assert record.final is not None
     assert final.top1 == record.final.top1 == metrics[-1]["top1"]
-    assert final.loss == pytest.approx(record.final.loss, rel=1e-4)  # another number of threads, another order of sums
+    # another number of threads, another order of sums
+    assert final.loss == pytest.approx(record.final.loss, rel=1e-4)
     loaded, transform = load_classifier(out)
-    assert evaluate([loaded], open_validation("digits", loaded.classes, transform), "cpu", workers=0)[0] == [final]
+    assert evaluate(
+        [loaded], open_validation("digits", loaded.classes, transform), "cpu", workers=0
+    )[0] == [final]
 
     # What a log shows: few lines, no colours, the results at the end.
     lines = command.out.splitlines()
-    assert lines[0] == "training cnn4 on digits with lasgd: 2 ranks, condition fast; results go to run"
+    assert (
+        lines[0] == "training cnn4 on digits with lasgd: 2 ranks, condition fast; results go to run"
+    )
     assert sum("evaluating" in line for line in lines) == 1
     assert lines[-1] == "results: run"
     assert "\x1b" not in command.out
@@ -127,10 +148,22 @@ class Net(nn.Sequential):
 @pytest.mark.slow
 def test_ctrl_c_during_the_evaluations_loses_neither_the_model_nor_the_record_of_the_run(tmp_path):
     (tmp_path / "slow_eval.py").write_text(SLOW_EVAL)
-    options = ("--model", "slow_eval:Net", "--samples", "6000", "--workers", "0", "--condition", "step=5ms")
+    options = (
+        "--model",
+        "slow_eval:Net",
+        "--samples",
+        "6000",
+        "--workers",
+        "0",
+        "--condition",
+        "step=5ms",
+    )
     with running(Ranks(*options, "--out", "run", cwd=tmp_path)) as ranks:
         metrics = tmp_path / "run" / "metrics.jsonl"
-        wait_until(lambda: metrics.exists() and metrics.read_text().count("\n") >= 1, "the first evaluation")
+        wait_until(
+            lambda: metrics.exists() and metrics.read_text().count("\n") >= 1,
+            "the first evaluation",
+        )
         ranks.signal(0, signal.SIGINT)
         assert ranks.wait() == [130, 0], ranks.output(0)
         assert "Traceback" not in ranks.output(0)

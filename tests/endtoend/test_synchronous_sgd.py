@@ -1,4 +1,6 @@
-"""`lasgd train --algorithm sync_sgd`: torch's DistributedDataParallel, how it waits, and how it ends."""
+"""`lasgd train --algorithm sync_sgd`: torch's DistributedDataParallel, how it waits, and how it
+ends.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,17 @@ OPTIONS = ("--algorithm", "sync_sgd", "--workers", "0", "--out", "run")
 def test_it_ends_with_identical_replicas_and_has_waited_for_a_slow_link(tmp_path):
     condition = ("--condition", "link=200mbit+step=30ms", *WIDE, "--batch-size", "16")
     with running(
-        Ranks(*OPTIONS, *condition, "--samples", "960", "--evaluations", "2", "--checkpoints", "0", cwd=tmp_path)
+        Ranks(
+            *OPTIONS,
+            *condition,
+            "--samples",
+            "960",
+            "--evaluations",
+            "2",
+            "--checkpoints",
+            "0",
+            cwd=tmp_path,
+        )
     ) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "run")
@@ -35,10 +47,14 @@ def test_it_ends_with_identical_replicas_and_has_waited_for_a_slow_link(tmp_path
         # Overlap saves no more than the computing is long, and that is longer on a busy machine.
         assert max(0.0, 31 * ring_s - rank.compute_s) < rank.waited_s < record.wall_s
         header_bytes = 8 * 2 * HEADER_COLUMNS
-        assert rank.bytes_sent == 31 * (ring_bytes_sent(BYTES, 2) + ring_bytes_sent(header_bytes, 2))
+        assert rank.bytes_sent == 31 * (
+            ring_bytes_sent(BYTES, 2) + ring_bytes_sent(header_bytes, 2)
+        )
     assert len((tmp_path / "run" / "metrics.jsonl").read_text().splitlines()) == 2
     trace = json.loads(gzip.decompress((tmp_path / "run" / "timeline.json.gz").read_bytes()))
-    kinds = [event["name"] for event in trace["traceEvents"] if event["ph"] == "X" and event["pid"] == 0]
+    kinds = [
+        event["name"] for event in trace["traceEvents"] if event["ph"] == "X" and event["pid"] == 0
+    ]
     assert kinds.count("compute") == 31
     assert {"wait", "update", "round"} < set(kinds)
 
@@ -53,7 +69,9 @@ def test_a_rank_that_is_killed_is_named_within_the_time_out(tmp_path):
         killed_s = time.monotonic()
         assert ranks.wait() == [1, -signal.SIGKILL]
         assert time.monotonic() - killed_s < 60
-    assert re.search(r"rank 0 of 2: round \d+: .* silent: rank 1\.", ranks.output(0)), ranks.output(0)
+    assert re.search(r"rank 0 of 2: round \d+: .* silent: rank 1\.", ranks.output(0)), ranks.output(
+        0
+    )
     assert "Traceback" not in ranks.output(0)
 
 
@@ -95,7 +113,16 @@ class Sick(nn.Sequential):
 
 def test_nan_on_one_rank_spreads_with_the_mean_and_ends_the_run_on_all(tmp_path):
     (tmp_path / "my_sick_model.py").write_text(UNHEALTHY)
-    options = ("--model", "my_sick_model:Sick", "--samples", "6000", "--evaluations", "0", "--checkpoints", "0")
+    options = (
+        "--model",
+        "my_sick_model:Sick",
+        "--samples",
+        "6000",
+        "--evaluations",
+        "0",
+        "--checkpoints",
+        "0",
+    )
     with running(Ranks(*OPTIONS, *options, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [1, 1]
     for rank in range(2):
@@ -105,7 +132,18 @@ def test_nan_on_one_rank_spreads_with_the_mean_and_ends_the_run_on_all(tmp_path)
 
 
 def test_buffers_end_as_rank_0_has_them(tmp_path):
-    options = ("--norm", "batch", "--samples", "640", "--batch-size", "32", "--checkpoints", "0", "--evaluations", "0")
+    options = (
+        "--norm",
+        "batch",
+        "--samples",
+        "640",
+        "--batch-size",
+        "32",
+        "--checkpoints",
+        "0",
+        "--evaluations",
+        "0",
+    )
     with running(Ranks(*OPTIONS, *options, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     finished(tmp_path / "run")

@@ -55,14 +55,23 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
         wait_checkpoint(out, 2, 2)
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
-    with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, LASGD_LIGHTHOUSE="ignored:1")) as ranks:
+    with running(
+        Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, LASGD_LIGHTHOUSE="ignored:1")
+    ) as ranks:
         assert ranks.wait() == [0] * 4, ranks.output(0) + ranks.output(3)
     run = finished(out)
     assert run.settings["nodes"] == 2
     assert run.resumed_from_samples and 0 < run.resumed_from_samples < SAMPLES
     assert [rank.rank for rank in run.ranks] == [0, 1, 2, 3]
-    assert SAMPLES <= run.samples == sum(run.counted.values()) <= sum(rank.samples for rank in run.ranks)
-    assert run.ranks[0].local_steps == run.ranks[1].local_steps, "the ranks of a node take the same steps"
+    assert (
+        SAMPLES
+        <= run.samples
+        == sum(run.counted.values())
+        <= sum(rank.samples for rank in run.ranks)
+    )
+    assert run.ranks[0].local_steps == run.ranks[1].local_steps, (
+        "the ranks of a node take the same steps"
+    )
     assert len(read_metrics(out / "metrics.jsonl")) >= 3
     assert run.final is not None and run.final.top1 > 0.5, "such runs end at 0.84 to 0.88"
 
@@ -75,8 +84,20 @@ def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
         tables = [line["ranks"] for line in read_progress(out) if "ranks" in line]
         return any(table["rank"] == [2, 4] and table["local_steps"][1] for table in tables)
 
-    options = ("--ranks", "4", "--nodes", "2", "--elastic", "--faults", "kill=1@round10", "--condition", "step=20ms")
-    with running(Command(*options, *WIDE, "--seconds", "1000", "--out", "run", cwd=tmp_path)) as command:
+    options = (
+        "--ranks",
+        "4",
+        "--nodes",
+        "2",
+        "--elastic",
+        "--faults",
+        "kill=1@round10",
+        "--condition",
+        "step=20ms",
+    )
+    with running(
+        Command(*options, *WIDE, "--seconds", "1000", "--out", "run", cwd=tmp_path)
+    ) as command:
         wait_until(replacement_trains, "rank 4 trains", 150)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err

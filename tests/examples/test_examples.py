@@ -1,4 +1,6 @@
-"""Each example trains on two ranks, and differs little from the script for one process that trains alike."""
+"""Each example trains on two ranks, and differs little from the script for one process that trains
+alike.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,25 @@ from training_runs import Command, running
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 KEEP_MODEL = str(Path(__file__).with_name("keep_model.py"))
 MAX_CHANGED_LINES = {"gpt": 4, "imagenet": 10}  # its sampler takes two lines
-TINY_GPT = ("--steps", "30", "--batch-size", "4", "--context", "16", "--width", "16", "--layers", "1")
+TINY_GPT = (
+    "--steps",
+    "30",
+    "--batch-size",
+    "4",
+    "--context",
+    "16",
+    "--width",
+    "16",
+    "--layers",
+    "1",
+)
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in EXAMPLES.glob("plain/*.py")))
 def test_an_example_differs_from_its_plain_script_in_few_lines(name):
-    assert 0 < len(changed_lines(name)) <= MAX_CHANGED_LINES.get(name, 8), "\n".join(changed_lines(name))
+    assert 0 < len(changed_lines(name)) <= MAX_CHANGED_LINES.get(name, 8), "\n".join(
+        changed_lines(name)
+    )
 
 
 def test_lines_that_are_no_code_do_not_count(tmp_path, monkeypatch):
@@ -58,7 +73,9 @@ def images(tmp_path):
             folder = tmp_path / "images" / split / label
             folder.mkdir(parents=True)
             for seed in range(count):
-                pixels = np.random.default_rng(seed).integers(minimum, minimum + 128, (40, 48, 3), dtype=np.uint8)
+                pixels = np.random.default_rng(seed).integers(
+                    minimum, minimum + 128, (40, 48, 3), dtype=np.uint8
+                )
                 Image.fromarray(pixels).save(folder / f"{seed}.png")
     small = ("--size", "32", "--width", "8", "--batch-size", "4", "--workers", "1", "--warmup", "1")
     return (str(tmp_path / "images"), *small)
@@ -87,7 +104,9 @@ def test_the_gpt_ends_with_one_model(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_images_end_with_one_model(tmp_path, images):
-    output = run_script(*TORCHRUN, str(EXAMPLES / "imagenet.py"), *images, "--epochs", "2", cwd=tmp_path)
+    output = run_script(
+        *TORCHRUN, str(EXAMPLES / "imagenet.py"), *images, "--epochs", "2", cwd=tmp_path
+    )
     assert output.count("epoch 2: ") == 2
     assert_equal(*saved(tmp_path, "imagenet-{}-2.pt"))
 
@@ -95,7 +114,16 @@ def test_images_end_with_one_model(tmp_path, images):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_two_nodes_end_with_one_model(tmp_path):
-    four = (*TORCHRUN[:-1], "4", KEEP_MODEL, str(EXAMPLES / "nodes.py"), "--per-node", "2", "--epochs", "2")
+    four = (
+        *TORCHRUN[:-1],
+        "4",
+        KEEP_MODEL,
+        str(EXAMPLES / "nodes.py"),
+        "--per-node",
+        "2",
+        "--epochs",
+        "2",
+    )
     assert run_script(*four, cwd=tmp_path).count("epoch 2: ") == 1
     models = [torch.load(tmp_path / f"kept-{rank}.pt")["model"] for rank in range(4)]
     for other in models[1:]:
@@ -118,6 +146,10 @@ def test_a_sharded_model_is_saved_and_resumed(tmp_path):
 def test_the_plain_scripts_train_in_one_process(tmp_path, images):
     plain = EXAMPLES / "plain"
     assert "epoch 1: " in run_script(str(plain / "digits.py"), "--epochs", "1", cwd=tmp_path)
-    assert "epoch 2: " in run_script(str(plain / "digits.py"), "--epochs", "2", "--resume", "1", cwd=tmp_path)
+    assert "epoch 2: " in run_script(
+        str(plain / "digits.py"), "--epochs", "2", "--resume", "1", cwd=tmp_path
+    )
     assert "at the end: " in run_script(str(plain / "gpt.py"), *TINY_GPT, cwd=tmp_path)
-    assert "epoch 1: " in run_script(str(plain / "imagenet.py"), *images, "--epochs", "1", cwd=tmp_path)
+    assert "epoch 1: " in run_script(
+        str(plain / "imagenet.py"), *images, "--epochs", "1", cwd=tmp_path
+    )

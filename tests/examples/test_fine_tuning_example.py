@@ -23,17 +23,25 @@ def test_lora_lowers_the_loss_of_the_pretrained_model_and_all_ranks_save_the_sam
     from huggingface_hub import snapshot_download
 
     try:
-        model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"], etag_timeout=10)
+        model = snapshot_download(
+            MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"], etag_timeout=10
+        )
     except Exception as error:  # the client raises its own errors and those of its HTTP library
         pytest.skip(f"{MODEL} cannot be downloaded: {error}")
     options = ("--model", model, "--steps", "3", "--batch-size", "1")
     launcher = ("run", "--ranks", "2", "--host", "127.0.0.1", "--port", "0", str(EXAMPLE))
     command = Command(
-        *launcher, *options, command=("-m", "lasgd"), cwd=tmp_path, XDG_CACHE_HOME=str(tmp_path / "cache")
+        *launcher,
+        *options,
+        command=("-m", "lasgd"),
+        cwd=tmp_path,
+        XDG_CACHE_HOME=str(tmp_path / "cache"),
     )
     with running(command) as example:
         assert example.wait(500) == 0, example.err
-    history = json.loads((tmp_path / "smollm-lora/checkpoint-3/trainer_state.json").read_text())["log_history"]
+    history = json.loads((tmp_path / "smollm-lora/checkpoint-3/trainer_state.json").read_text())[
+        "log_history"
+    ]
     before, after = (line["eval_loss"] for line in history if "eval_loss" in line)
     assert after < before < 5  # a model with random weights has a loss of 10.8
     folders = (tmp_path, tmp_path / "lasgd-ranks" / "1")

@@ -1,4 +1,6 @@
-"""The files that start a run on a cluster: what they start is understood, and they fit the schemas they are for."""
+"""The files that start a run on a cluster: what they start is understood, and they fit the schemas
+they are for.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,11 @@ def check_torchrun(arguments: list[str]) -> None:
     from torch.distributed.run import parse_args
 
     parsed = parse_args(arguments)
-    assert parsed.module and parsed.training_script == "lasgd" and "--out" in parsed.training_script_args
+    assert (
+        parsed.module
+        and parsed.training_script == "lasgd"
+        and "--out" in parsed.training_script_args
+    )
     app.parse_args(parsed.training_script_args, exit_on_error=False, print_error=False)
 
 
@@ -60,7 +66,18 @@ def test_skypilot_starts_a_command_that_is_understood():
 @pytest.mark.processes
 def test_submitit_starts_two_ranks_on_this_machine(tmp_path):
     command = [str(LAUNCH / "slurm.py"), "--local", "--gpus", "2", "--"]
-    options = ["--model", "cnn4", "--samples", "640", "--workers", "0", "--device", "cpu", "--out", "run"]
+    options = [
+        "--model",
+        "cnn4",
+        "--samples",
+        "640",
+        "--workers",
+        "0",
+        "--device",
+        "cpu",
+        "--out",
+        "run",
+    ]
     with running(Command(*options, command=command, cwd=tmp_path)) as job:
         assert job.wait() == 0, job.out + job.err
         assert "replicas identical  yes" in job.out

@@ -1,4 +1,6 @@
-"""Runs a training function on two workers of a local Ray cluster: python ray_driver.py FUNCTION FOLDER."""
+"""Runs a training function on two workers of a local Ray cluster: python ray_driver.py FUNCTION
+FOLDER.
+"""
 
 import json
 import os
@@ -34,13 +36,18 @@ def step(model, optimizer):
 
 
 def killed_twice():
-    """Worker 0 dies early. Its replacement joins, finishes and dies too, so that the next one comes after the end."""
+    """Worker 0 dies early.
+
+    Its replacement joins, finishes and dies too, so that the next one comes after the end.
+    """
     worker = ray.train.get_context().get_world_rank()
     with open(FOLDER / "starts.txt", "a") as file:
         print(worker, file=file)
     model, optimizer = create_model()
     members = []
-    with lasgd.attach(model, optimizer, samples=10**9, batch_size=1, run=FOLDER / "run") as averaging:
+    with lasgd.attach(
+        model, optimizer, samples=10**9, batch_size=1, run=FOLDER / "run"
+    ) as averaging:
         while not averaging.finished:
             step(model, optimizer)
             members.append(averaging.world_size)
@@ -48,7 +55,9 @@ def killed_twice():
                 averaging.stop(final_average=True)
             elif averaging.rank == 0 and len(members) >= 10 and averaging.stats().rounds >= 3:
                 os.kill(os.getpid(), signal.SIGKILL)
-    (FOLDER / f"worker{worker}.json").write_text(json.dumps({"weight": model.weight.tolist(), "members": members}))
+    (FOLDER / f"worker{worker}.json").write_text(
+        json.dumps({"weight": model.weight.tolist(), "members": members})
+    )
     if worker == 0:
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -100,6 +109,8 @@ if __name__ == "__main__":
         run_config=ray.train.RunConfig(storage_path=str(FOLDER), failure_config=failure_config),
     ).fit()
     assert "RAY_TRAIN_COLLECTIVE_TIMEOUT_S" not in os.environ
-    checkpoints = [[metrics["epoch"], checkpoint.path] for checkpoint, metrics in result.best_checkpoints or []]
+    checkpoints = [
+        [metrics["epoch"], checkpoint.path] for checkpoint, metrics in result.best_checkpoints or []
+    ]
     (FOLDER / "checkpoints.json").write_text(json.dumps(checkpoints))
     ray.shutdown()

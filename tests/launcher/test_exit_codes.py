@@ -1,4 +1,6 @@
-"""Two real `lasgd run` commands, whose exit codes and files must tell what has happened to the model."""
+"""Two real `lasgd run` commands, whose exit codes and files must tell what has happened to the
+model.
+"""
 
 from __future__ import annotations
 
@@ -50,18 +52,28 @@ IS_RANK_0_LOST = "0 not in averaging.run_state.members"
 def run(tmp_path):
     """Returns a function that runs rank 0 and rank 1 on a machine each, and returns both commands."""
     (tmp_path / "train.py").write_text(SCRIPT)
-    defaults = {"FAILS": "", "IS_KILLED": "", "HANGS": "", "STOPS_IF": "True", "SAVES_IF": "averaging.is_leader"}
+    defaults = {
+        "FAILS": "",
+        "IS_KILLED": "",
+        "HANGS": "",
+        "STOPS_IF": "True",
+        "SAVES_IF": "averaging.is_leader",
+    }
     defaults |= {"IS_PREEMPTED": "", "ONCE": "yes"}
     defaults |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
     with ExitStack() as stack:
 
         def start(options: str, environment: dict[str, str]) -> Command:
             words = ("run", *options.split(), "train.py")
-            command = Command(*words, cwd=tmp_path, command=("-m", "lasgd"), **defaults | environment)
+            command = Command(
+                *words, cwd=tmp_path, command=("-m", "lasgd"), **defaults | environment
+            )
             return stack.enter_context(running(command))
 
         def run_both(**environment: str) -> tuple[Command, Command]:
-            first = start("--machines 2 --host 127.0.0.1 --port 0 --invitation-file invitation", environment)
+            first = start(
+                "--machines 2 --host 127.0.0.1 --port 0 --invitation-file invitation", environment
+            )
             wait_until(lambda: "starting rank 0" in first.out, "the first machine", 60)
             return first, start("--join invitation", environment)
 
@@ -94,7 +106,9 @@ def test_a_command_fails_with_its_script_although_the_next_leader_saves_the_mode
 
 @pytest.mark.slow
 def test_a_script_that_saves_on_a_lost_rank_0_gets_its_model_and_a_warning(run):
-    first, second = run(IS_KILLED="0 training", STOPS_IF=IS_RANK_0_LOST, SAVES_IF="averaging.rank == 0")
+    first, second = run(
+        IS_KILLED="0 training", STOPS_IF=IS_RANK_0_LOST, SAVES_IF="averaging.rank == 0"
+    )
     assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
     assert "averaging.is_leader" in second.err
     assert_has_fallback_model(second)
@@ -109,7 +123,9 @@ def test_a_leader_that_is_killed_after_training_fails_both_commands_but_costs_no
 
 
 @pytest.mark.slow
-def test_the_last_machine_to_be_preempted_saves_the_model_of_a_run_without_checkpoints(run, tmp_path):
+def test_the_last_machine_to_be_preempted_saves_the_model_of_a_run_without_checkpoints(
+    run, tmp_path
+):
     stops_if = f"{IS_RANK_0_LOST} and reach('alone')"
     first, second = run(IS_PREEMPTED="0 training, 1 alone", STOPS_IF=stops_if)
     assert (first.wait(), second.wait()) == (0, 0), first.err + second.err

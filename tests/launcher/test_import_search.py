@@ -11,10 +11,23 @@ from lasgd.launcher.import_search import imports_package
     ("files", "expected"),
     [
         ({"main.py": "import os, lasgd.library.config.averaging_config as config"}, True),
-        ({"main.py": "def main():\n    import helper", "helper.py": "from lasgd import attach"}, True),
+        (
+            {"main.py": "def main():\n    import helper", "helper.py": "from lasgd import attach"},
+            True,
+        ),
         ({"main.py": "from app import setup", "app/setup.py": "import lasgd"}, True),
-        ({"main.py": "import app.a.b", "app/a/b.py": "from ..c import *", "app/c/__init__.py": "import lasgd"}, True),
-        ({"main.py": "import helper", "helper.py": "import main", "unused.py": "import lasgd"}, False),
+        (
+            {
+                "main.py": "import app.a.b",
+                "app/a/b.py": "from ..c import *",
+                "app/c/__init__.py": "import lasgd",
+            },
+            True,
+        ),
+        (
+            {"main.py": "import helper", "helper.py": "import main", "unused.py": "import lasgd"},
+            False,
+        ),
         ({"main.py": "'''\nimport lasgd\n'''\nimport lasgd_notes"}, False),
         ({"main.py": "import helper", "helper.py": "import (\0"}, False),
         ({}, False),

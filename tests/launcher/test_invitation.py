@@ -1,4 +1,7 @@
-"""Invitations, the lighthouse that prints them, and the messages for bad input. No rank is started."""
+"""Invitations, the lighthouse that prints them, and the messages for bad input.
+
+No rank is started.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,9 @@ def stored(tmp_path) -> Invitation:
 
 
 def refusal(capsys, *arguments: str) -> str:
-    """Returns the message of a command that must fail with one line, which does not quote an invitation."""
+    """Returns the message of a command that must fail with one line, which does not quote an
+    invitation.
+    """
     assert main(arguments) in (1, 2)
     [line] = capsys.readouterr().err.splitlines()
     assert TEXT[-40:-10] not in line and "unexpected " not in line
@@ -54,11 +59,15 @@ def refusal(capsys, *arguments: str) -> str:
 
 @pytest.mark.parametrize("address", ["10.0.0.1:29600", "[fd00::1]:1", "gpu.example.org:443"])
 @pytest.mark.parametrize("secret", [SECRET, Secret("a passphrase with spaces")])
-def test_an_invitation_is_read_back_from_text_from_wrapped_lines_and_from_a_file(address, secret, tmp_path):
+def test_an_invitation_is_read_back_from_text_from_wrapped_lines_and_from_a_file(
+    address, secret, tmp_path
+):
     invitation = Invitation(address, secret)
     text = invitation.encode()
     (tmp_path / "file").write_text(f"{text}\r\n")
-    assert [Invitation.read(each) for each in (text, f"{text[:50]}\n {text[50:]}", "file")] == [invitation] * 3
+    assert [Invitation.read(each) for each in (text, f"{text[:50]}\n {text[50:]}", "file")] == [
+        invitation
+    ] * 3
 
 
 def test_every_truncation_and_every_changed_character_is_noticed():
@@ -78,7 +87,10 @@ def test_every_truncation_and_every_changed_character_is_noticed():
             f"run --join {TEXT.replace(str(PROTOCOL_VERSION), '0.1.0', 1)} train.py",
             "version 0.1.0 of the lasgd protocol",
         ),
-        (f"run --join {TEXT} train.py", "no lighthouse can be reached at 127.0.0.1:9 (Connection refused)"),
+        (
+            f"run --join {TEXT} train.py",
+            "no lighthouse can be reached at 127.0.0.1:9 (Connection refused)",
+        ),
         (f"run train.py --join {TEXT}", "belongs before the script"),
         (f"run {TEXT} train.py", "belongs before the script"),
         (f"train {TEXT}", "INVITATION"),
@@ -115,21 +127,33 @@ def test_a_machine_waits_briefly_for_a_lighthouse_that_starts_at_the_same_time(m
     monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
     monkeypatch.setattr("lasgd.launcher.invitation.STARTUP_RETRIES", 1)
     with ExitStack() as stack:
-        port, clock = free_port(), SimpleNamespace(sleep=lambda _: stack.enter_context(host(port=port)))
+        port, clock = (
+            free_port(),
+            SimpleNamespace(sleep=lambda _: stack.enter_context(host(port=port))),
+        )
         monkeypatch.setattr("lasgd.launcher.invitation.time", clock)
         assert Invitation.wait_given(f"127.0.0.1:{port}")
 
 
 def test_a_port_on_which_nothing_answers_is_no_lighthouse():
-    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(PeerError, match="no lighthouse answers"):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        pytest.raises(PeerError, match="no lighthouse answers"),
+    ):
         Invitation(f"127.0.0.1:{silent.getsockname()[1]}", SECRET).wait_checked(timeout_s=0.1)
 
 
-def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(capsys, monkeypatch):
-    monkeypatch.setattr("lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999)
+def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(
+    capsys, monkeypatch
+):
+    monkeypatch.setattr(
+        "lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999
+    )
     with host() as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
-        assert "has version 999 of the lasgd protocol, but this machine has" in refusal(capsys, "run", "train.py")
+        assert "has version 999 of the lasgd protocol, but this machine has" in refusal(
+            capsys, "run", "train.py"
+        )
 
 
 def forward(listener: socket.socket, port: int, delay_s: float) -> None:
@@ -153,7 +177,9 @@ def test_the_invitation_has_the_announced_address_and_works_through_a_slow_port_
     with socket.create_server(("127.0.0.2", 0)) as mapped, ExitStack() as stack:
         address = f"127.0.0.2:{mapped.getsockname()[1]}"
         local = stack.enter_context(host(address=address)).local
-        threading.Thread(target=forward, args=(mapped, parse_address(local.address)[1], 0.1), daemon=True).start()
+        threading.Thread(
+            target=forward, args=(mapped, parse_address(local.address)[1], 0.1), daemon=True
+        ).start()
         stack.callback(mapped.shutdown, socket.SHUT_RDWR)
         assert stored(tmp_path) == local._replace(address=address) != local
         stored(tmp_path).wait_checked()
@@ -172,13 +198,18 @@ def test_a_restart_keeps_the_invitation_and_a_finished_run_does_not(tmp_path, is
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(tmp_path, capsys, monkeypatch, is_terminal):
+def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(
+    tmp_path, capsys, monkeypatch, is_terminal
+):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     with host():
         [file] = (tmp_path / "cache" / "lasgd").iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
     output = capsys.readouterr().out
-    assert (file.read_text().strip() in output, f"join {file}" in output) == (is_terminal, not is_terminal)
+    assert (file.read_text().strip() in output, f"join {file}" in output) == (
+        is_terminal,
+        not is_terminal,
+    )
 
 
 def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monkeypatch):
@@ -189,7 +220,13 @@ def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monke
     assert lighthouse.local.secret == SECRET and not list((tmp_path / "cache").glob("*/*"))
 
 
-@pytest.mark.parametrize("tail", ["--help", "--ranks 9 -m --port=x", "-- -h --m --ma -mx", "a --join b"])
+@pytest.mark.parametrize(
+    "tail", ["--help", "--ranks 9 -m --port=x", "-- -h --m --ma -mx", "a --join b"]
+)
 def test_everything_after_the_script_belongs_to_it(tail):
     options = build_parser().parse_args(["--ranks", "2", "train.py", *tail.split()])
-    assert (options.command, options.ranks, options.module) == (["train.py", *tail.split()], 2, False)
+    assert (options.command, options.ranks, options.module) == (
+        ["train.py", *tail.split()],
+        2,
+        False,
+    )

@@ -21,11 +21,16 @@ from lasgd.library.communication.network.authentication import DEAD_CONNECTION_S
 
 
 class Run:
-    """A registry with a clock. The machine "a" has rank 0 and hosts it, "b" has rank 1, and so on."""
+    """A registry with a clock.
+
+    The machine "a" has rank 0 and hosts it, "b" has rank 1, and so on.
+    """
 
     def __init__(self, machines: int = 2, has_started: bool = True, host: str = "a"):
         self.now_s = 0.0
-        self.membership: Any = SimpleNamespace(has_started=has_started, has_ended=False, exited=frozenset())
+        self.membership: Any = SimpleNamespace(
+            has_started=has_started, has_ended=False, exited=frozenset()
+        )
         self.registry = MachineRegistry(self.membership, machines, lambda: self.now_s)
         self.registry.host = host * 16
         self.report("a")
@@ -36,7 +41,9 @@ class Run:
         self.registry.handle_request(operation, [argument], replies.extend)
         return replies[0]
 
-    def report(self, name: str, state: Any = "running", code: int | None = None, leader: int | None = None):
+    def report(
+        self, name: str, state: Any = "running", code: int | None = None, leader: int | None = None
+    ):
         self.now_s += 0.01
         failure = f"{name} has no bananas" if state == "failed" else ""
         report = MachineReport(name * 16, state, {"abcd".index(name): code}, failure, leader)
@@ -57,7 +64,9 @@ def test_a_machine_that_fails_before_the_start_ends_those_that_would_wait_for_it
     run = Run(has_started=False)
     run.report(failing, "failed", 1)
     failure = run.report(waiting).failure
-    assert failure == f"the run cannot start, because a machine has failed: {failing} has no bananas"
+    assert (
+        failure == f"the run cannot start, because a machine has failed: {failing} has no bananas"
+    )
 
 
 def test_a_machine_that_arrives_after_the_failure_is_ended_too():
@@ -96,8 +105,12 @@ def test_the_lighthouse_is_not_needed_once_all_machines_have_failed_and_disconne
     assert run.membership.exited == {0, 1}
 
 
-@pytest.mark.parametrize(("is_killed", "timeout_s"), [(True, CLOSED_TIMEOUT_S), (False, SILENT_TIMEOUT_S)])
-def test_the_run_fails_with_its_last_machine_in_seconds_if_that_is_killed_and_later_if_silent(is_killed, timeout_s):
+@pytest.mark.parametrize(
+    ("is_killed", "timeout_s"), [(True, CLOSED_TIMEOUT_S), (False, SILENT_TIMEOUT_S)]
+)
+def test_the_run_fails_with_its_last_machine_in_seconds_if_that_is_killed_and_later_if_silent(
+    is_killed, timeout_s
+):
     run = Run()
     run.report("a", "left", 0)
     if is_killed:
@@ -161,7 +174,8 @@ def test_a_machine_that_hangs_after_the_end_keeps_the_lighthouse_only_briefly():
 
 
 @pytest.mark.parametrize(
-    "message", [MachineReport("a" * 16, "failed", {0: 1, 2: None}, "why", 3), RunStatus(failure="why")]
+    "message",
+    [MachineReport("a" * 16, "failed", {0: 1, 2: None}, "why", 3), RunStatus(failure="why")],
 )
 def test_a_message_with_any_wrong_field_is_rejected(message):
     assert message.decode(message.encode()) == message

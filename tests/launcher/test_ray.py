@@ -22,7 +22,8 @@ import lasgd
 DRIVER = Path(__file__).with_name("ray_driver.py")
 EXAMPLE = Path(__file__).parents[2] / "examples" / "ray_digits.py"
 LOCAL_AND_SILENT = {
-    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on all systems, this makes Ray listen on loopback only
+    # on all systems, this makes Ray listen on loopback only
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_TRAIN_METRICS_ENABLED": "0",
     "RAY_TRAIN_ENABLE_STATE_TRACKING": "0",
@@ -39,9 +40,16 @@ def run_script(folder: Path, *arguments: object) -> tuple[int, str]:
     """Runs a script that starts a Ray cluster, and returns its exit code and its output."""
     command = [sys.executable, *map(str, arguments)]
     # Ray's sockets need a short path.
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch, open(folder / "log", "w") as log:
-        environment = os.environ | LOCAL_AND_SILENT | {"RAY_TMPDIR": scratch, "XDG_CACHE_HOME": scratch}
-        with subprocess.Popen(command, env=environment, stdout=log, stderr=log, start_new_session=True) as driver:
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch,
+        open(folder / "log", "w") as log,
+    ):
+        environment = (
+            os.environ | LOCAL_AND_SILENT | {"RAY_TMPDIR": scratch, "XDG_CACHE_HOME": scratch}
+        )
+        with subprocess.Popen(
+            command, env=environment, stdout=log, stderr=log, start_new_session=True
+        ) as driver:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 driver.wait(500)
             with contextlib.suppress(ProcessLookupError):
@@ -67,9 +75,13 @@ def test_a_killed_worker_is_replaced_while_the_other_trains_and_the_final_model_
     code, output = run_script(tmp_path, DRIVER, "killed_twice", tmp_path)
     assert code == 0, output[-5000:]
     assert sorted((tmp_path / "starts.txt").read_text().split()) == ["0", "0", "0", "1"]
-    replacement, survivor = (json.loads((tmp_path / f"worker{worker}.json").read_text()) for worker in (0, 1))
+    replacement, survivor = (
+        json.loads((tmp_path / f"worker{worker}.json").read_text()) for worker in (0, 1)
+    )
     members = "".join(map(str, survivor["members"]))
-    assert "21111" in members and "1222" in members, "it should train alone, and then with the replacement"
+    assert "21111" in members and "1222" in members, (
+        "it should train alone, and then with the replacement"
+    )
     saved = load_file(tmp_path / "run" / "model.safetensors")
     assert saved["weight"].tolist() == replacement["weight"] == survivor["weight"]
 
@@ -77,7 +89,10 @@ def test_a_killed_worker_is_replaced_while_the_other_trains_and_the_final_model_
 @on_real_ray
 @pytest.mark.parametrize(
     ("function", "message"),
-    [("reports", "which LasgdTrainer does not support"), ("fails_after_the_end", "the model could not be saved")],
+    [
+        ("reports", "which LasgdTrainer does not support"),
+        ("fails_after_the_end", "the model could not be saved"),
+    ],
 )
 def test_an_error_that_no_replacement_can_repair_makes_fit_fail(function, message, tmp_path):
     code, output = run_script(tmp_path, DRIVER, function, tmp_path)
@@ -93,7 +108,9 @@ def test_a_static_run_under_rays_own_trainer_can_report_once_per_epoch(tmp_path)
     assert sorted(checkpoints) == [0, 1, 2]
     reported = torch.load(Path(checkpoints[2], "model.pt"))
     for worker in (0, 1):
-        torch.testing.assert_close(torch.load(tmp_path / f"worker{worker}.pt"), reported, rtol=0, atol=0)
+        torch.testing.assert_close(
+            torch.load(tmp_path / f"worker{worker}.pt"), reported, rtol=0, atol=0
+        )
 
 
 @on_real_ray

@@ -64,7 +64,9 @@ def run(tmp_path):
         def start(arguments: str, command=("-m", "lasgd"), **environment: str) -> Command:
             environment |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
             words = ("run", "--host", "127.0.0.1", "--port", "0", *arguments.split())
-            return stack.enter_context(running(Command(*words, cwd=tmp_path, command=command, **environment)))
+            return stack.enter_context(
+                running(Command(*words, cwd=tmp_path, command=command, **environment))
+            )
 
         yield start
 
@@ -96,7 +98,10 @@ def test_the_first_machine_waits_leaves_with_its_last_step_and_keeps_serving(run
     first = run("--machines 2 loop.py first")
     file = wait_output(first, r"lasgd run --join (\S+) loop.py first")[1]
     wait_output(first, "waiting for 1 more machine")
-    second = run("--ranks 3 loop.py second", LASGD_INVITATION=(invitation := (tmp_path / file).read_text().strip()))
+    second = run(
+        "--ranks 3 loop.py second",
+        LASGD_INVITATION=(invitation := (tmp_path / file).read_text().strip()),
+    )
     wait_output(first, "(?s)starts with 4.*training in")
     (tmp_path / "preempt-first").touch()
     wait_output(first, "(?s)has left the run.*keeps serving")
@@ -104,13 +109,17 @@ def test_the_first_machine_waits_leaves_with_its_last_step_and_keeps_serving(run
     assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
     assert "trained" not in first.out
     # One of four replicas has moved by 8. The tolerance covers a quantized round.
-    assert [float(x) for x in re.findall(r"trained (\S+)", second.out)] == pytest.approx([2.0] * 3, abs=0.1)
+    assert [float(x) for x in re.findall(r"trained (\S+)", second.out)] == pytest.approx(
+        [2.0] * 3, abs=0.1
+    )
     assert invitation[-30:] not in first.out + first.err + second.out + second.err
     assert not os.path.exists(file)
 
 
 @pytest.mark.slow
-def test_a_killed_rank_is_replaced_and_a_killed_first_machine_returns_to_the_same_run(run, tmp_path):
+def test_a_killed_rank_is_replaced_and_a_killed_first_machine_returns_to_the_same_run(
+    run, tmp_path
+):
     first = run("--machines 2 --invitation-file invitation loop.py first")
     wait_output(first, "--join invitation")
     second = run("--join invitation loop.py second")
@@ -131,7 +140,11 @@ def test_a_run_whose_last_rank_is_preempted_is_not_finished_and_keeps_its_invita
     wait_output(command, "training in")
     (tmp_path / "preempt-only").touch()
     assert command.wait() == 0
-    assert "has left the run" in command.out and "trained" not in command.out and "Warning" not in command.err
+    assert (
+        "has left the run" in command.out
+        and "trained" not in command.out
+        and "Warning" not in command.err
+    )
     assert (tmp_path / "invitation").exists()
 
 
@@ -149,7 +162,11 @@ def test_a_failure_is_retried_only_while_that_may_help(run, tmp_path, behavior, 
     command = run("--max-restarts 3 script.py", BEHAVIOR=behavior)
     assert command.wait() == 1
     assert len(starts(tmp_path)) == count
-    assert message in command.err and "runpy" not in command.err and command.err.count("not replaced") == 1
+    assert (
+        message in command.err
+        and "runpy" not in command.err
+        and command.err.count("not replaced") == 1
+    )
 
 
 def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
@@ -161,11 +178,19 @@ def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
 
 def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_path):
     missing = sorted({package for extra in EXTRAS.values() for package in extra} - {"jinja2"})
-    code = f"import sys, torch; sys.modules.update(dict.fromkeys({missing})); torch.cuda.device_count = lambda: 2\n"
+    code = (
+        f"import sys, torch; sys.modules.update(dict.fromkeys({missing})); torch.cuda.device_count "
+        "= lambda: 2\n"
+    )
     code += "from lasgd.__main__ import main; sys.exit(main())"
-    command = run("-m script --ranks 7 -- -h", ("-c", code), BEHAVIOR="", CUDA_VISIBLE_DEVICES="5,3")
+    command = run(
+        "-m script --ranks 7 -- -h", ("-c", code), BEHAVIOR="", CUDA_VISIBLE_DEVICES="5,3"
+    )
     assert command.wait() == 1, command.err  # the script never attaches
-    seen = sorted((s["CUDA_VISIBLE_DEVICES"], s["LASGD_RANK"], s["LOCAL_RANK"], s["path"]) for s in starts(tmp_path))
+    seen = sorted(
+        (s["CUDA_VISIBLE_DEVICES"], s["LASGD_RANK"], s["LOCAL_RANK"], s["path"])
+        for s in starts(tmp_path)
+    )
     assert seen == [("3", "1", "0", str(tmp_path)), ("5", "0", "0", str(tmp_path))]
     assert starts(tmp_path)[0]["argv"] == ["--ranks", "7", "--", "-h"]
     assert "it must call lasgd.attach" in command.err
@@ -174,10 +199,14 @@ def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_pat
 def test_the_processes_of_a_synchronous_node_share_a_group_and_are_replaced_together(run, tmp_path):
     behavior = TRAINING + "os.environ['LASGD_RANK'] in '01' and time.sleep(600)"
     command = run("--within-node sync --ranks 2 script.py", BEHAVIOR=behavior)
-    wait_until(lambda: (tmp_path / "starts").exists() and len(starts(tmp_path)) == 2, "both have started")
+    wait_until(
+        lambda: (tmp_path / "starts").exists() and len(starts(tmp_path)) == 2, "both have started"
+    )
     os.kill(starts(tmp_path)[0]["pid"], signal.SIGKILL)
     assert command.wait() == 0, command.err
-    seen = sorted((s["LASGD_RANK"], s["RANK"], s["LOCAL_RANK"], s["WORLD_SIZE"]) for s in starts(tmp_path))
+    seen = sorted(
+        (s["LASGD_RANK"], s["RANK"], s["LOCAL_RANK"], s["WORLD_SIZE"]) for s in starts(tmp_path)
+    )
     assert seen == [(str(rank), str(rank % 2), str(rank % 2), "2") for rank in range(4)]
     assert len({(s["LASGD_RANK"] in "01", s["MASTER_PORT"]) for s in starts(tmp_path)}) == 2
 
@@ -199,7 +228,9 @@ print("trained")
 
 
 @pytest.mark.slow
-def test_a_machine_that_has_lost_the_lighthouse_and_used_its_samples_says_so_and_leaves_on_sigterm(run, tmp_path):
+def test_a_machine_that_has_lost_the_lighthouse_and_used_its_samples_says_so_and_leaves_on_sigterm(
+    run, tmp_path
+):
     (tmp_path / "shared.py").write_text(SHARED)
     first = run("--machines 2 --invitation-file invitation shared.py")
     wait_output(first, "--join invitation")

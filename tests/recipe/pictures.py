@@ -1,4 +1,6 @@
-"""A small dataset of pictures, and helpers that run the commands which train and use a classifier in this process."""
+"""A small dataset of pictures, and helpers that run the commands which train and use a classifier
+in this process.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +30,25 @@ def make_dataset(root: Path) -> Path:
         for label, name in enumerate(CLASSES):
             (root / split / name).mkdir(parents=True)
             for seed in seeds:
-                picture(name, seed + 1000 * label).save(root / split / name / f"{seed}.jpg", quality=95)
+                picture(name, seed + 1000 * label).save(
+                    root / split / name / f"{seed}.jpg", quality=95
+                )
     return root
 
 
 def train(out: Path, data: Path | str, *options: str) -> Path:
-    budget = ("--ranks", "2", "--samples", "48", "--batch-size", "4", "--evaluations", "2", "--workers", "0")
+    budget = (
+        "--ranks",
+        "2",
+        "--samples",
+        "48",
+        "--batch-size",
+        "4",
+        "--evaluations",
+        "2",
+        "--workers",
+        "0",
+    )
     assert main(["simulate", "--data", str(data), "--out", str(out), *budget, *options]) == 0
     return out
 
@@ -51,7 +66,9 @@ def refused(capsys, *arguments: object) -> str:
 
 
 def assert_reproduces_run(run: Path, data: Path, logits_of, classes) -> None:
-    """Asserts that `logits_of(image)`, of shape (1, 3), has the top-1 and the loss that run.json reports."""
+    """Asserts that `logits_of(image)`, of shape (1, 3), has the top-1 and the loss that run.json
+    reports.
+    """
     assert tuple(classes) == CLASSES
     paths = sorted(data.glob("val/*/*"))
     labels = torch.tensor([CLASSES.index(path.parent.name) for path in paths])
@@ -60,4 +77,6 @@ def assert_reproduces_run(run: Path, data: Path, logits_of, classes) -> None:
     final = read_run(run).final
     assert round(final.top1 * len(paths)) == (logits.argmax(1) == labels).sum()
     # Libraries round resized pixels differently, by one level of 255.
-    assert abs(final.loss - torch.nn.functional.cross_entropy(logits, labels)) < 1e-3 * max(1, final.loss)
+    assert abs(final.loss - torch.nn.functional.cross_entropy(logits, labels)) < 1e-3 * max(
+        1, final.loss
+    )

@@ -1,4 +1,6 @@
-"""`lasgd predict`, `lasgd evaluate` and `lasgd.load_classifier` use a run folder as its run has evaluated it."""
+"""`lasgd predict`, `lasgd evaluate` and `lasgd.load_classifier` use a run folder as its run has
+evaluated it.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,16 @@ def data(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory, data):
-    return train(tmp_path_factory.mktemp("run"), data, "--model", "cnn4", "--norm", "batch", "--image-size", "16")
+    return train(
+        tmp_path_factory.mktemp("run"),
+        data,
+        "--model",
+        "cnn4",
+        "--norm",
+        "batch",
+        "--image-size",
+        "16",
+    )
 
 
 @pytest.fixture
@@ -41,17 +52,27 @@ def edit(path, **changes):
 
 @pytest.mark.parametrize("folder", [None, ".", "val"])
 def test_evaluate_reproduces_the_results_of_the_run(run, data, capsys, folder):
-    result = run_json(capsys, "evaluate", run, "--workers", 0, *(["--data", data / folder] if folder else []))
+    result = run_json(
+        capsys, "evaluate", run, "--workers", 0, *(["--data", data / folder] if folder else [])
+    )
     final = read_run(run).final
-    assert (result["top1"], result["images"], result["loss"]) == (final.top1, 30, pytest.approx(final.loss, rel=1e-5))
+    assert (result["top1"], result["images"], result["loss"]) == (
+        final.top1,
+        30,
+        pytest.approx(final.loss, rel=1e-5),
+    )
 
 
 @pytest.mark.slow
-def test_a_run_on_class_folders_states_its_data_and_is_evaluated_on_the_held_out_images(data, tmp_path, capsys):
+def test_a_run_on_class_folders_states_its_data_and_is_evaluated_on_the_held_out_images(
+    data, tmp_path, capsys
+):
     run = train(tmp_path, data / "val", "--model", "cnn4", "--image-size", "16", "--mirror=false")
     said, record = capsys.readouterr().out, read_run(run)
     assert "24 images for training and 6 held out for validation" in said
-    assert f"augmentation: {record.augmentation}\n" in said and record.augmentation.endswith("no mirroring")
+    assert f"augmentation: {record.augmentation}\n" in said and record.augmentation.endswith(
+        "no mirroring"
+    )
     for options in ([], ["--data", data / "val"]):
         result = run_json(capsys, "evaluate", run, "--workers", 0, *options)
         assert (result["images"], result["loss"]) == (6, pytest.approx(record.final.loss, rel=1e-5))
@@ -64,7 +85,9 @@ def test_the_loaded_model_and_its_transform_reproduce_the_results_of_the_run(run
 
 def test_predict_reproduces_the_top1_of_the_run_and_prints_a_table(run, data, capsys):
     rows = run_json(capsys, "predict", run, data / "val", "--top", 9)
-    assert sum(f"/{row['class']}/" in row["image"] for row in rows) == round(30 * read_run(run).final.top1)
+    assert sum(f"/{row['class']}/" in row["image"] for row in rows) == round(
+        30 * read_run(run).final.top1
+    )
     assert sum(best["probability"] for best in rows[0]["top"]) == pytest.approx(1)
     assert main(["predict", str(run), rows[0]["image"]]) == 0
     assert capsys.readouterr().out.split() == [
@@ -78,22 +101,28 @@ def test_a_picture_of_a_digit_is_scaled_like_the_arrays_of_the_dataset(tmp_path,
     run = train(tmp_path / "run", "digits", "--model", "cnn4")
     assert run_json(capsys, "evaluate", run, "--workers", 0)["top1"] == read_run(run).final.top1
     array = open_data("digits").val[0][0][:, :, 0]
-    inputs = lasgd.load_classifier(run)[1](Image.fromarray((array * (255 / 16)).round().astype(np.uint8)))
+    inputs = lasgd.load_classifier(run)[1](
+        Image.fromarray((array * (255 / 16)).round().astype(np.uint8))
+    )
     assert np.allclose(inputs[0], (array - 4.884) / 6.017, atol=0.01)  # half a level of 255
 
 
 def test_classes_are_matched_by_name_if_some_are_absent(run, data, tmp_path, capsys):
     shutil.copytree(data / "val" / "red", tmp_path / "red")
     model, transform = lasgd.load_classifier(run)
-    logits = model(torch.stack([transform(Image.open(path)) for path in (tmp_path / "red").iterdir()]))
-    expected = -logits.log_softmax(1)[:, CLASSES.index("red")].mean().item()
-    assert run_json(capsys, "evaluate", run, "--data", tmp_path, "--workers", 0)["loss"] == pytest.approx(
-        expected, 1e-4
+    logits = model(
+        torch.stack([transform(Image.open(path)) for path in (tmp_path / "red").iterdir()])
     )
+    expected = -logits.log_softmax(1)[:, CLASSES.index("red")].mean().item()
+    assert run_json(capsys, "evaluate", run, "--data", tmp_path, "--workers", 0)[
+        "loss"
+    ] == pytest.approx(expected, 1e-4)
 
 
 @pytest.mark.parametrize("top_folder", [".", "test"])
-def test_an_archive_of_class_folders_is_evaluated(run, data, tmp_path, capsys, monkeypatch, top_folder):
+def test_an_archive_of_class_folders_is_evaluated(
+    run, data, tmp_path, capsys, monkeypatch, top_folder
+):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     with tarfile.open(tmp_path / "test.tar.gz", "w:gz") as archive:
         archive.add(data / "val", top_folder)
@@ -109,7 +138,9 @@ def test_classes_that_the_model_does_not_know_are_refused(run, data, tmp_path, c
     assert "not trained on the digits" in refused(capsys, "evaluate", run, "--data", "digits")
 
 
-def test_a_relative_dataset_path_that_leads_to_other_images_is_reported(copy, data, tmp_path, capsys, monkeypatch):
+def test_a_relative_dataset_path_that_leads_to_other_images_is_reported(
+    copy, data, tmp_path, capsys, monkeypatch
+):
     edit(copy / "run.json", settings=read_run(copy).settings | {"data": "images"})
     monkeypatch.chdir(tmp_path)
     assert "give its location with --data" in refused(capsys, "evaluate", copy)
@@ -135,29 +166,46 @@ def test_pictures_that_would_start_a_program_or_turn_black_are_refused(run, tmp_
     Image.fromarray(np.full((8, 8), 200, np.int32)).save(tmp_path / "2.tif")
     picture("red", 0).save(tmp_path / "3.gif")
     rows = run_json(capsys, "predict", run, tmp_path, code=1)
-    assert rows[0]["error"] == "is not an image in a supported format, such as JPEG or PNG" and "class" in rows[3]
+    assert (
+        rows[0]["error"] == "is not an image in a supported format, such as JPEG or PNG"
+        and "class" in rows[3]
+    )
     assert all("32-bit pixels" in row["error"] for row in rows[1:3])
 
 
 def test_a_diverged_model_predicts_nothing(copy, data, capsys):
     weights = safetensors.torch.load((copy / "model.safetensors").read_bytes())
-    safetensors.torch.save_file(weights | {"0.weight": weights["0.weight"] * torch.nan}, copy / "model.safetensors")
-    assert all("not finite" in row["error"] for row in run_json(capsys, "predict", copy, data / "val", code=1))
+    safetensors.torch.save_file(
+        weights | {"0.weight": weights["0.weight"] * torch.nan}, copy / "model.safetensors"
+    )
+    assert all(
+        "not finite" in row["error"]
+        for row in run_json(capsys, "predict", copy, data / "val", code=1)
+    )
 
 
-def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(run, tmp_path, capsys):
+def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(
+    run, tmp_path, capsys
+):
     (folder := tmp_path / "phone").mkdir()
     Image.new("RGB", (8, 8)).save(folder / "a.jpg")
     (folder / "b.HEIC").write_bytes(b"\0\0\0\x18ftypheic")
     (folder / "b.xmp").write_text("metadata")
     rows = run_json(capsys, "predict", run, folder, code=1)
-    assert {row["image"]: "error" in row for row in rows} == {f"{folder}/a.jpg": False, f"{folder}/b.HEIC": True}
+    assert {row["image"]: "error" in row for row in rows} == {
+        f"{folder}/a.jpg": False,
+        f"{folder}/b.HEIC": True,
+    }
 
 
 def test_linked_folders_are_searched_but_not_in_circles(run, data, tmp_path, capsys):
     (folder := tmp_path / "pictures").mkdir()
     shutil.copytree(data / "val" / "red", tmp_path / "red")
-    for link, target in {folder / "red": "red", tmp_path / "red" / "back": "pictures", folder / "up": ""}.items():
+    for link, target in {
+        folder / "red": "red",
+        tmp_path / "red" / "back": "pictures",
+        folder / "up": "",
+    }.items():
         link.symlink_to(tmp_path / target)
     assert len(run_json(capsys, "predict", run, folder)) == 10
 
@@ -175,7 +223,10 @@ def test_damaged_pictures_are_named_and_the_others_are_classified(run, data, tmp
     rows = run_json(capsys, "predict", run, folder, tmp_path / "absent.jpg", code=1)
     errors = [row["error"] for row in rows if "class" not in row]
     assert len(rows) == 11 and "truncated" in errors[0]
-    assert errors[1:] == ["is not an image in a supported format, such as JPEG or PNG", "No such file or directory"]
+    assert errors[1:] == [
+        "is not an image in a supported format, such as JPEG or PNG",
+        "No such file or directory",
+    ]
     result = run_json(capsys, "evaluate", run, "--data", tmp_path, "--workers", 0)
     assert (result["images"], len(result["skipped_images"])) == (8, 2)
 
@@ -183,7 +234,11 @@ def test_damaged_pictures_are_named_and_the_others_are_classified(run, data, tmp
 @pytest.mark.parametrize("mode", ["L", "LA", "CMYK", "RGBA", "I;16"])
 def test_a_picture_in_another_mode_gives_the_input_of_its_rgb_version(run, tmp_path, mode):
     image = picture("red", 0).convert("RGB" if mode in ("CMYK", "RGBA") else "L")
-    other = Image.fromarray(np.asarray(image, np.uint16) * 257) if mode == "I;16" else image.convert(mode)
+    other = (
+        Image.fromarray(np.asarray(image, np.uint16) * 257)
+        if mode == "I;16"
+        else image.convert(mode)
+    )
     other.save(tmp_path / "other.tif")
     transform = lasgd.load_classifier(run)[1]
     with Image.open(tmp_path / "other.tif") as opened:
@@ -191,13 +246,17 @@ def test_a_picture_in_another_mode_gives_the_input_of_its_rgb_version(run, tmp_p
 
 
 @pytest.mark.parametrize("suffix", ["jpg", "png", "tif"])
-def test_a_picture_with_an_exif_orientation_is_upright_in_training_validation_and_prediction(tmp_path, suffix):
+def test_a_picture_with_an_exif_orientation_is_upright_in_training_validation_and_prediction(
+    tmp_path, suffix
+):
     upright, exif = picture("red", 2), Image.Exif()
     exif[ExifTags.Base.Orientation] = 6
     for split in ("train", "val"):
         (tmp_path / split / "red").mkdir(parents=True)
         path = tmp_path / split / "red" / f"0.{suffix}"
-        upright.rotate(90).save(path, exif=exif, **({"quality": 100, "subsampling": 0} if suffix == "jpg" else {}))
+        upright.rotate(90).save(
+            path, exif=exif, **({"quality": 100, "subsampling": 0} if suffix == "jpg" else {})
+        )
     data, cropped = open_data(str(tmp_path)), open_data(str(tmp_path), augmentation="crop")
     for pixels, _ in (data.train[0], data.val[0], cropped.train[0]):
         assert np.abs(pixels - np.asarray(upright, int)).max() <= 4  # JPEG is lossy
@@ -207,7 +266,9 @@ def test_a_picture_with_an_exif_orientation_is_upright_in_training_validation_an
 
 @pytest.mark.parametrize("suffix", [".jpg", ".png"])
 def test_truncated_exif_data_gives_no_warning(run, tmp_path, capsys, recwarn, suffix):
-    Image.new("RGB", (20, 20)).save(path := tmp_path / f"a{suffix}", exif=b"Exif\0\0II*\0\x08\0\0\0\x05\0abc")
+    Image.new("RGB", (20, 20)).save(
+        path := tmp_path / f"a{suffix}", exif=b"Exif\0\0II*\0\x08\0\0\0\x05\0abc"
+    )
     assert "top" in run_json(capsys, "predict", run, path)[0] and not recwarn.list
 
 
@@ -216,7 +277,9 @@ def test_damaged_exif_data_is_ignored(run, tmp_path, capsys):
     assert "class" in run_json(capsys, "predict", run, tmp_path / "0.png")[0]
 
 
-@pytest.mark.parametrize(("checkpoint", "remedy"), [(True, "lasgd train --resume"), (False, "start it again")])
+@pytest.mark.parametrize(
+    ("checkpoint", "remedy"), [(True, "lasgd train --resume"), (False, "start it again")]
+)
 def test_an_unfinished_run_is_refused_with_a_remedy(run, tmp_path, capsys, checkpoint, remedy):
     shutil.copy(run / "settings.json", tmp_path)
     if checkpoint:
@@ -243,7 +306,9 @@ def test_a_damaged_run_folder_is_refused(copy, data, capsys, damage, message):
     assert message in refused(capsys, "predict", copy, data / "val")
 
 
-def test_a_run_folder_executes_code_only_if_the_user_repeats_its_import_path(copy, data, capsys, monkeypatch):
+def test_a_run_folder_executes_code_only_if_the_user_repeats_its_import_path(
+    copy, data, capsys, monkeypatch
+):
     monkeypatch.chdir(copy)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (copy / "foreign_model.py").write_text(

@@ -22,7 +22,9 @@ def make_host(folder: Path) -> Path:
     for place in ("train/cat", "train/dog", "val/cat", "val/dog"):
         (folder / place).mkdir(parents=True)
         for number in range(4):
-            Image.fromarray(np.full((8, 8, 3), 20 * number, np.uint8)).save(folder / place / f"{number}.bmp")
+            Image.fromarray(np.full((8, 8, 3), 20 * number, np.uint8)).save(
+                folder / place / f"{number}.bmp"
+            )
     return folder
 
 
@@ -55,7 +57,10 @@ def compare_hosts(hosts: list[Path], names: list[str] | None = None) -> list[obj
     ("change", "message"),
     [
         (lambda host: None, None),
-        (lambda host: rename(host, "cat", "lion"), "rank 0 has the class 'cat', where rank 1 has the class 'dog'"),
+        (
+            lambda host: rename(host, "cat", "lion"),
+            "rank 0 has the class 'cat', where rank 1 has the class 'dog'",
+        ),
         (add_class, "rank 0 has nothing more, where rank 1 has the class 'emu'"),
         (
             lambda host: (host / "train/dog/2.bmp").unlink(),
@@ -66,11 +71,16 @@ def compare_hosts(hosts: list[Path], names: list[str] | None = None) -> list[obj
             "rank 0 has val/dog/2.bmp of 246 bytes, where rank 1 has val/dog/3.bmp of 246 bytes",
         ),
         (
-            lambda host: (host / "train/cat/0.bmp").write_bytes((host / "train/cat/0.bmp").read_bytes() + b"x"),
-            "rank 0 has train/cat/0.bmp of 246 bytes, where rank 1 has train/cat/0.bmp of 247 bytes",
+            lambda host: (host / "train/cat/0.bmp").write_bytes(
+                (host / "train/cat/0.bmp").read_bytes() + b"x"
+            ),
+            "rank 0 has train/cat/0.bmp of 246 bytes, where rank 1 has train/cat/0.bmp of 247 "
+            "bytes",
         ),
         (
-            lambda host: (host / "train/cat/0.bmp").write_bytes((host / "train/cat/1.bmp").read_bytes()),
+            lambda host: (host / "train/cat/0.bmp").write_bytes(
+                (host / "train/cat/1.bmp").read_bytes()
+            ),
             "rank 0 has train/cat/0.bmp whose contents have the digest",
         ),
     ],
@@ -93,7 +103,9 @@ def test_where_a_few_files_are_compared_the_names_of_all_still_are(tmp_path, mon
     monkeypatch.setattr("lasgd.recipe.dataset_consistency.NUM_SIZE_PROBES", 1)
     hosts = [make_host(tmp_path / str(number)) for number in range(2)]
     (hosts[1] / "train/cat/2.bmp").rename(hosts[1] / "train/cat/7.bmp")
-    assert "rank 1 has images in train/cat whose names have the digest" in str(compare_hosts(hosts)[0])
+    assert "rank 1 has images in train/cat whose names have the digest" in str(
+        compare_hosts(hosts)[0]
+    )
 
 
 def test_hosts_may_have_the_same_images_at_different_places(tmp_path):

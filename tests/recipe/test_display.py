@@ -11,7 +11,12 @@ from rich.console import Console
 
 from helpers import alone, small_model
 from lasgd.library.run_folder.progress import progress_line
-from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary, run_warnings
+from lasgd.recipe.display.live import (
+    ProgressDisplay,
+    format_health_event,
+    print_summary,
+    run_warnings,
+)
 from lasgd.recipe.display.progress_view import ProgressState, format_duration, format_log_line
 
 HALF = ProgressState(
@@ -41,7 +46,13 @@ NOTHING_YET = replace(
 
 
 def console(terminal: bool, width: int = 80) -> Console:
-    return Console(file=io.StringIO(), force_terminal=terminal, width=width, color_system=None, legacy_windows=False)
+    return Console(
+        file=io.StringIO(),
+        force_terminal=terminal,
+        width=width,
+        color_system=None,
+        legacy_windows=False,
+    )
 
 
 def text_of(display: ProgressDisplay, width: int) -> str:
@@ -89,7 +100,16 @@ def test_the_display_shows_every_figure_within_the_width(width):
     display = ProgressDisplay("lasgd on digits, 4 ranks")
     display.update(replace(HALF, notes=("rank 2 held NaN at round 17 and was reset to the mean",)))
     text = text_of(display, width)
-    for figure in ("53%", "26,500 of 50,000", "0:00:19 left", "1,234", "0.4123", "512", "fragments 5", "1.2 steps"):
+    for figure in (
+        "53%",
+        "26,500 of 50,000",
+        "0:00:19 left",
+        "1,234",
+        "0.4123",
+        "512",
+        "fragments 5",
+        "1.2 steps",
+    ):
         assert figure in text
     assert "0.05 s (0.2%)" in text
     assert "rank 2 held NaN at round 17" in text
@@ -97,7 +117,10 @@ def test_the_display_shows_every_figure_within_the_width(width):
 
 
 def test_the_closing_table_keeps_its_figures_in_a_narrow_terminal():
-    rows = [[line for line in summary(width).splitlines() if line.split()[:1] == ["1"]] for width in (40, 80)]
+    rows = [
+        [line for line in summary(width).splitlines() if line.split()[:1] == ["1"]]
+        for width in (40, 80)
+    ]
     assert rows[0] == rows[1]
     assert "…" not in rows[0][0]
 
@@ -155,15 +178,25 @@ def test_a_log_gets_plain_lines_and_each_note_once():
 
 def test_a_log_line_holds_every_figure():
     assert format_log_line(HALF) == (
-        "26,500 of 50,000 samples (53%), 0:00:19 left, samples/s 1,234, loss 0.4123, rounds 512, fragments 5, "
-        "ranks 4, staleness 1.2 steps, waited 0.05 s (0.2%), elapsed 0:00:20"
+        "26,500 of 50,000 samples (53%), 0:00:19 left, samples/s 1,234, loss 0.4123, rounds 512, "
+        "fragments 5, ranks 4, staleness 1.2 steps, waited 0.05 s (0.2%), elapsed 0:00:20"
     )
 
 
 @pytest.mark.parametrize("width", [80, 120])
 def test_the_summary_shows_results_and_each_rank_within_the_width(width):
     text = summary(width)
-    for figure in ("71.23%", "98.00%", "0.8123", "400,000", "0:16:40", "yes", "user space", "runs/one", "400"):
+    for figure in (
+        "71.23%",
+        "98.00%",
+        "0.8123",
+        "400,000",
+        "0:16:40",
+        "yes",
+        "user space",
+        "runs/one",
+        "400",
+    ):
         assert figure in text
     assert text.count("12,345") == 2
     assert "0.50 s (0.05%)" in text
@@ -172,19 +205,27 @@ def test_the_summary_shows_results_and_each_rank_within_the_width(width):
 
 
 def test_too_many_overruns_give_a_throughput_warning():
-    assert "throughput of this run is unreliable" in " ".join(summary(padding_overrun=0.021).split())
+    assert "throughput of this run is unreliable" in " ".join(
+        summary(padding_overrun=0.021).split()
+    )
     assert "unreliable" not in summary(padding_overrun=0.02)
 
 
 def test_the_summary_of_a_failed_run_shows_its_error():
-    text = summary(status="failed", error="rank 1 was killed", final=None, ranks=[], wall_s=0.0, samples=0)
+    text = summary(
+        status="failed", error="rank 1 was killed", final=None, ranks=[], wall_s=0.0, samples=0
+    )
     assert "failed" in text
     assert "rank 1 was killed" in text
 
 
 def test_warnings_name_unhealthy_ranks_skipped_images_and_differing_replicas():
     found = run_warnings(
-        run(health=[{"rank": 2, "round": 17}], skipped_images=["a.jpg", "b", "c", "d"], replicas_identical=False)
+        run(
+            health=[{"rank": 2, "round": 17}],
+            skipped_images=["a.jpg", "b", "c", "d"],
+            replicas_identical=False,
+        )
     )
     assert any("rank 2" in line and "round 17" in line for line in found)
     assert any("4 images" in line and "a.jpg, b, c, ..." in line for line in found)
@@ -193,7 +234,9 @@ def test_warnings_name_unhealthy_ranks_skipped_images_and_differing_replicas():
 
 
 def test_warnings_distinguish_divergence_from_nan():
-    found = run_warnings(run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}]))
+    found = run_warnings(
+        run(health=[{"rank": 2, "round": 17, "found": "diverged"}, {"rank": 1, "round": 3}])
+    )
     assert found == [
         "rank 2 diverged from the mean at round 17 and was reset to the mean",
         "rank 1 held NaN or Inf at round 3 and was reset to the mean",
@@ -201,7 +244,11 @@ def test_warnings_distinguish_divergence_from_nan():
 
 
 def test_the_summary_of_a_simulated_run_tells_its_network_and_its_steps():
-    text = summary(virtual_s=50.0, condition="fast", settings={"network": "20mbit,latency=5ms", "compute": None})
+    text = summary(
+        virtual_s=50.0,
+        condition="fast",
+        settings={"network": "20mbit,latency=5ms", "compute": None},
+    )
     assert "20mbit,latency=5ms" in text and "compute" not in text
     assert "compute" in summary(virtual_s=50.0, settings={"network": None, "compute": "100ms"})
     assert "network" not in summary(settings={"lr": 0.1})
@@ -228,7 +275,12 @@ def test_samples_of_an_earlier_run_do_not_count_as_speed():
 
 
 def test_durations_read_as_hours_minutes_seconds():
-    assert [format_duration(s) for s in (0.4, 65, 3600 * 30 + 1, -1)] == ["0:00:00", "0:01:05", "30:00:01", "0:00:00"]
+    assert [format_duration(s) for s in (0.4, 65, 3600 * 30 + 1, -1)] == [
+        "0:00:00",
+        "0:01:05",
+        "30:00:01",
+        "0:00:00",
+    ]
 
 
 def test_progress_lines_are_shown_with_their_warnings():

@@ -1,4 +1,7 @@
-"""Which rank failures an elastic launcher tolerates, and how it replaces lost ranks. The ranks are fakes."""
+"""Which rank failures an elastic launcher tolerates, and how it replaces lost ranks.
+
+The ranks are fakes.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,9 @@ def test_a_rank_that_lost_contact_is_replaced_too(fakes):
     assert sorted(fakes.lines(3)) == ["0", "1", "2"]
 
 
-@pytest.mark.parametrize(("behaviour", "kind"), [("refuse", ConfigurationError), ("raise", LasgdError)])
+@pytest.mark.parametrize(
+    ("behaviour", "kind"), [("refuse", ConfigurationError), ("raise", LasgdError)]
+)
 def test_an_error_that_would_recur_on_every_rank_ends_the_run_at_once(fakes, behaviour, kind):
     fakes.behave(rank_1=behaviour, other="wait")
     with pytest.raises(kind, match="rank 1"):

@@ -16,14 +16,20 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotSaver, EvalSna
 
 def make_saver(out: Path, rank: int = 0, world_size: int = 1) -> EvalSnapshotSaver:
     state = SimpleNamespace(samples=100, evaluation=1)
-    averaging: Any = SimpleNamespace(rank=rank, world_size=world_size, uses_p2p=True, first_step_s=1.0, run_state=state)
+    averaging: Any = SimpleNamespace(
+        rank=rank, world_size=world_size, uses_p2p=True, first_step_s=1.0, run_state=state
+    )
     return EvalSnapshotSaver(averaging, Recorder(out), earlier_wall_s=1.0)
 
 
 def save(out: Path, evaluation: int, replicas: list[list[float]], missing: int = 0) -> None:
     for rank, values in reversed(list(enumerate(replicas))):
         saver = make_saver(out, rank, len(replicas) + missing)
-        saver.save_replica(MeanSnapshot(torch.tensor(values), 100 * evaluation + rank, evaluation + rank, evaluation))
+        saver.save_replica(
+            MeanSnapshot(
+                torch.tensor(values), 100 * evaluation + rank, evaluation + rank, evaluation
+            )
+        )
         assert saver.writer.wait_written(30)
 
 
@@ -45,7 +51,9 @@ def reduce(out: Path, resumes: bool = False) -> list[EvalSnapshot]:
         ([[1.0]] * 4, [1.0], 0.0),
     ],
 )
-def test_the_mean_and_the_distance_are_those_of_the_finite_replicas(tmp_path, replicas, mean, distance):
+def test_the_mean_and_the_distance_are_those_of_the_finite_replicas(
+    tmp_path, replicas, mean, distance
+):
     save(tmp_path, 1, replicas)
     [snapshot] = reduce(tmp_path)
     assert (snapshot.vector.tolist(), snapshot.consensus) == (mean, distance)
@@ -54,7 +62,10 @@ def test_the_mean_and_the_distance_are_those_of_the_finite_replicas(tmp_path, re
 def test_evaluations_of_any_world_size_are_ordered_and_have_the_time_of_rank_0(tmp_path):
     save(tmp_path, 10, [[0.0], [1.0]])
     save(tmp_path, 2, [[0.0], [1.0], [2.0]])
-    assert [(s.samples, s.wall_s, s.vector.item()) for s in reduce(tmp_path)] == [(200, 2, 1.0), (1000, 10, 0.5)]
+    assert [(s.samples, s.wall_s, s.vector.item()) for s in reduce(tmp_path)] == [
+        (200, 2, 1.0),
+        (1000, 10, 0.5),
+    ]
 
 
 def test_an_evaluation_that_a_rank_has_missed_is_skipped(tmp_path):

@@ -27,6 +27,8 @@ def test_models_evaluated_together_are_judged_as_each_alone_and_left_in_their_mo
 
 def test_a_stopped_evaluation_returns_nothing_and_restores_the_modes():
     models = make_models(2)
-    found, _ = evaluate(models, open_data("digits"), torch.device("cpu"), 0, should_stop=lambda: True)
+    found, _ = evaluate(
+        models, open_data("digits"), torch.device("cpu"), 0, should_stop=lambda: True
+    )
     assert found == []
     assert all(model.training for model in models)

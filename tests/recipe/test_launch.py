@@ -1,4 +1,6 @@
-"""Ranks that live and die together: real processes, but with a fake rank that only says where it is and how it ends."""
+"""Ranks that live and die together: real processes, but with a fake rank that only says where it is
+and how it ends.
+"""
 
 from __future__ import annotations
 
@@ -40,20 +42,32 @@ def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch)
         line = lines[str(rank)]
         assert line.rest() == []
         assert line.argv == [str(fakes.out), "--link-emulation", "none"]
-        place = {name: line.environment[name] for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")}
-        assert place == {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "3"}
+        place = {
+            name: line.environment[name]
+            for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+        }
+        assert place == {
+            "RANK": str(rank),
+            "LOCAL_RANK": str(rank),
+            "WORLD_SIZE": "3",
+            "LOCAL_WORLD_SIZE": "3",
+        }
         assert line.environment["MASTER_ADDR"] == "127.0.0.1"
         assert line.environment["LASGD_STORE"].startswith("127.0.0.1:")
         assert line.environment["OMP_NUM_THREADS"] == str(max(1, cores // 3))
     for name in ("LASGD_STORE", "LASGD_SECRET", "MASTER_PORT"):
         assert len({line.environment[name] for line in lines.values()}) == 1
-    assert json.loads((fakes.out / "settings.json").read_text()) == TrainSettings(ranks=3).model_dump(mode="json")
+    assert json.loads((fakes.out / "settings.json").read_text()) == TrainSettings(
+        ranks=3
+    ).model_dump(mode="json")
     assert not (fakes.out / "run.json").exists()  # rank 0's to write
 
 
 def test_an_exception_in_one_rank_ends_all_and_is_named_with_its_log(fakes):
     fakes.behave(rank_2="raise", other="wait")
-    with pytest.raises(LasgdError, match=r"rank 2 of 4 failed .* ValueError: boom\nSee .*rank-2\.log$") as caught:
+    with pytest.raises(
+        LasgdError, match=r"rank 2 of 4 failed .* ValueError: boom\nSee .*rank-2\.log$"
+    ) as caught:
         fakes.launch(4)
     for line in fakes.lines(4).values():
         assert "interrupted" not in line.rest()
@@ -95,7 +109,9 @@ def has_trained(out: Path, rounds: int) -> None:
 def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_distinguished_from_others(fakes):
     has_trained(fakes.out, rounds=7)
     fakes.behave(other="wait")
-    with pytest.raises(LasgdError, match=r"rank 1 of 2 was killed, as --faults asked \(kill=1@round5\)"):
+    with pytest.raises(
+        LasgdError, match=r"rank 1 of 2 was killed, as --faults asked \(kill=1@round5\)"
+    ):
         fakes.launch(2, faults="kill=1@round5")
     [record] = read_run(fakes.out).faults
     assert record.fault == "kill=1@round5"
@@ -106,7 +122,9 @@ def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_distinguished_
 def test_a_run_whose_faults_did_not_all_happen_fails_and_names_them(fakes):
     has_trained(fakes.out, rounds=7)
     fakes.behave(other="end")
-    with pytest.raises(LasgdError, match=r"some faults were not injected: kill=1@round8 \(the run ended before"):
+    with pytest.raises(
+        LasgdError, match=r"some faults were not injected: kill=1@round8 \(the run ended before"
+    ):
         fakes.launch(2, faults="kill=1@round8")
     run = read_run(fakes.out)
     assert run.status == "failed"
@@ -184,7 +202,9 @@ def test_ranks_are_groups_of_their_own_in_the_parents_session(fakes):
     with fakes.parent(2) as parent:
         for line in fakes.lines(2).values():
             assert line.next() == "ready"
-            assert os.getsid(line.pid) == parent.process.pid, "a session of its own is another share of the cores"
+            assert os.getsid(line.pid) == parent.process.pid, (
+                "a session of its own is another share of the cores"
+            )
             assert os.getpgid(line.pid) == line.pid
 
 
@@ -235,7 +255,12 @@ def test_ranks_do_not_outlive_a_killed_parent(fakes):
 
 def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes, monkeypatch):
     fakes.behave(rank_1="raise", other="end")
-    written = {"status": "failed", "error": "rank 0: somebody is silent", "algorithm": "lasgd", "condition": "fast"}
+    written = {
+        "status": "failed",
+        "error": "rank 0: somebody is silent",
+        "algorithm": "lasgd",
+        "condition": "fast",
+    }
     written |= {"settings": {}, "environment": {}, "world_size": 2, "samples": 77}
 
     def wait_ended(supervisor, timeout_s=None):
@@ -256,7 +281,13 @@ def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes
 def test_a_resumption_that_fails_takes_nothing_away_from_what_was_reached(fakes, status):
     fakes.behave(rank_1="raise", other="wait")
     fakes.out.mkdir()
-    earlier = {"status": status, "algorithm": "lasgd", "condition": "fast", "settings": {}, "environment": {}}
+    earlier = {
+        "status": status,
+        "algorithm": "lasgd",
+        "condition": "fast",
+        "settings": {},
+        "environment": {},
+    }
     earlier |= {"world_size": 2, "samples": 77, "final": {"top1": 0.9, "top5": 1.0, "loss": 0.3}}
     (fakes.out / "run.json").write_text(json.dumps(earlier))
     before = read_run(fakes.out)
@@ -303,18 +334,36 @@ def use_network(monkeypatch, why_not: str | None) -> None:
 def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
     use_network(monkeypatch, None)
     fakes.behave(other="end")
-    assert launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, fakes.out / "a", command=FAKE) == 0
+    assert (
+        launch(
+            TrainSettings(ranks=2, condition="link=20mbit"),
+            fakes.out,
+            fakes.out / "a",
+            command=FAKE,
+        )
+        == 0
+    )
     for rank, line in fakes.lines(2).items():
         assert line.environment["NAMESPACE"] == rank
         assert line.environment["GLOO_SOCKET_IFNAME"] == f"veth{rank}"
         assert float(line.environment["RATE"]) == 2.5e6
-        assert line.argv == [str(fakes.out), "--resume", str(fakes.out / "a"), "--link-emulation", "namespaces"]
+        assert line.argv == [
+            str(fakes.out),
+            "--resume",
+            str(fakes.out / "a"),
+            "--link-emulation",
+            "namespaces",
+        ]
 
 
-def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_themselves(fakes, monkeypatch, capfd):
+def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_themselves(
+    fakes, monkeypatch, capfd
+):
     use_network(monkeypatch, "not root")
     fakes.behave(other="end")
-    assert launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0
+    assert (
+        launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0
+    )
     assert [line.argv[-1] for line in fakes.lines(2).values()] == ["user space"] * 2
     assert capfd.readouterr().err.count("not root") == 1
 

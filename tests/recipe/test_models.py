@@ -33,7 +33,8 @@ def module(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("norm", ["group", "batch"])
 @pytest.mark.parametrize(
-    ("name", "count"), [("cnn4", 391_466), ("resnet8", 464_842), ("resnet20", 269_722), ("resnet56", 853_018)]
+    ("name", "count"),
+    [("cnn4", 391_466), ("resnet8", 464_842), ("resnet20", 269_722), ("resnet56", 853_018)],
 )
 def test_built_in_models_have_the_published_number_of_parameters(name, count, norm):
     assert parameters(build_model(name, num_classes=10, channels=3, norm=norm)) == count
@@ -62,7 +63,9 @@ def test_built_in_models_take_images_from_8_to_224_pixels(name, side, channels):
         assert model(torch.randn(1, channels, side, side)).shape == (1, 7)
 
 
-@pytest.mark.parametrize("name", [slow(name) if name in LARGE else name for name in sorted(BUILT_IN)])
+@pytest.mark.parametrize(
+    "name", [slow(name) if name in LARGE else name for name in sorted(BUILT_IN)]
+)
 def test_logits_start_in_a_sane_range_and_every_channel_learns_from_the_second_step_on(name):
     torch.manual_seed(0)
     model = build_model(name, num_classes=10, channels=3, norm="group")
@@ -76,13 +79,17 @@ def test_logits_start_in_a_sane_range_and_every_channel_learns_from_the_second_s
         optimizer.step()
     for parameter in model.parameters():  # channels are rows
         assert parameter.grad is not None and parameter.grad.isfinite().all()
-        assert parameter.grad.flatten(1).any(1).all() if parameter.dim() > 1 else parameter.grad.all()
+        assert (
+            parameter.grad.flatten(1).any(1).all() if parameter.dim() > 1 else parameter.grad.all()
+        )
 
 
 def test_the_same_generator_state_gives_the_same_weights():
     def made() -> list[torch.Tensor]:
         torch.manual_seed(4)
-        return list(build_model("resnet20", num_classes=10, channels=3, norm="group").state_dict().values())
+        return list(
+            build_model("resnet20", num_classes=10, channels=3, norm="group").state_dict().values()
+        )
 
     assert all(torch.equal(a, b) for a, b in zip(made(), made(), strict=True))
 
@@ -105,7 +112,8 @@ def test_a_shortcut_that_widens_keeps_the_old_channels_and_adds_zeros():
 
 def test_an_unknown_model_is_named_with_the_nearest_known_one():
     with pytest.raises(
-        ConfigurationError, match=r"model 'resnet21' is not known.*Did you mean 'resnet20'.*import path"
+        ConfigurationError,
+        match=r"model 'resnet21' is not known.*Did you mean 'resnet20'.*import path",
     ):
         build_model("resnet21", num_classes=10, channels=3, norm="group")
 
@@ -115,12 +123,15 @@ def test_an_unknown_norm_is_refused():
         build_model("cnn4", num_classes=10, channels=3, norm="layer")
 
 
-def test_a_model_in_the_current_folder_is_found_even_if_it_imports_more_of_it_when_it_is_used(module):
+def test_a_model_in_the_current_folder_is_found_even_if_it_imports_more_of_it_when_it_is_used(
+    module,
+):
     module("my_own_helpers", "def doubled(x): return 2 * x\n")
     module(
         "my_own_models",
-        "class Net(nn.Linear):\n    def __init__(self, num_classes): super().__init__(4, num_classes)\n"
-        "    def forward(self, x):\n        import my_own_helpers\n        return my_own_helpers.doubled(x)\n",
+        "class Net(nn.Linear):\n    def __init__(self, num_classes): super().__init__(4, "
+        "num_classes)\n    def forward(self, x):\n        import my_own_helpers\n        return "
+        "my_own_helpers.doubled(x)\n",
     )
     model = build_model("my_own_models:Net", num_classes=6, channels=3, norm="group")
     assert model(torch.ones(1)) == 2
@@ -128,7 +139,8 @@ def test_a_model_in_the_current_folder_is_found_even_if_it_imports_more_of_it_wh
 
 def test_no_file_in_the_current_folder_takes_the_place_of_an_installed_package(module):
     before = list(sys.path)
-    module("pydoc_data.topics", "raise SystemExit('executed')\n")  # a package that nothing else has imported
+    # a package that nothing else has imported
+    module("pydoc_data.topics", "raise SystemExit('executed')\n")
     with pytest.raises(ConfigurationError, match=r"pydoc_data.topics has no 'net'"):
         build_model("pydoc_data.topics:net", num_classes=6, channels=3, norm="group")
     assert sys.path[: len(before)] == before
@@ -140,14 +152,42 @@ def test_no_file_in_the_current_folder_takes_the_place_of_an_installed_package(m
         (None, "no_such_package:net", r"no module 'no_such_package', neither installed nor in "),
         (None, "no_such_package.deep:net", r"no module 'no_such_package'"),
         ("", ":net", r"expected package.module:callable"),
-        ("def network(num_classes): ...", "bad0:netwrk", r"bad0 has no 'netwrk'. Did you mean 'network'\?"),
-        ("import not_there_at_all", "bad1:net", r"bad1 needs 'not_there_at_all', which is not installed"),
-        ("raise OSError('disk on fire')", "bad2:net", r"importing bad2 failed: OSError: disk on fire"),
+        (
+            "def network(num_classes): ...",
+            "bad0:netwrk",
+            r"bad0 has no 'netwrk'. Did you mean 'network'\?",
+        ),
+        (
+            "import not_there_at_all",
+            "bad1:net",
+            r"bad1 needs 'not_there_at_all', which is not installed",
+        ),
+        (
+            "raise OSError('disk on fire')",
+            "bad2:net",
+            r"importing bad2 failed: OSError: disk on fire",
+        ),
         ("def broken(:", "bad3:net", r"importing bad3 failed: SyntaxError"),
-        ("def net(classes): ...", "bad4:net", r"called with num_classes= and nothing else, but .*\(classes\)"),
-        ("def net(num_classes, width): ...", "bad5:net", r"nothing else, but .*missing a required argument: 'width'"),
-        ("def net(num_classes): return 3", "bad6:net", r"returns a int, expected a torch.nn.Module"),
-        ("def net(num_classes): raise KeyError('w')", "bad7:net", r"calling it with num_classes= failed: KeyError"),
+        (
+            "def net(classes): ...",
+            "bad4:net",
+            r"called with num_classes= and nothing else, but .*\(classes\)",
+        ),
+        (
+            "def net(num_classes, width): ...",
+            "bad5:net",
+            r"nothing else, but .*missing a required argument: 'width'",
+        ),
+        (
+            "def net(num_classes): return 3",
+            "bad6:net",
+            r"returns a int, expected a torch.nn.Module",
+        ),
+        (
+            "def net(num_classes): raise KeyError('w')",
+            "bad7:net",
+            r"calling it with num_classes= failed: KeyError",
+        ),
         ("net = 7", "bad8:net", r"net is a int, not callable"),
     ],
 )
@@ -160,7 +200,10 @@ def test_a_model_that_cannot_be_made_reports_why(module, text, path, message):
 
 def test_a_torchvision_that_does_not_match_torch_is_reported_as_such(module):
     module("mismatched_vision", "raise RuntimeError('operator torchvision::nms does not exist')")
-    with pytest.raises(ConfigurationError, match=r"torchvision does not match torch .*Install the torchvision build"):
+    with pytest.raises(
+        ConfigurationError,
+        match=r"torchvision does not match torch .*Install the torchvision build",
+    ):
         build_model("mismatched_vision:resnet50", num_classes=10, channels=3, norm="group")
 
 
@@ -174,10 +217,13 @@ def test_a_model_that_fits_the_data_passes_the_check_and_keeps_its_mode():
 
 def test_a_model_that_does_not_fit_the_data_is_reported_before_the_first_step():
     model = build_model("cnn4", num_classes=10, channels=3, norm="group")
-    with pytest.raises(ConfigurationError, match=r"cannot process the images: RuntimeError.*\(2, 1, 8, 8\)"):
+    with pytest.raises(
+        ConfigurationError, match=r"cannot process the images: RuntimeError.*\(2, 1, 8, 8\)"
+    ):
         check_model(model, channels=1, image_size=8, num_classes=10)
     with pytest.raises(
-        ConfigurationError, match=r"returns a tensor of shape \(2, 10\). Expected logits of shape \(2, 5\)"
+        ConfigurationError,
+        match=r"returns a tensor of shape \(2, 10\). Expected logits of shape \(2, 5\)",
     ):
         check_model(model, channels=3, image_size=8, num_classes=5)
 
@@ -189,7 +235,8 @@ def test_a_standardised_filter_is_used_with_mean_zero_and_length_one_whatever_it
     before = conv(images)
     with torch.no_grad():
         conv.weight.mul_(torch.tensor([1.0, 2.0, 5.0, 0.5]).view(-1, 1, 1, 1)).add_(3.0)
-    assert torch.allclose(conv(images), before, atol=1e-2)  # the least length shows in short filters
+    # the least length shows in short filters
+    assert torch.allclose(conv(images), before, atol=1e-2)
     unit = conv.weight - conv.weight.mean((1, 2, 3), keepdim=True)
     unit = unit / unit.flatten(1).norm(dim=1).view(-1, 1, 1, 1)
     assert torch.allclose(conv(images), nn.functional.conv2d(images, unit), atol=1e-2)

@@ -26,7 +26,9 @@ def ranks(n: int) -> dict:
 
 
 def drawn(n: int, width: int, height: int) -> list[str]:
-    paper = Console(file=io.StringIO(), force_terminal=True, width=width, height=height, color_system=None)
+    paper = Console(
+        file=io.StringIO(), force_terminal=True, width=width, height=height, color_system=None
+    )
     losses = tuple((100 * at, 2.0 / (1 + at)) for at in range(50))
     paper.print(ProgressView("a run", replace(HALF, ranks=ranks(n), losses=losses)))
     return paper.file.getvalue().splitlines()  # type: ignore[attr-defined]
@@ -42,26 +44,42 @@ def test_a_run_fits_the_terminal(n, width, height):
 
 
 def test_a_curve_falls_from_the_upper_left_to_the_lower_right():
-    lines = [line.plain for line in render_curve([(at, 8.0 - at) for at in range(8)], width=14, height=2)]
+    lines = [
+        line.plain for line in render_curve([(at, 8.0 - at) for at in range(8)], width=14, height=2)
+    ]
     assert lines == ["    8 █▆▄▂    ", "    1 ████▇▅▃▁"]
 
 
 def test_a_curve_is_as_wide_as_the_terminal_however_many_points_it_has():
     for n in (2, 30, 3000):
-        assert {len(line.plain) for line in render_curve([(at, at % 7) for at in range(n)], width=80, height=4)} == {80}
+        assert {
+            len(line.plain)
+            for line in render_curve([(at, at % 7) for at in range(n)], width=80, height=4)
+        } == {80}
 
 
 def test_a_terminal_without_block_characters_gets_a_curve_too():
-    assert all(line.plain.isascii() for line in render_curve([(0, 1.0), (1, 2.0)], width=20, height=3, ascii_only=True))
+    assert all(
+        line.plain.isascii()
+        for line in render_curve([(0, 1.0), (1, 2.0)], width=20, height=3, ascii_only=True)
+    )
 
 
 @pytest.mark.parametrize("width", [80, 120])
 def test_links_and_lost_ranks_are_shown_in_full(width):
-    links = {"route": [None, "relay"], "bytes_per_s": [None, 125_000.0], "round_trip_s": [None, 2.1034]}
+    links = {
+        "route": [None, "relay"],
+        "bytes_per_s": [None, 125_000.0],
+        "round_trip_s": [None, 2.1034],
+    }
     table = ranks(2) | links | {"state": ["training", "stalled"], "stalled_s": [0.0, 75.0]}
     lost = [{"rank": rank, "round": 1000 + rank, "samples": 64_000} for rank in range(2, 8)]
-    paper = Console(file=io.StringIO(), force_terminal=True, width=width, height=24, color_system=None)
+    paper = Console(
+        file=io.StringIO(), force_terminal=True, width=width, height=24, color_system=None
+    )
     paper.print(ProgressView("a run", replace(HALF, ranks=table, world_size=2, lost=lost)))
     text = " ".join(paper.file.getvalue().split())  # type: ignore[attr-defined]
     assert "0.1234 relay 1.00 2103.4 ms no step for 0:01:15" in text and "…" not in text
-    assert "ranks 2 (6 lost)" in text and text.endswith("7 lost in round 1,007, after 64,000 samples")
+    assert "ranks 2 (6 lost)" in text and text.endswith(
+        "7 lost in round 1,007, after 64,000 samples"
+    )

@@ -17,7 +17,8 @@ from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_model, make_optimizer
 
 DIGITS = open_data("digits")
-IMAGES, LABELS = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed(0)), torch.arange(8)
+IMAGES = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed(0))
+LABELS = torch.arange(8)
 
 
 def gradient(**settings) -> tuple[float, nn.Module]:
@@ -38,7 +39,10 @@ def test_passes_in_bf16_give_about_the_same_gradients_to_parameters_that_stay_fp
     assert coarse != plain and coarse == pytest.approx(plain, rel=0.02)
     for ours, theirs in zip(model.parameters(), exact.parameters(), strict=True):
         assert ours.dtype == ours.grad.dtype == torch.float32
-        assert nn.functional.cosine_similarity(ours.grad.flatten(), theirs.grad.flatten(), dim=0) > 0.95
+        assert (
+            nn.functional.cosine_similarity(ours.grad.flatten(), theirs.grad.flatten(), dim=0)
+            > 0.95
+        )
 
 
 def test_channels_last_changes_how_filters_lie_in_memory_and_nothing_else():
@@ -53,7 +57,9 @@ def test_biases_and_norms_are_not_decayed_if_so_asked():
     chosen = TrainSettings(model="cnn4", decay_biases=False, weight_decay=0.1)
     model = make_model(chosen, DIGITS)
     decay = {
-        id(p): group["weight_decay"] for group in make_optimizer(chosen, model).param_groups for p in group["params"]
+        id(p): group["weight_decay"]
+        for group in make_optimizer(chosen, model).param_groups
+        for p in group["params"]
     }
     assert {p.dim() > 1: decay[id(p)] for p in model.parameters()} == {True: 0.1, False: 0.0}
     assert len(make_optimizer(TrainSettings(), model).param_groups) == 1
@@ -94,9 +100,15 @@ def test_resnet50_has_the_published_number_of_parameters():
 
 
 def test_the_learning_rate_of_the_preset_grows_with_the_samples_of_one_step():
-    assert resolve_preset("imagenet", {"data": "x"}, {"WORLD_SIZE": "8"})["lr"] == pytest.approx(0.8)
-    assert resolve_preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 192}, {})["lr"] == pytest.approx(0.15)
-    assert resolve_preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 64}, {})["lr"] == pytest.approx(0.1)
+    assert resolve_preset("imagenet", {"data": "x"}, {"WORLD_SIZE": "8"})["lr"] == pytest.approx(
+        0.8
+    )
+    assert resolve_preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 192}, {})[
+        "lr"
+    ] == pytest.approx(0.15)
+    assert resolve_preset("imagenet", {"data": "x", "ranks": 2, "batch_size": 64}, {})[
+        "lr"
+    ] == pytest.approx(0.1)
     with pytest.raises(ConfigurationError, match="Give the same --lr on all machines"):
         resolve_preset("imagenet", {"data": "x"}, {}, joins=True)
     assert resolve_preset("imagenet", {"data": "x", "lr": 0.3}, {}, joins=True)
@@ -104,28 +116,40 @@ def test_the_learning_rate_of_the_preset_grows_with_the_samples_of_one_step():
 
 def test_the_preset_starts_no_more_processes_than_there_are_cores(monkeypatch):
     monkeypatch.setattr("lasgd.recipe.presets.usable_cores", lambda: 16)
-    workers = [resolve_preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"] for ranks in (1, 4, 32)]
+    workers = [
+        resolve_preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"]
+        for ranks in (1, 4, 32)
+    ]
     assert workers == [8, 4, 1]
     torchrun = {"WORLD_SIZE": "16", "LOCAL_WORLD_SIZE": "4"}
     assert resolve_preset("imagenet", {"data": "x"}, torchrun)["workers"] == 4
-    assert resolve_preset("imagenet", {"data": "x"}, torchrun | {"SLURM_NTASKS": "16"})["workers"] == 8, (
-        "each has its own"
-    )
+    assert (
+        resolve_preset("imagenet", {"data": "x"}, torchrun | {"SLURM_NTASKS": "16"})["workers"] == 8
+    ), "each has its own"
 
 
-def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(tmp_path, monkeypatch):
+def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(
+    tmp_path, monkeypatch
+):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     file = tmp_path / "own.toml"
     file.write_text("samples = 5000\nlabel-smoothing = 0.2\nwarmup = 0.5")
     merged = config.resolve_settings(TrainSettings(data="x", warmup=0.25), file, preset="imagenet")
-    assert (merged.samples, merged.epochs, merged.label_smoothing, merged.warmup) == (5000, None, 0.2, 0.25)
+    assert (merged.samples, merged.epochs, merged.label_smoothing, merged.warmup) == (
+        5000,
+        None,
+        0.2,
+        0.25,
+    )
     assert merged.model == "resnet50" and merged.weight_decay == IMAGENET["weight_decay"]
 
 
 def test_a_preset_needs_images_and_a_name_that_is_known():
     with pytest.raises(ConfigurationError, match="specify the dataset with --data DIR"):
         resolve_preset("imagenet", {}, {})
-    with pytest.raises(ConfigurationError, match=r"preset 'imagent' is not known.*Did you mean 'imagenet'"):
+    with pytest.raises(
+        ConfigurationError, match=r"preset 'imagent' is not known.*Did you mean 'imagenet'"
+    ):
         resolve_preset("imagent", {"data": "x"}, {})
 
 
@@ -136,4 +160,6 @@ def test_a_preset_is_met_by_bad_values_and_changes_nothing_in_a_resumed_run(tmp_
     with pytest.raises(ConfigurationError, match="batch-size"):
         config.resolve_settings(TrainSettings(data="x"), file, preset="imagenet")
     stored = TrainSettings(data="x", ranks=8, lr=0.8)
-    assert config.resolve_settings(TrainSettings(data="x"), None, stored, preset="imagenet") == stored
+    assert (
+        config.resolve_settings(TrainSettings(data="x"), None, stored, preset="imagenet") == stored
+    )

@@ -27,24 +27,33 @@ def test_the_budget_is_the_samples_or_so_many_passes_over_the_training_images():
         (TrainSettings(samples=63, ranks=2), "--samples: 63"),
     ],
 )
-def test_a_budget_of_less_than_one_batch_on_every_rank_is_refused_however_it_is_given(settings, what):
-    expected = f"{what} is less than one batch on every rank: 2 ranks times a batch of 32 need at least 64"
+def test_a_budget_of_less_than_one_batch_on_every_rank_is_refused_however_it_is_given(
+    settings, what
+):
+    expected = (
+        f"{what} is less than one batch on every rank: 2 ranks times a batch of 32 need at least 64"
+    )
     with pytest.raises(ConfigurationError, match=expected):
         budget(settings, DIGITS)
 
 
 def test_batch_norm_over_one_value_is_refused_and_where_there_are_more_it_is_not():
-    with pytest.raises(ConfigurationError, match=r"--batch-size: .* one image at a time: .*more than 1 value"):
+    with pytest.raises(
+        ConfigurationError, match=r"--batch-size: .* one image at a time: .*more than 1 value"
+    ):
         make_model(TrainSettings(model="cnn4", norm="batch", batch_size=1), DIGITS)
     make_model(TrainSettings(model="cnn4", norm="batch", batch_size=2), DIGITS)
     make_model(TrainSettings(model="cnn4", batch_size=1), DIGITS)
-    make_model(TrainSettings(model="resnet20", norm="batch", batch_size=1), DIGITS)  # its last feature map is 2x2
+    # its last feature map is 2x2
+    make_model(TrainSettings(model="resnet20", norm="batch", batch_size=1), DIGITS)
 
 
 def test_looking_whether_single_images_will_do_changes_neither_the_model_nor_the_random_numbers():
     states = []
     for batch_size in (1, 2):
-        model = make_model(TrainSettings(model="resnet20", norm="batch", batch_size=batch_size), DIGITS)
+        model = make_model(
+            TrainSettings(model="resnet20", norm="batch", batch_size=batch_size), DIGITS
+        )
         assert model.training
         states.append([*model.state_dict().values(), torch.get_rng_state()])
     assert all(map(torch.equal, *states))

@@ -6,26 +6,41 @@ import pytest
 
 from lasgd.library.core.stability_analysis import MeanStabilityModel, ReplicaDriftModel
 from lasgd.recipe.display.live import run_warnings
-from lasgd.recipe.display.lr_headroom import MIN_STABILITY_MARGIN, run_stability_margin, stability_margin
+from lasgd.recipe.display.lr_headroom import (
+    MIN_STABILITY_MARGIN,
+    run_stability_margin,
+    stability_margin,
+)
 
 
-def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings) -> dict:
-    """run.json as far as it matters; every further rank took a tenth of the steps and of the staleness."""
+def run(
+    staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int = 2, **settings
+) -> dict:
+    """run.json as far as it matters; every further rank took a tenth of the steps and of the
+    staleness.
+    """
 
     def rank(number: int) -> dict:
         share = 1.0 if number == 0 else 0.1
         late = {"mean": staleness * share, "max": 20}
-        return {"rank": number, "local_steps": int(steps * share), "rounds": rounds, "staleness_steps": late}
+        return {
+            "rank": number,
+            "local_steps": int(steps * share),
+            "rounds": rounds,
+            "staleness_steps": late,
+        }
 
     return {
         "algorithm": "lasgd",
-        "settings": {"momentum": 0.9, "outer_momentum": None, "fragments": "auto", "lr": 0.1} | settings,
+        "settings": {"momentum": 0.9, "outer_momentum": None, "fragments": "auto", "lr": 0.1}
+        | settings,
         "fragments": cut,
         "ranks": [rank(number) for number in range(ranks)],
     }
 
 
-# Settings, staleness and steps per round of the cells of docs/experiments.md, and what became of them there.
+# Settings, staleness and steps per round of the cells of docs/experiments.md, and what became of
+# them there.
 @pytest.mark.parametrize(
     ("momentum", "outer", "fragments", "staleness", "steps_per_round", "is_enough"),
     [
@@ -34,19 +49,22 @@ def run(staleness: float, rounds: int, cut: int, steps: int = 1000, ranks: int =
         (0.9, 0.0, 10, 2, 1.0, True),
         (0.5, 0.8, 10, 2, 1.0, True),
         (0.5, 0.8, 4, 1, 1.0, True),
-        (0.0, 0.0, 1, 11, 10.0, True),  # without momentum a whole vector that is late leaves half of it
+        # without momentum a whole vector that is late leaves half of it
+        (0.0, 0.0, 1, 11, 10.0, True),
     ],
 )
 def test_the_margin_is_small_where_learning_was_clearly_worse(
     momentum, outer, fragments, staleness, steps_per_round, is_enough
 ):
     assert (
-        min(stability_margin(momentum, outer, fragments, staleness, steps_per_round)) >= MIN_STABILITY_MARGIN
+        min(stability_margin(momentum, outer, fragments, staleness, steps_per_round))
+        >= MIN_STABILITY_MARGIN
     ) is is_enough
 
 
 def test_the_margin_is_either_limit_over_that_of_synchronous_sgd():
-    of_ranks, of_mean = ReplicaDriftModel(4, 1, 0.5).limit(), MeanStabilityModel(4, 1, 0.5, 0.8).limit()
+    of_ranks = ReplicaDriftModel(4, 1, 0.5).limit()
+    of_mean = MeanStabilityModel(4, 1, 0.5, 0.8).limit()
     assert stability_margin(0.5, 0.8, 4, 2, 1.0) == pytest.approx((of_ranks / 3.8, of_mean / 3.8))
     of_mean = MeanStabilityModel(1, 1, 0.5, 0.8).limit()
     assert stability_margin(0.5, 0.8, 1, 2, 1.0).mean == pytest.approx(of_mean / 3.8)
@@ -61,8 +79,12 @@ def test_the_margin_can_be_computed_for_very_long_cycles():
 
 def test_momentum_is_taken_as_it_was_split():
     assert run_stability_margin(run(2.0, 1000, 10)) == stability_margin(0.5, 0.8, 10, 2, 1.0)
-    assert run_stability_margin(run(2.0, 1000, 10, outer_momentum=0.0)) == stability_margin(0.9, 0.0, 10, 2, 1.0)
-    assert run_stability_margin(run(11.0, 100, 1, fragments=1)) == stability_margin(0.9, 0.0, 1, 11, 10.0)
+    assert run_stability_margin(run(2.0, 1000, 10, outer_momentum=0.0)) == stability_margin(
+        0.9, 0.0, 10, 2, 1.0
+    )
+    assert run_stability_margin(run(11.0, 100, 1, fragments=1)) == stability_margin(
+        0.9, 0.0, 1, 11, 10.0
+    )
 
 
 def test_the_rank_whose_means_came_latest_counts():
@@ -76,7 +98,14 @@ def test_one_rank_has_no_margin():
 
 
 @pytest.mark.parametrize(
-    "changes", [{"algorithm": "sync_sgd"}, {"settings": {}}, {"settings": None}, {"fragments": None}, {"ranks": []}]
+    "changes",
+    [
+        {"algorithm": "sync_sgd"},
+        {"settings": {}},
+        {"settings": None},
+        {"fragments": None},
+        {"ranks": []},
+    ],
 )
 def test_a_run_without_stale_averages_has_no_margin(changes):
     assert run_stability_margin(run(11.0, 100, 1) | changes) is None
@@ -91,7 +120,10 @@ BESIDE = {"replicas_identical": True, "padding_overrun": 0.0}
 
 def test_the_summary_warns_below_a_tenth_and_only_there():
     (said,) = run_warnings(run(11.0, 100, 1, fragments=1) | BESIDE)
-    assert "only 2% of the learning rate" in said and "the replicas can diverge from each other" in said
+    assert (
+        "only 2% of the learning rate" in said
+        and "the replicas can diverge from each other" in said
+    )
     assert said.endswith("Use --fragments auto or --wire int8 or a lower --lr.")
     assert run_warnings(run(2.0, 1000, 10) | BESIDE) == []
 

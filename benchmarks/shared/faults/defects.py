@@ -1,4 +1,7 @@
-"""Mistakes that the library once had. Putting one back must break an invariant, or the checks are too weak."""
+"""Mistakes that the library once had.
+
+Putting one back must break an invariant, or the checks are too weak.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,19 @@ Patch = contextlib.AbstractContextManager
 
 
 def majority_wins() -> Patch:
-    """After a membership change, the largest set of ranks with equal state overrules ranks with more training."""
+    """After a membership change, the largest set of ranks with equal state overrules ranks with
+    more training.
+    """
     choose_source = membership_transition._choose_source
 
     def choose_by_size(candidates: Sequence[MemberSyncState]) -> MemberSyncState:
         sizes = Counter((member.generation, member.round) for member in candidates)
         ended = [member for member in candidates if member.has_ended]
-        largest = [member for member in candidates if sizes[member.generation, member.round] == max(sizes.values())]
+        largest = [
+            member
+            for member in candidates
+            if sizes[member.generation, member.round] == max(sizes.values())
+        ]
         return choose_source(ended or largest)
 
     return mock.patch.object(membership_transition, "_choose_source", choose_by_size)
@@ -42,7 +51,9 @@ def leaves_after_one_cycle():
 
 
 def joins_before_merge() -> Patch:
-    """A joining rank stops waiting once all fragments have arrived, even if their merge has been deferred."""
+    """A joining rank stops waiting once all fragments have arrived, even if their merge has been
+    deferred.
+    """
     wait_joined, merge, is_healthy = Averaging.wait_joined, Replica.merge, Replica.is_healthy.fget
     waiting: set[Replica] = set()
 
@@ -63,7 +74,9 @@ def joins_before_merge() -> Patch:
 
     patches = contextlib.ExitStack()
     patches.enter_context(mock.patch.object(Averaging, "wait_joined", wait_arrived))
-    patches.enter_context(mock.patch.multiple(Replica, is_healthy=property(seems_healthy), merge=merge_unless_waiting))
+    patches.enter_context(
+        mock.patch.multiple(Replica, is_healthy=property(seems_healthy), merge=merge_unless_waiting)
+    )
     return patches
 
 

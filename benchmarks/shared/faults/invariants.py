@@ -1,4 +1,6 @@
-"""Checks the history of a run, one event at a time. It sees what the training scripts and the faults have recorded.
+"""Checks the history of a run, one event at a time.
+
+It sees what the training scripts and the faults have recorded.
 
     training only moves forward   A rank's model keeps every step that it has held. The one exception is a run that has
                                   continued in two places, and then the other model must have more training.
@@ -28,15 +30,17 @@ from shared.faults.schedule import Schedule
 from shared.faults.workload import MAX_PROCESSES
 
 MIN_SHARE = {False: 0.9, True: 0.1}
-"""A step enters the mean of n ranks with at least this share of 1 / n, without and with momentum. The first allows for
-quantization. With momentum, a local step is a fifth as long, and the rest follows in later rounds, if there are any."""
+"""A step enters the mean of n ranks with at least this share of 1 / n, without and with momentum.
+The first allows for quantization. With momentum, a local step is a fifth as long, and the rest
+follows in later rounds, if there are any."""
 
 STEPS_SINCE_COMPARISON = 2
-"""A rank may take this many steps between reporting its training to a new generation and the end of the first round."""
+"""A rank may take this many steps between reporting its training to a new generation and the end of
+the first round."""
 MAX_CANCELLED = 2
-"""In sparse rounds, the compression error that a rank holds can cancel one of its elements for a while. So this many
-steps may be missing from its model during training. They must be in the final model all the same, unless the rank that
-held the rest of them was killed."""
+"""In sparse rounds, the compression error that a rank holds can cancel one of its elements for a
+while. So this many steps may be missing from its model during training. They must be in the final
+model all the same, unless the rank that held the rest of them was killed."""
 
 
 class Event(NamedTuple):
@@ -67,7 +71,9 @@ class Outcome(NamedTuple):
     def trace(self) -> str:
         """Returns the schedule, all events and the verdict."""
         lines = [repr(self.schedule), *map(str, self.schedule.faults), *map(str, self.events)]
-        return "\n".join([*lines, f"VIOLATION: {self.violation}" if self.violation else "no violation"])
+        return "\n".join(
+            [*lines, f"VIOLATION: {self.violation}" if self.violation else "no violation"]
+        )
 
 
 class Violation(AssertionError):
@@ -79,7 +85,9 @@ class Violation(AssertionError):
 
 
 class WarningRecorder(logging.Handler):
-    """Passes the library's warnings to `record`, because a history must show what the user was told."""
+    """Passes the library's warnings to `record`, because a history must show what the user was
+    told.
+    """
 
     def __init__(self, record: Callable[[str], None]):
         super().__init__()
@@ -103,7 +111,8 @@ class _Rank:
     is_asked_to_leave: bool = False
     has_warned_of_loss: bool = False
     is_unconfirmed_leader: bool = False
-    has_exact_end: bool = True  # a link that is too slow for the final average leaves the unsent rest behind
+    # a link that is too slow for the final average leaves the unsent rest behind
+    has_exact_end: bool = True
 
     held: int = 0  # every step that its model has had and must keep
     own: int = 0  # the steps that it has taken
@@ -114,12 +123,17 @@ class _Rank:
     members: tuple[int, ...] = ()  # of its latest round
     rounds: Counter[str] = field(default_factory=Counter)  # the completed ones, by generation
     allowance: int | None = None
-    """If there is another model that it may have to adopt, how many more steps it may give up for that."""
-    inherited: dict[int, float] = field(default_factory=dict)  # the minimum weight of each step of a rank that has left
+    """If there is another model that it may have to adopt, how many more steps it may give up for
+    that."""
+    # the minimum weight of each step of a rank that has left
+    inherited: dict[int, float] = field(default_factory=dict)
 
 
 class History:
-    """The events of one run. `add` raises a Violation at the first event that breaks an invariant."""
+    """The events of one run.
+
+    `add` raises a Violation at the first event that breaks an invariant.
+    """
 
     def __init__(self, schedule: Schedule):
         self.events: list[Event] = []
@@ -164,14 +178,17 @@ class History:
         self._has_lost_rank_at_end |= self._has_ended and rank.is_alive
         rank.is_alive = False
         for other in self._living():
-            other.is_cut_off |= other.rank is None  # `attach` may fail, and the launcher then repeats it
+            # `attach` may fail, and the launcher then repeats it
+            other.is_cut_off |= other.rank is None
 
     def _on_sigterm(self, rank: _Rank) -> None:
         rank.is_asked_to_leave = True
 
     def _on_warning(self, rank: _Rank, message: str) -> None:
         rank.has_warned_of_loss |= "leaves without having sent" in message
-        rank.is_unconfirmed_leader |= rank.is_cut_off and "is the leader without the confirmation" in message
+        rank.is_unconfirmed_leader |= (
+            rank.is_cut_off and "is the leader without the confirmation" in message
+        )
 
     def _on_crashed(self, rank: _Rank, thread: str, error: str) -> None:
         raise Violation("every end is truthful", f"the thread {thread} has died of {error}")
@@ -179,7 +196,10 @@ class History:
     def _on_disk(self, _: None, machine: int, samples: int) -> None:
         earlier = self._checkpoints.get(machine, 0)
         if samples < earlier:
-            details = f"machine {machine} had a checkpoint of {earlier} samples, and now its newest has {samples}"
+            details = (
+                f"machine {machine} had a checkpoint of {earlier} samples, and now its newest has "
+                f"{samples}"
+            )
             raise Violation("no step without the model", details)
         self._checkpoints[machine] = samples
 
@@ -200,9 +220,14 @@ class History:
             self._finished_in_run = []
         rank.rank, rank.held = number, certain
         if (has_joined or resumed_samples) and origin == rank.process:
-            raise Violation("no step without the model", f"process {rank.process} still has its initial weights")
+            raise Violation(
+                "no step without the model", f"process {rank.process} still has its initial weights"
+            )
         if not has_joined and resumed_samples < (saved := self._checkpoints.get(rank.machine, 0)):
-            details = f"process {rank.process} starts at {resumed_samples} samples, and its disk has {saved}"
+            details = (
+                f"process {rank.process} starts at {resumed_samples} samples, and its disk has "
+                f"{saved}"
+            )
             raise Violation("no step without the model", details)
 
     def _on_computed(self, rank: _Rank, step: int | None, samples: list[int]) -> None:
@@ -214,7 +239,9 @@ class History:
         if rank.allowance is not None:  # the models were compared before this step
             rank.allowance += 1
 
-    def _on_stepped(self, rank: _Rank, step: int | None, is_late: bool, is_healthy: bool, **model: Any) -> None:
+    def _on_stepped(
+        self, rank: _Rank, step: int | None, is_late: bool, is_healthy: bool, **model: Any
+    ) -> None:
         if not self._may_be_cancelled(rank.held & ~model["possible"]) or rank.allowance is not None:
             self._check_kept(rank, model["possible"])
         if not is_late:
@@ -223,12 +250,16 @@ class History:
         if is_healthy and rank.rounds[rank.generation] > 2 * self._workload.fragments:
             rank.allowance = None
 
-    def _on_round(self, rank: _Rank, generation: str, members: list[int], wire: str, has_ended: bool) -> None:
+    def _on_round(
+        self, rank: _Rank, generation: str, members: list[int], wire: str, has_ended: bool
+    ) -> None:
         self._has_ended |= has_ended
         if generation not in self._generations:
             self._generations.add(generation)
             self._max_world_size = max(self._max_world_size, len(members))
-            self._find_other_models([each for each in self._living() if each.rank in members], has_ended)
+            self._find_other_models(
+                [each for each in self._living() if each.rank in members], has_ended
+            )
         if generation != rank.generation:
             rank.own_in_generation = 0
         rank.generation, rank.members, rank.steps_alone = generation, tuple(members), 0
@@ -238,73 +269,116 @@ class History:
     def _on_left(self, rank: _Rank) -> None:
         rank.is_alive = False
         if not rank.is_asked_to_leave:
-            raise Violation("every end is truthful", f"process {rank.process} has left without being asked")
-        transfer_s = MAX_PROCESSES * self._workload.max_steps / self._schedule.bytes_per_s  # of the model in int8
+            raise Violation(
+                "every end is truthful", f"process {rank.process} has left without being asked"
+            )
+        # of the model in int8
+        transfer_s = MAX_PROCESSES * self._workload.max_steps / self._schedule.bytes_per_s
         is_link_slow = transfer_s > MAX_DEPARTURE_S / 2
         if rank.has_warned_of_loss and not (rank.is_cut_off or is_link_slow):
-            raise Violation("leaving loses nothing", f"process {rank.process} has given up, although it was connected")
+            raise Violation(
+                "leaving loses nothing",
+                f"process {rank.process} has given up, although it was connected",
+            )
         if rank.has_warned_of_loss:
             return
         # An earlier step may have been diluted by a lost rank, which took a part of it along.
         full_weight = MIN_SHARE[self._workload.momentum > 0] / self._max_world_size
         weights = {step: 0.0 for step in _steps(rank.own & rank.held)}
-        weights |= {step: full_weight for step in _steps(rank.own & rank.held & rank.own_in_generation)}
+        weights |= {
+            step: full_weight for step in _steps(rank.own & rank.held & rank.own_in_generation)
+        }
         for other in self._living():
             if other.rank in rank.members:
                 other.inherited |= weights
 
     def _on_failed(self, rank: _Rank, error: str, message: str) -> None:
         rank.is_alive = False
-        is_too_late = rank.rank is None and ("has ended" in message or "holds a finished run" in message)
+        is_too_late = rank.rank is None and (
+            "has ended" in message or "holds a finished run" in message
+        )
         is_orphaned = rank.rank is None and "model are lost" in message
         if not (is_too_late or is_orphaned or (error == "PeerError" and rank.is_cut_off)):
-            raise Violation("every end is truthful", f"process {rank.process} has failed with {error}: {message}")
+            raise Violation(
+                "every end is truthful",
+                f"process {rank.process} has failed with {error}: {message}",
+            )
 
     def _on_flushing(self, rank: _Rank) -> None:
         rank.has_exact_end = False
 
-    def _on_finished(self, rank: _Rank, progress: float, digest: str, weights: dict[int, float], **model: Any) -> None:
+    def _on_finished(
+        self, rank: _Rank, progress: float, digest: str, weights: dict[int, float], **model: Any
+    ) -> None:
         rank.is_alive = False
         self.finished.append(self.events[-1])
         self._finished_in_run.append(self.events[-1])
         finished = self._finished_in_run
         if progress < 1:
-            raise Violation("every end is truthful", f"process {rank.process} has finished at {progress:.0%}")
-        is_cancelled = self._has_lost_rank and self._may_be_cancelled(rank.held & ~model["possible"])
+            raise Violation(
+                "every end is truthful", f"process {rank.process} has finished at {progress:.0%}"
+            )
+        is_cancelled = self._has_lost_rank and self._may_be_cancelled(
+            rank.held & ~model["possible"]
+        )
         if rank.has_exact_end and not is_cancelled:
             self._check_kept(rank, model["possible"])
         for step, minimum in rank.inherited.items():
             if weights.get(step, 0.0) <= minimum:
-                details = f"{self._name(step)} has the weight {weights.get(step, 0.0):.3f} in the final model"
-                raise Violation("leaving loses nothing", f"{details}, and should have more than {minimum:.3f}")
+                details = (
+                    f"{self._name(step)} has the weight {weights.get(step, 0.0):.3f} in the final "
+                    "model"
+                )
+                raise Violation(
+                    "leaving loses nothing", f"{details}, and should have more than {minimum:.3f}"
+                )
         if digest != finished[0].details["digest"]:
-            details = f"the processes {finished[0].process} and {rank.process} have different weights"
+            details = (
+                f"the processes {finished[0].process} and {rank.process} have different weights"
+            )
             raise Violation("finished ranks are identical", details)
         leaders = [event.process for event in finished if event.details["is_leader"]]
         have_all_finished = len(finished) >= len(rank.members) and not any(self._living())
         have_all_finished &= not self._has_lost_rank_at_end
-        confirmed = [process for process in leaders if not self.ranks[process].is_unconfirmed_leader]
+        confirmed = [
+            process for process in leaders if not self.ranks[process].is_unconfirmed_leader
+        ]
         if len(confirmed) > 1 or (have_all_finished and not leaders):
-            raise Violation("one leader saves the model", f"is_leader is true on the processes {leaders}")
-        if self._workload.shares_data and (skipped := set(range(self._workload.samples)) - self._trained_samples):
-            raise Violation("finished ranks are identical", f"no rank has trained on the samples {sorted(skipped)}")
+            raise Violation(
+                "one leader saves the model", f"is_leader is true on the processes {leaders}"
+            )
+        if self._workload.shares_data and (
+            skipped := set(range(self._workload.samples)) - self._trained_samples
+        ):
+            raise Violation(
+                "finished ranks are identical",
+                f"no rank has trained on the samples {sorted(skipped)}",
+            )
 
     # Training only moves forward
 
     def _find_other_models(self, members: list[_Rank], has_ended: bool) -> None:
-        """Notes which members of a new generation meet a rank that has continued the run without them."""
+        """Notes which members of a new generation meet a rank that has continued the run without
+        them.
+        """
         for rank in members:
             for other in members:
                 has_continued = other.members and rank.rank not in other.members
                 # It has completed a round that this rank has missed before continuing without it.
                 was_ahead = 0 < rank.rounds[other.generation] < other.rounds[other.generation]
                 has_diverged = was_ahead and rank.generation != other.generation
-                if has_continued or has_diverged or other.steps_alone > self._schedule.max_steps_alone:
+                if (
+                    has_continued
+                    or has_diverged
+                    or other.steps_alone > self._schedule.max_steps_alone
+                ):
                     # The other model cannot have more new steps than all ranks together have taken.
                     rank.allowance = (self._taken & ~rank.held).bit_count() + STEPS_SINCE_COMPARISON
-                    rank.own &= rank.own_since_round  # earlier steps may be in a mean that is given up
+                    # earlier steps may be in a mean that is given up
+                    rank.own &= rank.own_since_round
                     rank.inherited = {}
-                    if has_ended and has_continued:  # the run has finished without this rank, as if it were lost
+                    # the run has finished without this rank, as if it were lost
+                    if has_ended and has_continued:
                         rank.allowance = rank.held.bit_count()
 
     def _may_be_cancelled(self, missing: int) -> bool:
@@ -313,13 +387,16 @@ class History:
     def _check_kept(self, rank: _Rank, possible: int) -> None:
         if not (lost := rank.held & ~possible):
             return
-        details = f"process {rank.process} has lost {lost.bit_count()} of {rank.held.bit_count()} steps"
+        details = (
+            f"process {rank.process} has lost {lost.bit_count()} of {rank.held.bit_count()} steps"
+        )
         details += f", such as {self._name(next(_steps(lost)))}"
         if rank.allowance is None:
             raise Violation("training only moves forward", details)
         if lost.bit_count() > rank.allowance:
             raise Violation(
-                "training only moves forward", f"{details}, for a model with at most {rank.allowance} others"
+                "training only moves forward",
+                f"{details}, for a model with at most {rank.allowance} others",
             )
         rank.allowance -= lost.bit_count()
         rank.held &= possible

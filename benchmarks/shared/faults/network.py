@@ -1,7 +1,9 @@
-"""An in-memory network with partitions, in place of the ZeroMQ sockets behind `Messenger` and `StoreClient`.
+"""An in-memory network with partitions, in place of the ZeroMQ sockets behind `Messenger` and
+`StoreClient`.
 
-As with the real ones, a stream keeps its order and loses nothing while both processes live. Data that meets a partition
-waits until that has healed, and messages take the relay of the lighthouse if the direct way is cut.
+As with the real ones, a stream keeps its order and loses nothing while both processes live. Data
+that meets a partition waits until that has healed, and messages take the relay of the lighthouse if
+the direct way is cut.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ class _Stream:
     """The data that is on its way from one process to another."""
 
     in_flight: int = 0
-    arrived: deque[Callable[[], None]] = field(default_factory=deque)  # at a partition, or at the receiver
+    # at a partition, or at the receiver
+    arrived: deque[Callable[[], None]] = field(default_factory=deque)
     free_s: float = 0.0  # when the sender has transmitted all that it has queued
     delivered_s: float = 0.0
     silent_since_s: float | None = None  # None while keepalives get through
@@ -63,7 +66,10 @@ class Network:
         self.refresh()
 
     def disconnect(self, process: Process, is_silent: bool = False) -> None:
-        """Closes the connections of a process. If its machine has lost power, it `is_silent` and they time out."""
+        """Closes the connections of a process.
+
+        If its machine has lost power, it `is_silent` and they time out.
+        """
         delay_s = DEAD_CONNECTION_S if is_silent else self.latency_s
         self.closed_s.setdefault(process, self.scheduler.now_s + delay_s)
         self.refresh()
@@ -81,7 +87,11 @@ class Network:
         if self.server is None or not self.server.process.is_running:
             return "none"
         relay = self.server.process.machine
-        return "none" if self._cuts[source.machine, relay] or self._cuts[relay, target.machine] else "relay"
+        return (
+            "none"
+            if self._cuts[source.machine, relay] or self._cuts[relay, target.machine]
+            else "relay"
+        )
 
     def is_closed(self, process: Process, observer: Process) -> bool:
         """Returns whether `observer` has noticed that the connections of `process` are closed."""
@@ -96,7 +106,9 @@ class Network:
             self._advance(source, target, self._streams[source, target])
         return self._streams[source, target]
 
-    def transmit(self, source: Process, target: Process, n_bytes: int, deliver: Callable[[], None]) -> None:
+    def transmit(
+        self, source: Process, target: Process, n_bytes: int, deliver: Callable[[], None]
+    ) -> None:
         """Calls `deliver` when the data has reached `target`."""
         if not source.is_alive:
             return
@@ -134,7 +146,9 @@ class VirtualMessenger:
         scheduler = network.scheduler
         self._network, self.process = network, scheduler.current.process
         host = f"10.0.0.{self.process.machine + 1}"
-        self.contact = Contact(scheduler.random.randbytes(8).hex(), f"{host}:1", f"{self.process.machine:016x}")
+        self.contact = Contact(
+            scheduler.random.randbytes(8).hex(), f"{host}:1", f"{self.process.machine:016x}"
+        )
         network.messengers[self.contact.name] = self
         self._inbox: dict[tuple[str, str], list[Message]] = {}
         self._closed_channels: set[str] = set()
@@ -153,10 +167,14 @@ class VirtualMessenger:
         content, peer = bytes(data), self._network.messengers[name]
         message = Message(self.contact.name, channel, key, len(content), [content])
         if not self._is_closed:
-            self._network.transmit(self.process, peer.process, len(content), functools.partial(peer._deliver, message))
+            self._network.transmit(
+                self.process, peer.process, len(content), functools.partial(peer._deliver, message)
+            )
         return self._is_copied
 
-    def wait_receive(self, channel: str, key: str, timeout_s: float, source: str | None = None) -> Message | None:
+    def wait_receive(
+        self, channel: str, key: str, timeout_s: float, source: str | None = None
+    ) -> Message | None:
         def find() -> Message | None:
             for message in self._inbox.get((channel, key), ()):
                 if source is None or source == message.source:
@@ -170,23 +188,38 @@ class VirtualMessenger:
 
     def close_channel(self, channel: str) -> None:
         self._closed_channels.add(channel)
-        self._inbox = {address: messages for address, messages in self._inbox.items() if address[0] != channel}
+        self._inbox = {
+            address: messages for address, messages in self._inbox.items() if address[0] != channel
+        }
 
     def link(self, name: str) -> LinkStatus:
         network, peer = self._network, self._network.messengers[name].process
         now_s, round_trip_s = network.scheduler.now_s, 2 * network.latency_s
         incoming, outgoing = network.stream(peer, self.process), network.stream(self.process, peer)
-        keepalive_s = now_s - now_s % KEEPALIVE_S if incoming.silent_since_s is None else incoming.silent_since_s
+        keepalive_s = (
+            now_s - now_s % KEEPALIVE_S
+            if incoming.silent_since_s is None
+            else incoming.silent_since_s
+        )
         silent_s = now_s - max(incoming.delivered_s, keepalive_s)
-        stalled_s = now_s - max(incoming.delivered_s, outgoing.delivered_s if peer.is_running else 0.0)
+        stalled_s = now_s - max(
+            incoming.delivered_s, outgoing.delivered_s if peer.is_running else 0.0
+        )
         is_closed = network.is_closed(peer, self.process)
         route = "none" if is_closed else network.route(peer, self.process)
-        return LinkStatus(route, round_trip_s, network.bytes_per_s, silent_s, is_closed, stalled_s, round_trip_s)
+        return LinkStatus(
+            route, round_trip_s, network.bytes_per_s, silent_s, is_closed, stalled_s, round_trip_s
+        )
 
     def close(self, flush: bool = True) -> None:
-        streams = [self._network.stream(self.process, peer.process) for peer in self._network.messengers.values()]
+        streams = [
+            self._network.stream(self.process, peer.process)
+            for peer in self._network.messengers.values()
+        ]
         deadline_s = self._network.scheduler.now_s + (KEEPALIVE_S + STALE_S) * flush
-        while self._network.scheduler.now_s < deadline_s and any(each.in_flight or each.arrived for each in streams):
+        while self._network.scheduler.now_s < deadline_s and any(
+            each.in_flight or each.arrived for each in streams
+        ):
             self._network.scheduler.block(TICK_S)
         self._is_closed = True
         self._changed.notify()
@@ -211,8 +244,18 @@ class VirtualStoreServer:
         network.scheduler.spawn(process, "store", self._serve)
         network.refresh()
 
-    def submit(self, client: Process, name: str, operation: str, arguments: Sequence[bytes], reply: Callable) -> None:
-        """Queues a request that has arrived. `reply` gets the results, or the exception that rejects the request."""
+    def submit(
+        self,
+        client: Process,
+        name: str,
+        operation: str,
+        arguments: Sequence[bytes],
+        reply: Callable,
+    ) -> None:
+        """Queues a request that has arrived.
+
+        `reply` gets the results, or the exception that rejects the request.
+        """
 
         def respond(results: list[bytes] | Exception) -> None:
             self._network.transmit(self.process, client, 0, functools.partial(reply, results))
@@ -242,7 +285,9 @@ class VirtualStoreServer:
                 continue
             tick_s = scheduler.now_s + TICK_S
             for name, client in list(self._clients.items()):
-                is_probed = scheduler.now_s > self._network.closed_s.get(client, math.inf) + PROBE_AFTER_S
+                is_probed = (
+                    scheduler.now_s > self._network.closed_s.get(client, math.inf) + PROBE_AFTER_S
+                )
                 if is_probed and self._network.is_closed(client, self.process):
                     del self._clients[name]
                     self._report("disconnected", name)
@@ -269,15 +314,22 @@ class VirtualStoreClient(StoreClient):
         def is_ready() -> bool:
             return bool(replies) or self._is_closed or network.server is not asked
 
-        while network.changed.wait_for(is_ready, deadline_s - network.scheduler.now_s) and not self._is_closed:
+        while (
+            network.changed.wait_for(is_ready, deadline_s - network.scheduler.now_s)
+            and not self._is_closed
+        ):
             if replies and isinstance(replies[0], Exception):
                 raise replies[0]
             if replies:
                 return replies[0]
             asked = network.server  # a restarted server gets the request again
-            submit = functools.partial(asked.submit, self._process, self._name, operation, arguments, reply)
+            submit = functools.partial(
+                asked.submit, self._process, self._name, operation, arguments, reply
+            )
             network.transmit(self._process, asked.process, 0, submit)
-        raise TimeoutError(f"{operation}: the store at {self.address} did not answer within {timeout_s:g} s")
+        raise TimeoutError(
+            f"{operation}: the store at {self.address} did not answer within {timeout_s:g} s"
+        )
 
     def close(self) -> None:
         self._is_closed = True

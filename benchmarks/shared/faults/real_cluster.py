@@ -1,7 +1,8 @@
-"""Runs a schedule with one real `lasgd run` per machine on this host, and checks the history that the ranks write.
+"""Runs a schedule with one real `lasgd run` per machine on this host, and checks the history that
+the ranks write.
 
-Faults are signals, and their times count from the first step. Beyond the invariants of the history, the exit code of
-every command is checked.
+Faults are signals, and their times count from the first step. Beyond the invariants of the history,
+the exit code of every command is checked.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ MAX_RUN_S = 400.0
 
 
 def run_real(schedule: Schedule, folder: Path) -> Outcome:
-    """Runs one schedule in the empty `folder`, which keeps the output of all commands. Leaves no process behind."""
+    """Runs one schedule in the empty `folder`, which keeps the output of all commands.
+
+    Leaves no process behind.
+    """
     cluster, history = RealCluster(schedule, folder), History(schedule)
     try:
         has_ended = cluster.run()
@@ -74,25 +78,35 @@ class _Command:
 
 
 class RealCluster:
-    """Starts the commands of a run and disturbs them. Like an operator, it repeats one that has found no lighthouse."""
+    """Starts the commands of a run and disturbs them.
+
+    Like an operator, it repeats one that has found no lighthouse.
+    """
 
     def __init__(self, schedule: Schedule, folder: Path):
         self._schedule, self._folder, self._random = schedule, folder, random.Random(schedule.seed)
         self._commands: list[_Command] = []
         self._actions: list[tuple[float, Callable[[], None]]] = []
-        self._events: list[tuple[float, int | None, str, dict[str, Any]]] = []  # with the ID of the process
+        # with the ID of the process
+        self._events: list[tuple[float, int | None, str, dict[str, Any]]] = []
         self._numbers: dict[int, int] = {}  # of the ranks in the history, by the ID of the process
         self._crashes: Counter[int] = Counter()
         self._full_disks: Counter[int] = Counter()
         self._freezes: Counter[psutil.Process] = Counter()
-        self._triggers = {"began": False, "ended": True}  # the files that start the faults, by their `after_end`
+        # the files that start the faults, by their `after_end`
+        self._triggers = {"began": False, "ended": True}
         self._listed_s = 0.0
         (folder / "history").mkdir()
         step_s = [schedule.step_s_on(machine) for machine in range(schedule.all_machines)]
-        (folder / "settings.json").write_text(json.dumps({"workload": asdict(schedule.workload), "step_s": step_s}))
+        (folder / "settings.json").write_text(
+            json.dumps({"workload": asdict(schedule.workload), "step_s": step_s})
+        )
 
     def run(self) -> bool:
-        """Runs the schedule, and all commands again if nobody has finished. Returns False if one does not exit."""
+        """Runs the schedule, and all commands again if nobody has finished.
+
+        Returns False if one does not exit.
+        """
         for _ in range(2):
             self._start(0, waits_for=len(self._schedule.ranks))
             for machine in range(1, len(self._schedule.ranks)):
@@ -131,7 +145,8 @@ class RealCluster:
                         self._later(fault.at_s, functools.partial(self._inject, fault))
 
     def _poll_commands(self) -> None:
-        if time.monotonic() > self._listed_s + 0.5:  # listing processes is slow, and a rank lives for seconds
+        # listing processes is slow, and a rank lives for seconds
+        if time.monotonic() > self._listed_s + 0.5:
             self._listed_s = time.monotonic()
             for command in self._commands:
                 command.ranks()
@@ -151,7 +166,9 @@ class RealCluster:
     @property
     def _is_run_over(self) -> bool:
         logs = (path.read_text() for path in self._folder.glob("history/*.jsonl"))
-        return any(self._folder.glob("*/model.safetensors")) or any('"finished"' in text for text in logs)
+        return any(self._folder.glob("*/model.safetensors")) or any(
+            '"finished"' in text for text in logs
+        )
 
     def _later(self, delay_s: float, action: Callable[[], None]) -> None:
         self._actions.append((time.monotonic() + delay_s, action))
@@ -160,7 +177,11 @@ class RealCluster:
         self._events.append((time.monotonic(), pid, kind, details))
 
     def _running(self, machines: Collection[int]) -> list[_Command]:
-        return [each for each in self._commands if each.machine in machines and each.popen.poll() is None]
+        return [
+            each
+            for each in self._commands
+            if each.machine in machines and each.popen.poll() is None
+        ]
 
     def _start(self, machine: int, waits_for: int = 1) -> None:
         if self._is_run_over or self._running([machine]) or self._crashes[machine]:
@@ -171,21 +192,53 @@ class RealCluster:
                 self._later(0.5, functools.partial(self._start, machine))
             return
         if self._schedule.workload.saves:
-            self._record(None, "disk", machine=machine, samples=checkpoint_samples(self._folder / str(machine)))
+            self._record(
+                None,
+                "disk",
+                machine=machine,
+                samples=checkpoint_samples(self._folder / str(machine)),
+            )
 
         options = ["--ranks", self._schedule.ranks_on(machine)]
         if machine:
             options += ["--join", invitation]
         else:
-            options += ["--machines", waits_for, "--host", "127.0.0.1", "--port", 0, "--invitation-file", invitation]
-        words = [sys.executable, "-m", PROGRAM, "launcher", *options, "-m", PROGRAM, "rank", self._folder, machine]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("LASGD_")}
-        paths = [str(Path(__file__).resolve().parents[2]), *filter(None, [os.environ.get("PYTHONPATH")])]
+            options += [
+                "--machines",
+                waits_for,
+                "--host",
+                "127.0.0.1",
+                "--port",
+                0,
+                "--invitation-file",
+                invitation,
+            ]
+        words = [
+            sys.executable,
+            "-m",
+            PROGRAM,
+            "launcher",
+            *options,
+            "-m",
+            PROGRAM,
+            "rank",
+            self._folder,
+            machine,
+        ]
+        environment = {
+            name: value for name, value in os.environ.items() if not name.startswith("LASGD_")
+        }
+        paths = [
+            str(Path(__file__).resolve().parents[2]),
+            *filter(None, [os.environ.get("PYTHONPATH")]),
+        ]
         environment |= {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
         environment |= {"XDG_CACHE_HOME": str(self._folder / "cache")}
         with (self._folder / f"machine-{machine}.log").open("a") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            popen = subprocess.Popen(list(map(str, words)), env=environment, cwd=self._folder, **streams)
+            popen = subprocess.Popen(
+                list(map(str, words)), env=environment, cwd=self._folder, **streams
+            )
         self._commands.append(_Command(machine, popen))
 
     # Faults
@@ -234,10 +287,14 @@ class RealCluster:
     def _freeze(self, fault: Fault) -> Callable[[], None]:
         commands = self._running(fault.machines)
         launchers = [psutil.Process(command.popen.pid) for command in commands]
-        return self._freeze_processes([*launchers, *(rank for command in commands for rank in command.ranks())])
+        return self._freeze_processes(
+            [*launchers, *(rank for command in commands for rank in command.ranks())]
+        )
 
     def _freeze_ranks(self, fault: Fault) -> Callable[[], None]:
-        return self._freeze_processes([rank for command in self._running(fault.machines) for rank in command.ranks()])
+        return self._freeze_processes(
+            [rank for command in self._running(fault.machines) for rank in command.ranks()]
+        )
 
     def _freeze_processes(self, processes: list[psutil.Process]) -> Callable[[], None]:
         self._freezes.update(processes)
@@ -283,7 +340,8 @@ class RealCluster:
         """Returns the events of all ranks and of this cluster, in the order of their time."""
         events = []
         for path in self._folder.glob("history/*.jsonl"):
-            lines = path.read_text().split("\n")[:-1]  # a killed rank may have written half of its last line
+            # a killed rank may have written half of its last line
+            lines = path.read_text().split("\n")[:-1]
             events += map(self._parse_event, lines)
         started_s = {event.process: event.time_s for event in events if event.kind == "started"}
         for time_s, pid, kind, details in self._events:
@@ -305,7 +363,9 @@ class RealCluster:
         return event
 
     def find_untrue_exit(self, history: History) -> str | None:
-        """Describes a command whose exit code contradicts what its ranks have done, if there is one."""
+        """Describes a command whose exit code contradicts what its ranks have done, if there is
+        one.
+        """
         if not self._is_run_over:
             return "the run cannot be finished"
         finished = {event.process for event in history.finished}
@@ -316,13 +376,18 @@ class RealCluster:
                 continue
             if code == 0 and not (finished or command.was_terminated):
                 return f"machine {command.machine} exits with 0, but no rank has finished"
-            # The first machine also reports the failure of a run that it has left, and any that of a lost leader.
+            # The first machine also reports the failure of a run that it has left, and any that of
+            # a lost leader.
             has_leader = any(event.details["is_leader"] for event in history.finished)
-            # SIGTERM after the end of training kills a script before its own end, which is a failure.
+            # SIGTERM after the end of training kills a script before its own end, which is a
+            # failure.
             has_succeeded = has_leader and finished.issuperset(ranks) and not command.was_terminated
             has_left = command.machine != 0 and left.issuperset(ranks)
             if code != 0 and ranks and (has_succeeded or has_left):
-                return f"all ranks of machine {command.machine} have finished or left, but it exits with {code}"
+                return (
+                    f"all ranks of machine {command.machine} have finished or left, but it exits "
+                    f"with {code}"
+                )
         return None
 
 

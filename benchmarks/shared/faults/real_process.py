@@ -44,7 +44,9 @@ def run_rank(folder: Path, machine: int) -> None:
         time.sleep(settings["step_s"][machine])
 
     record("started", machine=machine, pid=os.getpid())
-    logging.getLogger("lasgd").addHandler(WarningRecorder(lambda message: record("warning", message=message)))
+    logging.getLogger("lasgd").addHandler(
+        WarningRecorder(lambda message: record("warning", message=message))
+    )
     with mock.patch.object(os, "fsync", fsync_unless_full):
         train(Workload(**settings["workload"]), number, folder / str(machine), record, compute)
 

@@ -23,7 +23,8 @@ KINDS = {
     "leave": "the machine gets SIGTERM, and its ranks leave",
     "full disk": "no file can be completed on the machines",
 }
-"""The faults. A crash of machine 0 restarts the lighthouse, and a crash of all machines resumes the run."""
+"""The faults. A crash of machine 0 restarts the lighthouse, and a crash of all machines resumes the
+run."""
 NETWORK_KINDS = ("partition", "mute", "deafen")
 
 
@@ -32,7 +33,8 @@ class Fault:
     kind: str
     machines: tuple[int, ...]
     at_s: float
-    """The time since the start, or with `after_end`, since the first rank has learnt that training is over."""
+    """The time since the start, or with `after_end`, since the first rank has learnt that training
+    is over."""
     duration_s: float = 0.0
     after_end: bool = False
 
@@ -86,7 +88,9 @@ class Schedule:
 
 
 def draw_virtual_schedule(seed: int) -> Schedule:
-    """Returns a schedule of about 20 steps per rank, or of 8, in which faults often hit the start and the end."""
+    """Returns a schedule of about 20 steps per rank, or of 8, in which faults often hit the start
+    and the end.
+    """
     generator = random.Random(f"virtual {seed}")
     ranks, duration_s = _draw_ranks(generator), generator.choice((4.5, 11.0))
     step_s = tuple(generator.choice((0.5, 0.5, 0.6, 0.6, 0.9)) for _ in ranks)
@@ -121,13 +125,19 @@ def draw_real_schedule(seed: int) -> Schedule:
 
 def _draw_ranks(generator: random.Random) -> tuple[int, ...]:
     while True:
-        ranks = tuple(generator.choice((1, 1, 1, 1, 2, 3)) for _ in range(generator.choice((2, 2, 3))))
+        ranks = tuple(
+            generator.choice((1, 1, 1, 1, 2, 3)) for _ in range(generator.choice((2, 2, 3)))
+        )
         if sum(ranks) <= MAX_INITIAL_RANKS:
             return ranks
 
 
 def _draw_workload(
-    generator: random.Random, ranks: tuple[int, ...], step_s: tuple[float, ...], duration_s: float, **options: object
+    generator: random.Random,
+    ranks: tuple[int, ...],
+    step_s: tuple[float, ...],
+    duration_s: float,
+    **options: object,
 ) -> Workload:
     steps = sum(count * duration_s / seconds for count, seconds in zip(ranks, step_s, strict=True))
     has_time_budget = generator.random() < 0.2
@@ -145,17 +155,27 @@ def _draw_workload(
 
 
 def _draw_faults(
-    generator: random.Random, machines: int, duration_s: float, kinds: tuple[str, ...], first_s: float
+    generator: random.Random,
+    machines: int,
+    duration_s: float,
+    kinds: tuple[str, ...],
+    first_s: float,
 ) -> tuple[Fault, ...]:
     faults: list[Fault] = []
     for _ in range(generator.randint(1, MAX_FAULTS)):
-        kind, at_s, after_end = generator.choice(kinds), generator.uniform(first_s, duration_s), False
+        kind = generator.choice(kinds)
+        at_s = generator.uniform(first_s, duration_s)
+        after_end = False
         timing = generator.random()
         if timing < 0.15 and kind != "join":
             at_s, after_end = generator.expovariate(10.0), True
         elif timing < 0.5 and faults:  # recovery is when a system is most vulnerable
             previous = faults[-1]
-            at_s = previous.at_s + generator.choice((0.0, previous.duration_s)) + generator.expovariate(1.0)
+            at_s = (
+                previous.at_s
+                + generator.choice((0.0, previous.duration_s))
+                + generator.expovariate(1.0)
+            )
             after_end = previous.after_end
 
         if kind == "join":

@@ -1,7 +1,9 @@
-"""Runs the threads of several processes one at a time, in virtual time and in an order that a seed determines.
+"""Runs the threads of several processes one at a time, in virtual time and in an order that a seed
+determines.
 
-Each thread is a greenlet, which runs until it blocks. Time then jumps to the next event. A process can be frozen, like
-with SIGSTOP, and killed, like with SIGKILL. `virtual_modules` builds `time`, `threading` and `queue` on top of this.
+Each thread is a greenlet, which runs until it blocks. Time then jumps to the next event. A process
+can be frozen, like with SIGSTOP, and killed, like with SIGKILL. `virtual_modules` builds `time`,
+`threading` and `queue` on top of this.
 """
 
 from __future__ import annotations
@@ -19,14 +21,19 @@ import greenlet
 import torch
 
 MIN_WAIT_S = 0.04
-"""Shorter timeouts expire late, as they do on a busy machine. Otherwise polling loops would take most of the time."""
+"""Shorter timeouts expire late, as they do on a busy machine. Otherwise polling loops would take
+most of the time."""
 MAX_WAKE_UP_S = 1e-4
-"""A thread starts to run up to this long after it has been woken, which shuffles the order of threads."""
+"""A thread starts to run up to this long after it has been woken, which shuffles the order of
+threads."""
 MAX_PREEMPTION_S = 0.1
 
 
 class ProcessEnded(BaseException):
-    """Unwinds the threads of a process that no longer exists. Every blocking call raises it again."""
+    """Unwinds the threads of a process that no longer exists.
+
+    Every blocking call raises it again.
+    """
 
 
 @dataclass(eq=False)
@@ -74,7 +81,10 @@ class Scheduler:
         self._main = greenlet.getcurrent()
 
     def run(self, is_done: Callable[[], bool], limit_s: float) -> bool:
-        """Processes events until `is_done()`. Returns False if that is still false at the time `limit_s`."""
+        """Processes events until `is_done()`.
+
+        Returns False if that is still false at the time `limit_s`.
+        """
         while not is_done():
             if not self._events or self.now_s > limit_s:
                 return False
@@ -115,7 +125,9 @@ class Scheduler:
         if not task.process.is_alive:
             raise ProcessEnded
         if timeout_s is not None and timeout_s < math.inf:
-            heapq.heappush(self._events, (self.now_s + timeout_s, next(self._numbers), task, task.waits))
+            heapq.heappush(
+                self._events, (self.now_s + timeout_s, next(self._numbers), task, task.waits)
+            )
         # PyTorch keeps the mode per thread of the operating system, which all greenlets share.
         is_grad_enabled = torch.is_grad_enabled()
         self._main.switch()
@@ -128,7 +140,11 @@ class Scheduler:
 
     def maybe_preempt(self) -> None:
         """Lets other threads run at a point at which the operating system could have done so."""
-        if self.current is not None and self.current.process.is_alive and self.random.random() < self._preemption_rate:
+        if (
+            self.current is not None
+            and self.current.process.is_alive
+            and self.random.random() < self._preemption_rate
+        ):
             self.block(MAX_PREEMPTION_S * self.random.random())
 
     def _resume(self, task: Task) -> None:
@@ -155,7 +171,8 @@ class Scheduler:
     def kill(self, process: Process) -> None:
         """Ends all threads of `process`, and releases its file locks.
 
-        Their `finally` blocks run, which frees their memory. They can neither block, send nor complete a file.
+        Their `finally` blocks run, which frees their memory. They can neither block, send nor
+        complete a file.
         """
         process.is_alive = False
         for task in process.tasks:
@@ -178,7 +195,10 @@ class WaitQueue:
         self._waiting: list[Task | None] = []
 
     def wait_for(self, is_ready: Callable[[], object], timeout_s: float | None = None) -> bool:
-        """Blocks until `is_ready()`, which is evaluated after each `notify`. Returns False after the timeout."""
+        """Blocks until `is_ready()`, which is evaluated after each `notify`.
+
+        Returns False after the timeout.
+        """
         if is_ready():
             return True
         scheduler, task = self._scheduler, self._scheduler.current

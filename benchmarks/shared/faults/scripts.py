@@ -24,12 +24,15 @@ class Machine:
     index: int
     folder: Path
     compute: Callable[..., None]
-    """`compute(steps=1)` takes the time of this many local steps. Scripts call it before `optimizer.step()`."""
+    """`compute(steps=1)` takes the time of this many local steps. Scripts call it before
+    `optimizer.step()`."""
 
 
 @dataclass
 class ScriptResults:
-    """The values that the scripts have returned, by machine, and the warnings that the library has logged."""
+    """The values that the scripts have returned, by machine, and the warnings that the library has
+    logged.
+    """
 
     values: dict[int, Any] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
@@ -44,14 +47,18 @@ def run_script(
     bytes_per_s: float = 1e9,
     limit_s: float = 10_000.0,
 ) -> ScriptResults:
-    """Runs `script` as one rank on each of `len(step_s)` machines. Raises the first exception of any of them.
+    """Runs `script` as one rank on each of `len(step_s)` machines.
+
+    Raises the first exception of any of them.
 
     The `faults` may be freezes, partitions, joins and crashes of machines.
 
     All scripts share the global random generators, so they should use generators of their own.
     """
     ranks, workload = (1,) * len(step_s), Workload(saves=False)
-    schedule = Schedule(ranks, tuple(faults), workload, tuple(step_s), seed, bytes_per_s=bytes_per_s)
+    schedule = Schedule(
+        ranks, tuple(faults), workload, tuple(step_s), seed, bytes_per_s=bytes_per_s
+    )
     with tempfile.TemporaryDirectory(prefix="lasgd-script-") as folder:
         cluster = _ScriptCluster(schedule, Path(folder), script)
         with cluster.installed():
@@ -68,7 +75,9 @@ class _ScriptCluster(VirtualCluster):
         self._start_all_machines()
         for fault in self._schedule.faults:
             self._later(fault.at_s, functools.partial(self._inject, fault))
-        has_ended = self._scheduler.run(lambda: bool(self._errors) or not (self._living or self._pending), limit_s)
+        has_ended = self._scheduler.run(
+            lambda: bool(self._errors) or not (self._living or self._pending), limit_s
+        )
         if self._errors:
             raise self._errors[0]
         if not has_ended:
@@ -87,7 +96,9 @@ class _ScriptCluster(VirtualCluster):
         def compute(steps: float = 1) -> None:
             self._scheduler.block(steps * step_s * self._random.uniform(0.9, 1.1))
 
-        rank = allocate_rank(VirtualStoreClient(self._network, ADDRESS, None), should_retry=lambda: True)
+        rank = allocate_rank(
+            VirtualStoreClient(self._network, ADDRESS, None), should_retry=lambda: True
+        )
         process.environment["LASGD_RANK"] = str(rank)
         try:
             machine = Machine(process.machine, self._folder / str(process.machine), compute)

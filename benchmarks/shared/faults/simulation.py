@@ -1,8 +1,9 @@
-"""Runs `lasgd.attach` on a cluster in virtual time, injects the faults of a schedule, and checks the invariants.
+"""Runs `lasgd.attach` on a cluster in virtual time, injects the faults of a schedule, and checks
+the invariants.
 
-Everything from the training script down to the collectives of the ZeroMQ transport and the services of the lighthouse
-is the library's own code. Only the sockets (network.py), the threads and clocks (virtual_modules.py) and the launchers
-(this module) are simulated.
+Everything from the training script down to the collectives of the ZeroMQ transport and the services
+of the lighthouse is the library's own code. Only the sockets (network.py), the threads and clocks
+(virtual_modules.py) and the launchers (this module) are simulated.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ ADDRESS = "10.0.0.1:29600"
 LOG_INTERVAL_S = 10.0
 """Replaces the interval of the progress file, which would take a third of the time."""
 ROUND_COMPUTE_S = 0.04
-"""The processor time of a round, at most. Without it, a rank alone could complete any number of them at once."""
+"""The processor time of a round, at most. Without it, a rank alone could complete any number of
+them at once."""
 MAX_RUN_S = 400.0
 """Every process must have ended after this long."""
 
@@ -54,7 +56,9 @@ def simulate(schedule: Schedule) -> Outcome:
 
 
 class VirtualCluster:
-    """Starts and disturbs the processes of a run, like the launchers and the faults of a real cluster."""
+    """Starts and disturbs the processes of a run, like the launchers and the faults of a real
+    cluster.
+    """
 
     def __init__(self, schedule: Schedule, folder: Path):
         self.history = History(schedule)
@@ -66,7 +70,8 @@ class VirtualCluster:
         self._random = random.Random(f"cluster {schedule.seed}")
         self._numbers: dict[Process, int] = {}  # of all ranks that were ever started
         self._averagings: dict[Process, lasgd.Averaging] = {}
-        self._launchers: dict[int, Process] = {}  # by machine; that of machine 0 hosts the lighthouse
+        # by machine; that of machine 0 hosts the lighthouse
+        self._launchers: dict[int, Process] = {}
         self._service: MembershipService | None = None
         self._full_disks: Counter[int] = Counter()
         self._crashes: Counter[int] = Counter()
@@ -77,7 +82,9 @@ class VirtualCluster:
     def installed(self) -> Iterator[None]:
         """Context manager in which the library runs on this cluster."""
         network, handler = self._network, WarningRecorder(self._record_warning)
-        replacements = virtual_modules(self._scheduler, lambda machine: self._full_disks[machine] > 0) | {
+        replacements = virtual_modules(
+            self._scheduler, lambda machine: self._full_disks[machine] > 0
+        ) | {
             "create_messenger": lambda address, secret: VirtualMessenger(network),
             "StoreClient": functools.partial(VirtualStoreClient, network),
             **LIBRARY_CONSTANTS,
@@ -99,7 +106,10 @@ class VirtualCluster:
                     self._scheduler.kill(process)
 
     def run(self) -> None:
-        """Runs until all processes have ended. If none has finished, repeats all commands to finish the run."""
+        """Runs until all processes have ended.
+
+        If none has finished, repeats all commands to finish the run.
+        """
         self._start_all_machines()
         for fault in self._schedule.faults:
             if not fault.after_end:
@@ -121,7 +131,9 @@ class VirtualCluster:
 
         if not self._scheduler.run(is_done, self._scheduler.now_s + MAX_RUN_S):
             numbers = [number for process, number in self._numbers.items() if process.is_alive]
-            self.violation = Violation("every process ends", f"the processes {numbers} run after {MAX_RUN_S:g} s")
+            self.violation = Violation(
+                "every process ends", f"the processes {numbers} run after {MAX_RUN_S:g} s"
+            )
 
     @property
     def _is_run_over(self) -> bool:
@@ -133,7 +145,9 @@ class VirtualCluster:
         if self.violation is not None or (process is not None and not process.is_alive):
             return
         try:
-            self.history.add(Event(self._scheduler.now_s, self._numbers.get(process), kind, details))
+            self.history.add(
+                Event(self._scheduler.now_s, self._numbers.get(process), kind, details)
+            )
         except Violation as violation:
             self.violation = violation
         if details.get("has_ended") and not self._has_seen_end:
@@ -148,7 +162,12 @@ class VirtualCluster:
 
     def _record_disk(self, machine: int) -> None:
         if self._schedule.workload.saves:
-            self._record(None, "disk", machine=machine, samples=checkpoint_samples(self._folder / str(machine)))
+            self._record(
+                None,
+                "disk",
+                machine=machine,
+                samples=checkpoint_samples(self._folder / str(machine)),
+            )
 
     def _on_thread_error(self, task: Task, error: BaseException) -> None:
         self._record(task.process, "crashed", thread=task.name, error=repr(error))
@@ -173,11 +192,16 @@ class VirtualCluster:
             return
         self._record_disk(machine)
         ranks = self._schedule.ranks_on(machine)
-        environment = {"LASGD_LIGHTHOUSE": ADDRESS, "LASGD_MACHINE": f"{self._random.getrandbits(64):016x}/{ranks}"}
+        environment = {
+            "LASGD_LIGHTHOUSE": ADDRESS,
+            "LASGD_MACHINE": f"{self._random.getrandbits(64):016x}/{ranks}",
+        }
         launcher = self._launchers[machine] = Process("launcher", machine, environment)
         if machine == 0:
             is_new, clock = self._service is None, lambda: self._scheduler.now_s
-            self._service = MembershipService(now_s=clock, is_new=is_new, machines=waits_for, recovery_s=RECOVERY_S)
+            self._service = MembershipService(
+                now_s=clock, is_new=is_new, machines=waits_for, recovery_s=RECOVERY_S
+            )
             VirtualStoreServer(self._network, launcher, self._service)
         for _ in range(ranks):
             self._start_rank(launcher)
@@ -195,7 +219,9 @@ class VirtualCluster:
         schedule, record = self._schedule, functools.partial(self._record, process)
 
         def compute() -> None:
-            self._scheduler.block(schedule.step_s_on(process.machine) * self._random.uniform(0.9, 1.1))
+            self._scheduler.block(
+                schedule.step_s_on(process.machine) * self._random.uniform(0.9, 1.1)
+            )
 
         def on_attached(averaging: lasgd.Averaging) -> None:
             self._averagings[process] = averaging
@@ -206,7 +232,9 @@ class VirtualCluster:
                 self._scheduler.block(ROUND_COMPUTE_S * self._random.random())
 
         try:
-            rank = allocate_rank(VirtualStoreClient(self._network, ADDRESS, None), should_retry=lambda: True)
+            rank = allocate_rank(
+                VirtualStoreClient(self._network, ADDRESS, None), should_retry=lambda: True
+            )
         except PeerError as error:
             record("failed", error="PeerError", message=str(error))
         else:
@@ -214,7 +242,9 @@ class VirtualCluster:
             self._scheduler.block(self._random.uniform(0.1, 1.0))  # Python starts
             folder = self._folder / str(process.machine)
             with contextlib.suppress(LasgdError):  # which the script has recorded
-                train(schedule.workload, self._numbers[process], folder, record, compute, on_attached)
+                train(
+                    schedule.workload, self._numbers[process], folder, record, compute, on_attached
+                )
         self._later(0.0, functools.partial(self._end_rank, process))
 
     def _end_rank(self, process: Process, is_silent: bool = False) -> None:
@@ -224,7 +254,9 @@ class VirtualCluster:
         self._network.disconnect(process, is_silent)
         self._living -= 1
         if self._service.has_ended and not self._ranks_on([0]):
-            self._scheduler.call_later(1.0, functools.partial(self._stop_lighthouse, self._launchers[0]))
+            self._scheduler.call_later(
+                1.0, functools.partial(self._stop_lighthouse, self._launchers[0])
+            )
 
     def _stop_lighthouse(self, launcher: Process) -> None:
         """The first machine's command exits after the run, once the members on other machines have."""
@@ -238,7 +270,9 @@ class VirtualCluster:
         self._network.disconnect(launcher)
 
     def _ranks_on(self, machines: list[int] | tuple[int, ...]) -> list[Process]:
-        return [process for process in self._numbers if process.is_alive and process.machine in machines]
+        return [
+            process for process in self._numbers if process.is_alive and process.machine in machines
+        ]
 
     def _kill_machine(self, machine: int) -> None:
         for process in self._ranks_on([machine]):
@@ -269,7 +303,9 @@ class VirtualCluster:
             self._record(process, "killed")
             self._end_rank(process)
             if not self.history.ranks[self._numbers[process]].is_asked_to_leave:
-                self._later(0.5, functools.partial(self._start_rank, self._launchers[process.machine]))
+                self._later(
+                    0.5, functools.partial(self._start_rank, self._launchers[process.machine])
+                )
 
     def _crash(self, fault: Fault) -> Callable[[], None]:
         machines = [machine for machine in fault.machines if machine in self._launchers]
@@ -286,7 +322,9 @@ class VirtualCluster:
         return restart
 
     def _freeze(self, fault: Fault) -> Callable[[], None]:
-        launchers = [self._launchers[machine] for machine in fault.machines if machine in self._launchers]
+        launchers = [
+            self._launchers[machine] for machine in fault.machines if machine in self._launchers
+        ]
         return self._freeze_processes([*launchers, *self._ranks_on(fault.machines)])
 
     def _freeze_ranks(self, fault: Fault) -> Callable[[], None]:
@@ -327,7 +365,9 @@ class VirtualCluster:
 
 @contextlib.contextmanager
 def _seeded_generators() -> Iterator[None]:
-    """Context manager that seeds the global generators, which all virtual processes share, and restores them."""
+    """Context manager that seeds the global generators, which all virtual processes share, and
+    restores them.
+    """
     python_state, numpy_state = random.getstate(), np.random.get_state()
     with torch.random.fork_rng(devices=[]):
         random.seed(0)

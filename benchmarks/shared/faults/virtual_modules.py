@@ -1,6 +1,8 @@
-"""Replaces `time`, `threading`, `queue`, `os` and `atexit` in the library's modules by versions in virtual time.
+"""Replaces `time`, `threading`, `queue`, `os` and `atexit` in the library's modules by versions in
+virtual time.
 
-The library is not changed and does not know of it. Files are real, but `os.fsync` fails while a disk is full.
+The library is not changed and does not know of it. Files are real, but `os.fsync` fails while a
+disk is full.
 """
 
 from __future__ import annotations
@@ -23,14 +25,31 @@ from typing import Any
 
 from shared.faults.scheduler import MIN_WAIT_S, Scheduler, Task, WaitQueue
 
-PACKAGES = ("algorithms", "checkpoint", "config", "core", "communication.network", "communication.rendezvous", "recording", "run_folder", "runtime")
-OTHER_MODULES = ("api", "common.transfer_progress", "communication.transport.selection", "communication.transport.zmq_transport")
+PACKAGES = (
+    "algorithms",
+    "checkpoint",
+    "config",
+    "core",
+    "communication.network",
+    "communication.rendezvous",
+    "recording",
+    "run_folder",
+    "runtime",
+)
+OTHER_MODULES = (
+    "api",
+    "common.transfer_progress",
+    "communication.transport.selection",
+    "communication.transport.zmq_transport",
+)
 CLOCK_TICK_S = 1e-6
 """Reading the clock takes this long, so that no measured duration is zero."""
 
 
 class Lock:
-    """A thread may be preempted before it takes the lock and before it releases it, which exposes races."""
+    """A thread may be preempted before it takes the lock and before it releases it, which exposes
+    races.
+    """
 
     def __init__(self, scheduler: Scheduler, is_reentrant: bool = False):
         self._scheduler, self._is_reentrant = scheduler, is_reentrant
@@ -42,7 +61,8 @@ class Lock:
         if blocking:
             self._scheduler.maybe_preempt()
         task = self._scheduler.current
-        is_unwinding = task is not None and not task.process.is_alive  # the owner has been killed too
+        # the owner has been killed too
+        is_unwinding = task is not None and not task.process.is_alive
         if not (is_unwinding or (self._is_reentrant and self._owner is task)):
             timeout_s = None if timeout < 0 else timeout
             if not self._waiting.wait_for(lambda: not self._depth, timeout_s if blocking else 0):
@@ -111,14 +131,21 @@ class Queue:
 
 class Thread:
     def __init__(
-        self, scheduler: Scheduler, target: Callable[..., None], name: str = "", args: tuple = (), daemon: bool = True
+        self,
+        scheduler: Scheduler,
+        target: Callable[..., None],
+        name: str = "",
+        args: tuple = (),
+        daemon: bool = True,
     ):
         self._scheduler, self._target, self.name = scheduler, functools.partial(target, *args), name
         self._ended = Event(scheduler)
         self.ident: int | None = None
 
     def start(self) -> None:
-        self.ident = self._scheduler.spawn(self._scheduler.current.process, self.name, self._run).number
+        self.ident = self._scheduler.spawn(
+            self._scheduler.current.process, self.name, self._run
+        ).number
 
     def is_alive(self) -> bool:
         return self.ident is not None and not self._ended.is_set()
@@ -175,11 +202,17 @@ class _OperatingSystem(_Module):
 
 @functools.cache
 def library_modules() -> list[ModuleType]:
-    """Imports and returns the modules that a rank may use. One that was imported later would use the real time."""
+    """Imports and returns the modules that a rank may use.
+
+    One that was imported later would use the real time.
+    """
     names = [f"lasgd.library.{name}" for name in OTHER_MODULES]
     for name in PACKAGES:
         package = importlib.import_module(f"lasgd.library.{name}")
-        names += [module.name for module in pkgutil.walk_packages(package.__path__, f"lasgd.library.{name}.")]
+        names += [
+            module.name
+            for module in pkgutil.walk_packages(package.__path__, f"lasgd.library.{name}.")
+        ]
     for name in names:
         importlib.import_module(name)
     return [sys.modules[name] for name in names]
@@ -188,7 +221,9 @@ def library_modules() -> list[ModuleType]:
 @contextlib.contextmanager
 def replaced_globals(values: Mapping[str, Any]) -> Iterator[None]:
     """Gives global names of the library other values, in every module that defines or imports them."""
-    originals = [(vars(module), name, vars(module)[name]) for module, name in _find_globals(tuple(values))]
+    originals = [
+        (vars(module), name, vars(module)[name]) for module, name in _find_globals(tuple(values))
+    ]
     for namespace, name, _ in originals:
         namespace[name] = values[name]
     try:
@@ -200,14 +235,19 @@ def replaced_globals(values: Mapping[str, Any]) -> Iterator[None]:
 
 @functools.cache
 def _find_globals(names: tuple[str, ...]) -> list[tuple[ModuleType, str]]:
-    places = [(module, name) for module in library_modules() for name in names if name in vars(module)]
+    places = [
+        (module, name) for module in library_modules() for name in names if name in vars(module)
+    ]
     if missing := set(names) - {name for _, name in places}:
         raise LookupError(f"the library has no global named {', '.join(sorted(missing))}")
     return places
 
 
 def virtual_modules(scheduler: Scheduler, is_disk_full: Callable[[int], bool]) -> dict[str, Any]:
-    """Returns the replacements for `replaced_globals`. `is_disk_full` takes the number of a machine."""
+    """Returns the replacements for `replaced_globals`.
+
+    `is_disk_full` takes the number of a machine.
+    """
 
     def read_clock() -> float:
         scheduler.now_s += CLOCK_TICK_S

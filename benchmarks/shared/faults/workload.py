@@ -1,8 +1,10 @@
-"""The training script of every rank, in virtual time and in real processes. Its model records the steps that it holds.
+"""The training script of every rank, in virtual time and in real processes.
 
-Every step of every process adds 1 to an element that no other step touches. Averaging dilutes that value, and no wire
-format turns a zero into anything else. So the nonzero elements are the set of steps that a model holds. Such sets are
-integers with one bit per step.
+Its model records the steps that it holds.
+
+Every step of every process adds 1 to an element that no other step touches. Averaging dilutes that
+value, and no wire format turns a zero into anything else. So the nonzero elements are the set of
+steps that a model holds. Such sets are integers with one bit per step.
 """
 
 from __future__ import annotations
@@ -25,11 +27,13 @@ from lasgd.library.runtime.checkpoint_resharding import is_healthy
 MAX_PROCESSES = 32
 BATCH_SIZE = 2
 ZERO, NONZERO = 1e-5, 0.02
-"""A model lacks a step below the first magnitude, which allows for rounding. Above the second it certainly holds it."""
+"""A model lacks a step below the first magnitude, which allows for rounding. Above the second it
+certainly holds it."""
 STEP_SETS = ("possible", "certain")
 """The details of events that are sets of steps."""
 STRIDE = 1237
-"""An odd distance between the elements of consecutive steps, which spreads them over all fragments."""
+"""An odd distance between the elements of consecutive steps, which spreads them over all fragments.
+"""
 
 LIBRARY_CONSTANTS = {
     # A rank is never reset for divergence, which a step that changes a single element can resemble.
@@ -55,7 +59,8 @@ class Workload:
     """The budget, or None if it is `seconds`."""
     seconds: float | None = None
     shares_data: bool = True
-    """Whether the ranks divide one epoch of a dataset. Otherwise each has endless data of its own."""
+    """Whether the ranks divide one epoch of a dataset. Otherwise each has endless data of its own.
+    """
     saves: bool = True
     """Whether the run has a folder, with checkpoints."""
     transport: str = "zeromq"
@@ -68,7 +73,8 @@ class StepSetModel(torch.nn.Module):
         super().__init__()
         size = MAX_PROCESSES * max_steps
         self.steps = torch.nn.Parameter(torch.zeros(size))
-        self.origin = torch.nn.Parameter(torch.tensor([100.0 + process]))  # tells initial weights from each other
+        # tells initial weights from each other
+        self.origin = torch.nn.Parameter(torch.tensor([100.0 + process]))
         self.elements = np.arange(size) * STRIDE % size
 
     def describe(self) -> dict[str, Any]:
@@ -86,7 +92,9 @@ class StepSetModel(torch.nn.Module):
         return {step: float(values[step]) for step in np.flatnonzero(values).tolist()}
 
     def digest(self) -> str:
-        return hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in self.parameters())).hexdigest()[:12]
+        return hashlib.sha256(
+            b"".join(each.detach().numpy().tobytes() for each in self.parameters())
+        ).hexdigest()[:12]
 
 
 def _to_set(mask: np.ndarray) -> int:
@@ -103,7 +111,8 @@ def train(
 ) -> None:
     """Trains until the run has finished or this rank has left it, and records how that has ended.
 
-    `process` is a number below MAX_PROCESSES that no other process of the run has. `compute` takes the time of a step.
+    `process` is a number below MAX_PROCESSES that no other process of the run has. `compute` takes
+    the time of a step.
     """
     model = StepSetModel(workload.max_steps, process)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=workload.momentum)
@@ -116,7 +125,9 @@ def train(
     )
     budget = {"samples": workload.samples, "seconds": workload.seconds, "batch_size": BATCH_SIZE}
     try:
-        averaging = lasgd.attach(model, optimizer, **budget, run=folder if workload.saves else None, config=config)
+        averaging = lasgd.attach(
+            model, optimizer, **budget, run=folder if workload.saves else None, config=config
+        )
         with averaging:
             _observe(averaging, model, record)
             on_attached(averaging)
@@ -143,7 +154,8 @@ def train(
 def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) -> None:
     def on_interval(kind: str, begin_s: float, end_s: float) -> None:
         if kind == "round":
-            generation, members = averaging.group.rendezvous.generation, list(averaging.group.members)
+            generation = averaging.group.rendezvous.generation
+            members = list(averaging.group.members)
             wire, has_ended = averaging.run_state.wire, averaging.run_state.has_final_average
             record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
             if averaging.run_state.flush_cycles:

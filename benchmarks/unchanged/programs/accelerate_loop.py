@@ -11,15 +11,15 @@ from torch.utils.data import DataLoader
 ACCUMULATION = 2
 
 options = tasks.parse_options()
-accelerator, pad = (
-    Accelerator(gradient_accumulation_steps=ACCUMULATION),
-    tasks.StepPadding(options.step_s / ACCUMULATION),
-)
+accelerator = Accelerator(gradient_accumulation_steps=ACCUMULATION)
+pad = tasks.StepPadding(options.step_s / ACCUMULATION)
 train_set, validation_set = tasks.classification_data(options.samples)
 loader = DataLoader(train_set, options.batch_size // ACCUMULATION, shuffle=True)
 model = tasks.classifier(options.norm)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, options.epochs * math.ceil(len(loader) / ACCUMULATION))
+scheduler = torch.optim.lr_scheduler.LinearLR(
+    optimizer, 1, 0, options.epochs * math.ceil(len(loader) / ACCUMULATION)
+)
 model, optimizer, scheduler, loader, validation_loader = accelerator.prepare(
     model, optimizer, scheduler, loader, DataLoader(validation_set, 500)
 )

@@ -24,14 +24,23 @@ class Classifier(lightning.LightningModule):
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters())
-        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, self.trainer.estimated_stepping_batches)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(
+            optimizer, 0.01, self.trainer.estimated_stepping_batches
+        )
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 train_set, validation_set = tasks.classification_data(options.samples)
 checkpoints = lightning.pytorch.callbacks.ModelCheckpoint(".", "last", enable_version_counter=False)
-trainer = lightning.Trainer(max_epochs=options.epochs, logger=False, callbacks=checkpoints, enable_progress_bar=False)
+trainer = lightning.Trainer(
+    max_epochs=options.epochs, logger=False, callbacks=checkpoints, enable_progress_bar=False
+)
 loaders = DataLoader(train_set, options.batch_size, shuffle=True), DataLoader(validation_set, 500)
 trainer.fit(Classifier(), *loaders, ckpt_path=options.resume)
 torch.save(torch.load("last.ckpt")["state_dict"], "model.pt")
-tasks.write_result(loss=trainer.callback_metrics["loss"].item(), steps=trainer.global_step, seen=seen, **pad.times())
+tasks.write_result(
+    loss=trainer.callback_metrics["loss"].item(),
+    steps=trainer.global_step,
+    seen=seen,
+    **pad.times(),
+)

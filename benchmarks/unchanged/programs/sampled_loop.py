@@ -1,4 +1,6 @@
-"""A language model in the style of nanoGPT: random batches, a hand-written schedule and gradient accumulation."""
+"""A language model in the style of nanoGPT: random batches, a hand-written schedule and gradient
+accumulation.
+"""
 
 import math
 
@@ -12,8 +14,11 @@ ACCUMULATION, WARM_UP_STEPS = 2, 10
 class Transformer(nn.Module):
     def __init__(self):
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(tasks.VOCABULARY, 32), nn.Embedding(tasks.CONTEXT, 32)
-        self.block = nn.TransformerEncoderLayer(32, 2, 64, dropout=0.0, batch_first=True, norm_first=True)
+        self.tokens = nn.Embedding(tasks.VOCABULARY, 32)
+        self.positions = nn.Embedding(tasks.CONTEXT, 32)
+        self.block = nn.TransformerEncoderLayer(
+            32, 2, 64, dropout=0.0, batch_first=True, norm_first=True
+        )
         self.head = nn.Linear(32, tasks.VOCABULARY)
 
     def forward(self, rows):
@@ -24,7 +29,9 @@ class Transformer(nn.Module):
 
 
 options = tasks.parse_options()
-train_rows, validation_rows = tasks.markov_tokens(options.samples + 1000).split([options.samples, 1000])
+train_rows, validation_rows = tasks.markov_tokens(options.samples + 1000).split(
+    [options.samples, 1000]
+)
 model, pad = Transformer(), tasks.StepPadding(options.step_s)
 optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95))
 scaler = torch.amp.GradScaler("cpu")

@@ -9,17 +9,28 @@ NAMES, SIZE = ("rectangle", "ellipse", "triangle"), 64
 
 
 def draw(generator):
-    """Returns an image, the class of its shape, and the center and size of that as fractions of the image."""
+    """Returns an image, the class of its shape, and the center and size of that as fractions of the
+    image.
+    """
     image = Image.fromarray(generator.integers(0, 100, (SIZE, SIZE, 3), dtype=np.uint8))
-    label, (width, height) = int(generator.integers(len(NAMES))), generator.integers(24, 48, 2).tolist()
+    label, (width, height) = (
+        int(generator.integers(len(NAMES))),
+        generator.integers(24, 48, 2).tolist(),
+    )
     left, top = int(generator.integers(SIZE - width)), int(generator.integers(SIZE - height))
-    right, bottom, color = left + width, top + height, tuple(generator.integers(140, 256, 3).tolist())
+    right = left + width
+    bottom = top + height
+    color = tuple(generator.integers(140, 256, 3).tolist())
     canvas = ImageDraw.Draw(image)
     if NAMES[label] == "triangle":
         canvas.polygon([(left, bottom), (right, bottom), (left + width // 2, top)], color)
     else:
         getattr(canvas, NAMES[label])((left, top, right, bottom), color)
-    return image, label, [value / SIZE for value in (left + width / 2, top + height / 2, width, height)]
+    return (
+        image,
+        label,
+        [value / SIZE for value in (left + width / 2, top + height / 2, width, height)],
+    )
 
 
 def write_datasets(folder: Path, samples: int) -> None:
@@ -36,5 +47,7 @@ def write_datasets(folder: Path, samples: int) -> None:
             image.save(classified)
             image.save(detected)
             boxes.write_text(" ".join(map(str, [label, *box])))
-    description = f"path: {folder / 'detect'}\ntrain: images/train\nval: images/val\nnames: {list(NAMES)}\n"
+    description = (
+        f"path: {folder / 'detect'}\ntrain: images/train\nval: images/val\nnames: {list(NAMES)}\n"
+    )
     (folder / "detect.yaml").write_text(description)

@@ -17,8 +17,12 @@ def parse_options():
     parser.add_argument("--batch-size", type=int, default=16)
     parser.add_argument("--epochs", type=int, default=4)
     parser.add_argument("--samples", type=int, default=3200)
-    parser.add_argument("--step-s", type=float, default=0.02, help="lengthens every step by this many seconds")
-    parser.add_argument("--norm", choices=("batch", "layer"), default="batch", help="the classifier's normalization")
+    parser.add_argument(
+        "--step-s", type=float, default=0.02, help="lengthens every step by this many seconds"
+    )
+    parser.add_argument(
+        "--norm", choices=("batch", "layer"), default="batch", help="the classifier's normalization"
+    )
     parser.add_argument("--resume", help="a checkpoint")
     options = parser.parse_args()
     torch.manual_seed(options.seed)
@@ -41,13 +45,17 @@ class StepPadding:
 
 
 def classification_data(samples):
-    """Returns a training and a validation set of (features, label, index), labeled by a random network."""
+    """Returns a training and a validation set of (features, label, index), labeled by a random
+    network.
+    """
     generator = torch.Generator().manual_seed(1234)
     features = torch.randn(samples + 2000, 16, generator=generator)
     hidden = (features @ torch.randn(16, 12, generator=generator) / 3).tanh()
     labels = (hidden @ torch.randn(12, 6, generator=generator)).argmax(1)
     columns = features, labels, torch.arange(len(labels))
-    return TensorDataset(*(each[:samples] for each in columns)), TensorDataset(*(each[samples:] for each in columns))
+    return TensorDataset(*(each[:samples] for each in columns)), TensorDataset(
+        *(each[samples:] for each in columns)
+    )
 
 
 def classifier(norm):

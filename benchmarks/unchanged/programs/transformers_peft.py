@@ -9,8 +9,16 @@ from safetensors.torch import load_file
 options = tasks.parse_options()
 pad = tasks.StepPadding(options.step_s)
 rows = [{"input_ids": row, "labels": row} for row in tasks.markov_tokens(options.samples + 500)]
-sizes = {"n_positions": tasks.CONTEXT, "n_embd": 32, "n_layer": 1, "n_head": 2, "initializer_range": 0.2}
-config = transformers.GPT2Config(vocab_size=tasks.VOCABULARY, bos_token_id=0, eos_token_id=0, **sizes)
+sizes = {
+    "n_positions": tasks.CONTEXT,
+    "n_embd": 32,
+    "n_layer": 1,
+    "n_head": 2,
+    "initializer_range": 0.2,
+}
+config = transformers.GPT2Config(
+    vocab_size=tasks.VOCABULARY, bos_token_id=0, eos_token_id=0, **sizes
+)
 lora = peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear", fan_in_fan_out=True)
 model = peft.get_peft_model(transformers.GPT2LMHeadModel(config), lora)
 

@@ -1,4 +1,6 @@
-"""Runs Ultralytics' own `yolo` command as a child process, and converts its outputs to those of the other programs."""
+"""Runs Ultralytics' own `yolo` command as a child process, and converts its outputs to those of the
+other programs.
+"""
 
 import argparse
 import csv
@@ -23,14 +25,24 @@ os.environ.update(YOLO_CONFIG_DIR=str(folder), CPU_NMS="1")  # see tests/cpu_tor
 (folder / "Ultralytics").mkdir(exist_ok=True)
 (folder / "Ultralytics" / "Arial.ttf").touch()  # or it is downloaded, although nothing is plotted
 
-settings = {"epochs": options.epochs, "batch": options.batch_size, "seed": options.seed, "project": folder}
+settings = {
+    "epochs": options.epochs,
+    "batch": options.batch_size,
+    "seed": options.seed,
+    "project": folder,
+}
 settings |= {"name": "output", "plots": False, "amp": False}
-settings["nbs"] = options.batch_size  # no gradient accumulation, so that `batch` is the size of a step
+# no gradient accumulation, so that `batch` is the size of a step
+settings["nbs"] = options.batch_size
 if options.task == "classify":
     settings |= {"data": folder / "data" / "classify", "model": "yolo11n-cls.yaml", "imgsz": 32}
     metric = "metrics/accuracy_top1"
 else:
-    settings |= {"data": folder / "data" / "detect.yaml", "model": "yolo11n.yaml", "imgsz": shapes.SIZE}
+    settings |= {
+        "data": folder / "data" / "detect.yaml",
+        "model": "yolo11n.yaml",
+        "imgsz": shapes.SIZE,
+    }
     metric = "metrics/mAP50(B)"
 arguments = [f"{name}={value}" for name, value in settings.items()]
 subprocess.run([shutil.which("yolo") or "yolo", options.task, "train", *arguments], check=True)
@@ -38,7 +50,9 @@ subprocess.run([shutil.which("yolo") or "yolo", options.task, "train", *argument
 import tasks  # noqa: E402
 import torch  # noqa: E402
 
-torch.save(torch.load("output/weights/last.pt", weights_only=False)["model"].state_dict(), "model.pt")
+torch.save(
+    torch.load("output/weights/last.pt", weights_only=False)["model"].state_dict(), "model.pt"
+)
 with open("output/results.csv") as file:
     *_, last_epoch = csv.DictReader(file)
 tasks.write_result(loss=1 - float(last_epoch[metric]))

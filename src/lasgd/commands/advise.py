@@ -18,25 +18,43 @@ from lasgd.library.common.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, option
 
 _CLUSTER_SETTINGS = {"ranks", "nodes", "condition", "network", "compute", "all_reduce"}
-_WORKLOAD_SETTINGS = {"model_bytes", "data", "model", "norm", "image_size", "batch_size", "seed", "no_gradients"}
+_WORKLOAD_SETTINGS = {
+    "model_bytes",
+    "data",
+    "model",
+    "norm",
+    "image_size",
+    "batch_size",
+    "seed",
+    "no_gradients",
+}
 
 
 def check_advice_options(explicit: Iterable[str]) -> None:
     """Raises ConfigurationError if any of the explicitly set options has no effect with --advise."""
-    if unused := [option(name) for name in explicit if name not in _CLUSTER_SETTINGS | _WORKLOAD_SETTINGS]:
+    if unused := [
+        option(name) for name in explicit if name not in _CLUSTER_SETTINGS | _WORKLOAD_SETTINGS
+    ]:
         raise ConfigurationError(
-            f"{', '.join(unused)} would change nothing: --advise simulates every algorithm with its default settings. "
-            "Omit it, or simulate one algorithm without --advise."
+            f"{', '.join(unused)} would change nothing: --advise simulates every algorithm with "
+            "its default settings. Omit it, or simulate one algorithm without --advise."
         )
 
 
-def print_advice(settings: SimulationSettings, explicit: frozenset[str], run: Path | None, console: Console) -> None:
+def print_advice(
+    settings: SimulationSettings, explicit: frozenset[str], run: Path | None, console: Console
+) -> None:
     """Prints the cluster's parameters and a table of recommended algorithms. Raises LasgdError.
 
-    `explicit` names the settings that the user set. The others are taken from the run folder `run`, if there is one.
+    `explicit` names the settings that the user set. The others are taken from the run folder `run`,
+    if there is one.
     """
     with raise_on_sigint():
-        profile = _profile_from_settings(settings) if run is None else _profile_from_run(settings, explicit, run)
+        profile = (
+            _profile_from_settings(settings)
+            if run is None
+            else _profile_from_run(settings, explicit, run)
+        )
         for line in profile.notes:
             console.print(Text(line, style="dim"), soft_wrap=True)
         with console.status("simulating") as status:
@@ -48,7 +66,9 @@ def print_advice(settings: SimulationSettings, explicit: frozenset[str], run: Pa
 def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
     workload = recipe_setup.load_workload(settings)
     compute, network = recipe_setup.build_cluster_models(settings, workload.default_step_s)
-    origin = "as given" if workload.data is None else f"{settings.model} on {Path(settings.data).name}"
+    origin = (
+        "as given" if workload.data is None else f"{settings.model} on {Path(settings.data).name}"
+    )
     notes = [
         f"{format_count(settings.world_size, 'rank')}, batch size {settings.batch_size} per rank",
         f"model: {workload.vector.nbytes / 1e6:.3g} MB, {origin}",
@@ -59,31 +79,42 @@ def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
         source = "measured here" if settings.compute == "measured" else assumed
         notes.append(f"a local step: {workload.default_step_s * 1e3:.4g} ms, {source}")
     if _lacks_network(settings):
-        notes.append("links: infinitely fast, because neither --network nor link= in --condition is given")
-    return ClusterProfile(settings.world_size, compute, network, workload.vector, settings.batch_size, notes)
+        notes.append(
+            "links: infinitely fast, because neither --network nor link= in --condition is given"
+        )
+    return ClusterProfile(
+        settings.world_size, compute, network, workload.vector, settings.batch_size, notes
+    )
 
 
-def _profile_from_run(settings: SimulationSettings, explicit: frozenset[str], run: Path) -> ClusterProfile:
+def _profile_from_run(
+    settings: SimulationSettings, explicit: frozenset[str], run: Path
+) -> ClusterProfile:
     for name in ("model_bytes", "data", "model"):
         if name in explicit:
-            raise ConfigurationError(f"{option(name)} and --run both specify the model. Keep one of them.")
+            raise ConfigurationError(
+                f"{option(name)} and --run both specify the model. Keep one of them."
+            )
     if "compute" in explicit and settings.compute == "measured":
         raise ConfigurationError(
-            "--compute measured would time a model here, and --run has step times already. Omit --compute, or "
-            "give a duration, as in --compute 100ms."
+            "--compute measured would time a model here, and --run has step times already. Omit "
+            "--compute, or give a duration, as in --compute 100ms."
         )
     profile = read_cluster_profile(run, settings.ranks if "ranks" in explicit else None)
     notes = list(profile.notes)
-    compute, network = profile.compute, profile.network
+    compute = profile.compute
+    network = profile.network
     if explicit & {"compute", "network", "condition"}:
         settings = settings.model_copy(update={"ranks": profile.ranks})
-        new_compute, new_network = recipe_setup.build_cluster_models(settings, recipe_setup.DEFAULT_STEP_S)
+        new_compute, new_network = recipe_setup.build_cluster_models(
+            settings, recipe_setup.DEFAULT_STEP_S
+        )
         if not recipe_setup.lacks_step_time(settings):
             compute = new_compute
         elif "condition" in explicit and _lacks_network(settings):
             raise ConfigurationError(
-                f"--condition {settings.condition} and --run both describe the steps. Give their length too, as in "
-                "step=100ms+straggler=last:4x, or omit --condition."
+                f"--condition {settings.condition} and --run both describe the steps. Give their "
+                "length too, as in step=100ms+straggler=last:4x, or omit --condition."
             )
         if not _lacks_network(settings):
             network = new_network
@@ -106,4 +137,8 @@ def describe_cluster(settings: SimulationSettings) -> str:
 def _lacks_network(settings: SimulationSettings) -> bool:
     """Returns whether the network is specified by neither --network nor --condition."""
     condition = settings.condition
-    return settings.network is None and condition.bandwidth_bytes_per_s is None and condition.round_s is None
+    return (
+        settings.network is None
+        and condition.bandwidth_bytes_per_s is None
+        and condition.round_s is None
+    )

@@ -1,7 +1,7 @@
 """The `lasgd` command: dispatches to a subcommand and converts errors into a message on stderr and an exit code.
 
-Exit codes are 0 for success, 1 for an error during the run, 2 for invalid options or files, and 130 for an interrupt.
-Subcommands import torch lazily to keep --help fast.
+Exit codes are 0 for success, 1 for an error during the run, 2 for invalid options or files, and 130
+for an interrupt. Subcommands import torch lazily to keep --help fast.
 """
 
 from __future__ import annotations
@@ -16,7 +16,18 @@ from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
 from pydantic import ValidationError
 from rich.text import Text
 
-from lasgd.commands import chaos, compare, doctor, inference, lighthouse, report, run, simulate, train, watch
+from lasgd.commands import (
+    chaos,
+    compare,
+    doctor,
+    inference,
+    lighthouse,
+    report,
+    run,
+    simulate,
+    train,
+    watch,
+)
 from lasgd.commands.config import format_validation_error
 from lasgd.commands.option_groups import assign_help_groups
 from lasgd.commands.unexpected_errors import describe_unexpected_error
@@ -43,12 +54,17 @@ app = App(
     help_format="plaintext",
     default_parameter=Parameter(negative=()),
 )
-app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)  # for --help; it parses its own arguments
+# for --help; it parses its own arguments
+app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)
 app.command(train.train, help=train.HELP, sort_key=0)
 app.command(inference.predict, help=inference.PREDICT_HELP, sort_key=1)
 app.command(inference.evaluate, help=inference.EVALUATE_HELP, sort_key=2)
-for _index, _module in enumerate((watch, report, simulate, compare, chaos, lighthouse, doctor), start=3):
-    app.command(getattr(_module, _module.__name__.rpartition(".")[2]), help=_module.HELP, sort_key=_index)
+for _index, _module in enumerate(
+    (watch, report, simulate, compare, chaos, lighthouse, doctor), start=3
+):
+    app.command(
+        getattr(_module, _module.__name__.rpartition(".")[2]), help=_module.HELP, sort_key=_index
+    )
 
 
 def main(tokens: Sequence[str] | None = None) -> int:
@@ -61,7 +77,9 @@ def main(tokens: Sequence[str] | None = None) -> int:
 def _run(tokens: list[str]) -> int:
     for token in tokens:
         if not token.isascii() and token != token.encode(errors="replace").decode():
-            return _report_error([f"{token}: file and folder names must be valid UTF-8. Rename it."], 2)
+            return _report_error(
+                [f"{token}: file and folder names must be valid UTF-8. Rename it."], 2
+            )
     if tokens[:1] == ["run"]:
         return run.main(tokens[1:])
     try:
@@ -92,10 +110,17 @@ def _format_usage_error(error: CycloptsError) -> list[str]:
 
 
 def _report_error(lines: list[str], code: int) -> int:
-    console, rank = EscapingConsole(stderr=True), os.environ.get("RANK", "0")
-    prefix = "lasgd:" if rank == "0" or lines[0].startswith(f"rank {rank} of ") else f"lasgd: rank {rank}:"
+    console = EscapingConsole(stderr=True)
+    rank = os.environ.get("RANK", "0")
+    prefix = (
+        "lasgd:"
+        if rank == "0" or lines[0].startswith(f"rank {rank} of ")
+        else f"lasgd: rank {rank}:"
+    )
     for line in (INVITATION.sub("INVITATION", line) for line in lines):
-        console.print(Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal)
+        console.print(
+            Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal
+        )
     return code
 
 

@@ -27,13 +27,15 @@ from lasgd.recipe.settings import ConditionField, Positive, TrainSettings
 
 HELP = (
     "Test fault tolerance: train while ranks are killed, hang and join, and measure the cost.\n\n"
-    "Runs `lasgd train` twice: first with random faults drawn from --seed, or with those in --faults, and then as a "
-    "baseline without faults for the same number of samples. The exit code is 0 only if all checks pass."
+    "Runs `lasgd train` twice: first with random faults drawn from --seed, or with those in "
+    "--faults, and then as a baseline without faults for the same number of samples. The exit code "
+    "is 0 only if all checks pass."
 )
 
 DEFAULT_SECONDS = 60.0
 FAULT_WINDOW_FRACTION = 0.9
-"""Faults are scheduled within this fraction of the run, because slow restarts on a busy machine delay later ones."""
+"""Faults are scheduled within this fraction of the run, because slow restarts on a busy machine
+delay later ones."""
 
 _CHAOS = Parameter(group=Group("Chaos test", sort_key=0))
 
@@ -58,7 +60,9 @@ def chaos(
     out: CommonPath = None,
     config: ConfigFile = None,
     number: Annotated[int, _CHAOS] = 6,
-    kinds: Annotated[str, _CHAOS, Parameter(help=f"Fault kinds to draw from {','.join(KINDS)}.")] = "kill,hang,join",
+    kinds: Annotated[
+        str, _CHAOS, Parameter(help=f"Fault kinds to draw from {','.join(KINDS)}.")
+    ] = "kill,hang,join",
     max_gap_s: Annotated[float, _CHAOS] = ChaosLimits.gap_s,
     max_pause_s: Annotated[float, _CHAOS] = ChaosLimits.pause_s,
     max_points: Annotated[float, _CHAOS] = ChaosLimits.points,
@@ -83,8 +87,9 @@ def chaos(
         raise ConfigurationError(f"--out: {out} is not empty. Choose another folder or remove it.")
     prepare_output_folder(out)
     print_line(
-        f"{format_count(len(resolved.faults.planned), 'fault')} in {resolved.seconds:g} s of {resolved.model} on "
-        f"{format_count(resolved.world_size, 'rank')}, then a baseline run; results go to {out}"
+        f"{format_count(len(resolved.faults.planned), 'fault')} in {resolved.seconds:g} s of "
+        f"{resolved.model} on {format_count(resolved.world_size, 'rank')}, then a baseline run; "
+        f"results go to {out}"
     )
     for fault in resolved.faults.planned:
         print_line(f"  {fault}")
@@ -98,8 +103,12 @@ def chaos(
 
 def _to_train_settings(settings: ChaosSettings) -> TrainSettings:
     if settings.samples is not None or settings.epochs is not None:
-        raise ConfigurationError("lasgd chaos needs a time budget: give --seconds, not --samples or --epochs.")
-    values = settings.model_dump(include={*ChaosSettings.__annotations__, *settings.model_fields_set})
+        raise ConfigurationError(
+            "lasgd chaos needs a time budget: give --seconds, not --samples or --epochs."
+        )
+    values = settings.model_dump(
+        include={*ChaosSettings.__annotations__, *settings.model_fields_set}
+    )
     return TrainSettings.model_validate(values | {"seconds": settings.seconds or DEFAULT_SECONDS})
 
 
@@ -111,7 +120,8 @@ def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
         if kind not in KINDS:
             raise unknown_name_error("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
-    settle_s, duration_s = min(2.0, seconds / 30), (min(2.0, seconds / 60), min(8.0, seconds / 12))
+    settle_s = min(2.0, seconds / 30)
+    duration_s = (min(2.0, seconds / 60), min(8.0, seconds / 12))
     return draw_fault_plan(
         settings.seed,
         settings.world_size,
@@ -126,6 +136,10 @@ def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
 def _print_result(result: ChaosResult, out: Path) -> None:
     table = Table("", "measured", "expected", "", box=None, pad_edge=False)
     for row in result.checks:
-        table.add_row(row.claim, row.found, row.expected, "passed" if row.holds else "[red]failed[/red]")
+        table.add_row(
+            row.claim, row.found, row.expected, "passed" if row.holds else "[red]failed[/red]"
+        )
     EscapingConsole().print(table)
-    print_line(f"{'all checks passed' if result.holds else 'some checks failed'}; see {out / CHAOS_FILE}")
+    print_line(
+        f"{'all checks passed' if result.holds else 'some checks failed'}; see {out / CHAOS_FILE}"
+    )

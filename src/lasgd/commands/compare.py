@@ -47,24 +47,41 @@ DEFAULT_REFERENCE = "sync_sgd"
 
 HELP = (
     "Run the same training with several algorithms, conditions and seeds, and write a report.\n\n"
-    "Runs `lasgd train` once for every combination, one after another. To continue an interrupted comparison, run the "
-    "same command again; you may add algorithms, conditions and seeds to it."
+    "Runs `lasgd train` once for every combination, one after another. To continue an interrupted "
+    "comparison, run the same command again; you may add algorithms, conditions and seeds to it."
 )
 
 SHARED_FIELDS = frozenset(
     {
-        *("data", "image_size", "model", "pretrained", "norm", "batch_size", "samples", "epochs", "seconds"),
+        *(
+            "data",
+            "image_size",
+            "model",
+            "pretrained",
+            "norm",
+            "batch_size",
+            "samples",
+            "epochs",
+            "seconds",
+        ),
         *("ranks", "device", "seed", "condition", "evaluations", "algorithm"),
     }
 )
 """Settings that are the same for all entries of a comparison."""
 
-_HINTS = {"seed": "Give --seeds.", "condition": "Give --condition, once for each.", "algorithm": "Use NAME for it."}
+_HINTS = {
+    "seed": "Give --seeds.",
+    "condition": "Give --condition, once for each.",
+    "algorithm": "Use NAME for it.",
+}
 _HIDDEN = Parameter(parse=False, show=False)
 
 
 class CommonRunSettings(TrainSettings):
-    """The training settings common to all runs of a comparison. Fields that vary per run are hidden from the CLI."""
+    """The training settings common to all runs of a comparison.
+
+    Fields that vary per run are hidden from the CLI.
+    """
 
     algorithm: Annotated[str, _HIDDEN] = "lasgd"
     condition: Annotated[ConditionField, _HIDDEN] = ClusterSpec()
@@ -72,7 +89,8 @@ class CommonRunSettings(TrainSettings):
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 20
     """Number of snapshots of the averaged model to save during each run and evaluate afterwards."""
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """Number of checkpoints to save during each run. An interrupted run starts again, so it needs none."""
+    """Number of checkpoints to save during each run. An interrupted run starts again, so it needs
+    none."""
 
 
 _PER_RUN_OPTIONS = {"algorithm": "--algorithms", "condition": "--condition", "seed": "--seeds"}
@@ -95,8 +113,11 @@ class ComparisonOptions(BaseModel):
     """Random seeds, separated by commas."""
     lr_grid: list[str] | None = Field(
         default=None,
-        description="Learning rates to try, separated by commas. Each algorithm tries all of them with the first seed "
-        "under each condition, and keeps the one with the lowest final loss. Default: all use --lr.",
+        description=(
+            "Learning rates to try, separated by commas. Each algorithm tries all of them with the "
+            "first seed under each condition, and keeps the one with the lowest final loss. "
+            "Default: all use --lr."
+        ),
     )
     tune: TuningMode = "real"
     """Whether --lr-grid is tried in real runs or in virtual time, by `lasgd simulate`."""
@@ -127,11 +148,15 @@ def compare(
     """Runs `lasgd compare` and returns its exit code.
 
     Args:
-        out: Folder for the results: a new one, or that of a comparison to continue. Default: runs/compare-TIME.
+        out: Folder for the results: a new one, or that of a comparison to continue. Default:
+            runs/compare-TIME.
     """
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
-        raise ConfigurationError("lasgd compare starts its own local ranks; it does not run under torchrun.")
-    out, selection = out or new_run_path("compare"), selection or ComparisonOptions()
+        raise ConfigurationError(
+            "lasgd compare starts its own local ranks; it does not run under torchrun."
+        )
+    out = out or new_run_path("compare")
+    selection = selection or ComparisonOptions()
     plan = build_plan(out, selection, config, settings, preset)
     console = EscapingConsole()
     with report_unexpected_errors(out), fail_safe_output():
@@ -149,12 +174,17 @@ def build_plan(
     settings: TrainSettings | None = None,
     preset: str | None = None,
 ) -> ComparisonPlan:
-    """Builds and validates the comparison plan from the command's options. Raises ConfigurationError."""
+    """Builds and validates the comparison plan from the command's options.
+
+    Raises ConfigurationError.
+    """
     shared = _shared_settings(settings, config, preset)
     entries = parse_entries(selection.algorithms, shared)
     seeds = _parse_seeds(selection.seeds)
     if selection.tune == "virtual" and not selection.lr_grid:
-        raise ConfigurationError("--tune virtual requires --lr-grid, which lists the learning rates to try.")
+        raise ConfigurationError(
+            "--tune virtual requires --lr-grid, which lists the learning rates to try."
+        )
     plan = ComparisonPlan(
         shared=shared,
         entries=entries,
@@ -172,21 +202,30 @@ def build_plan(
     return replace(plan, command=_format_command(plan, out))
 
 
-def _shared_settings(settings: TrainSettings | None, config: Path | None, preset: str | None) -> TrainSettings:
+def _shared_settings(
+    settings: TrainSettings | None, config: Path | None, preset: str | None
+) -> TrainSettings:
     for name in () if config is None else read_config(config):
         if name in _PER_RUN_OPTIONS:
             raise ConfigurationError(
-                f"{config}: config key {name!r} differs from run to run in a comparison. Remove it, and give "
-                f"{_PER_RUN_OPTIONS[name]}."
+                f"{config}: config key {name!r} differs from run to run in a comparison. Remove "
+                f"it, and give {_PER_RUN_OPTIONS[name]}."
             )
     resolved = resolve_settings(settings, config, schema=CommonRunSettings, preset=preset)
     reject_nodes(resolved)
-    explicit = {"ranks": resolved.world_size, "evaluations": resolved.evaluations, "checkpoints": resolved.checkpoints}
+    explicit = {
+        "ranks": resolved.world_size,
+        "evaluations": resolved.evaluations,
+        "checkpoints": resolved.checkpoints,
+    }
     return TrainSettings.model_validate(resolved.model_dump(exclude_unset=True) | explicit)
 
 
 def _parse_conditions(specs: Sequence[str]) -> tuple[str, ...]:
-    """Returns the normalized cluster descriptions of --condition. Raises ConfigurationError for equivalent ones."""
+    """Returns the normalized cluster descriptions of --condition.
+
+    Raises ConfigurationError for equivalent ones.
+    """
     names: dict[Any, str] = {}
     for spec in specs:
         name = "+".join(token.strip() for token in spec.casefold().split("+"))
@@ -203,7 +242,9 @@ def _parse_seeds(specs: Sequence[str]) -> tuple[int, ...]:
     seeds = []
     for token in _split_commas(specs):
         if not (token.isascii() and token.isdecimal()) or int(token) >= 2**32:
-            raise ConfigurationError(f"--seeds: {token!r} is not a seed. Expected integers from 0, as in 0,1,2.")
+            raise ConfigurationError(
+                f"--seeds: {token!r} is not a seed. Expected integers from 0, as in 0,1,2."
+            )
         seeds.append(int(token))
     return _check_unique(seeds, "--seeds")
 
@@ -217,7 +258,8 @@ def _parse_grid(specs: Sequence[str]) -> tuple[float, ...]:
             lr = math.nan
         if not 0 < lr < math.inf:
             raise ConfigurationError(
-                f"--lr-grid: {token!r} is not a learning rate. Expected numbers above 0, as in 0.05,0.1,0.2."
+                f"--lr-grid: {token!r} is not a learning rate. Expected numbers above 0, as in "
+                "0.05,0.1,0.2."
             )
         grid.append(lr)
     return tuple(sorted(_check_unique(grid, "--lr-grid")))
@@ -245,7 +287,9 @@ def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry],
     """Returns the label of the reference algorithm, chosen from the algorithms in `entries` or stored in `out`."""
     labels = [entry.label for entry in entries]
     stored: Mapping[str, Any] = read_plan_file(out) if (out / PLAN_FILE).exists() else {}
-    known = labels + [entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]]
+    known = labels + [
+        entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]
+    ]
     if requested is not None and requested not in known:
         raise unknown_name_error("--reference: entry", requested, known)
     if requested is None and stored.get("reference") in known:
@@ -255,7 +299,12 @@ def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry],
 
 def _format_command(plan: ComparisonPlan, out: Path) -> str:
     """Returns the `lasgd compare` command line that reproduces `plan`."""
-    tokens = ["lasgd", "compare", "--algorithms", ",".join(entry.label.partition(" (")[0] for entry in plan.entries)]
+    tokens = [
+        "lasgd",
+        "compare",
+        "--algorithms",
+        ",".join(entry.label.partition(" (")[0] for entry in plan.entries),
+    ]
     for condition in plan.conditions:
         tokens += ["--condition", condition]
     tokens += ["--seeds", ",".join(map(str, plan.seeds))]
@@ -263,14 +312,16 @@ def _format_command(plan: ComparisonPlan, out: Path) -> str:
         tokens += ["--lr-grid", ",".join(f"{lr:.12g}" for lr in plan.lr_grid), "--tune", plan.tune]
     if plan.target is not None:
         tokens += ["--target", f"{plan.target:g}"]
-    return shlex.join([*tokens, "--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)])
+    return shlex.join(
+        [*tokens, "--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)]
+    )
 
 
 def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
     lines = [
-        f"comparing {', '.join(entry.label for entry in plan.entries)}: {plan.shared.model} on {plan.shared.data}, "
-        f"{plan.shared.ranks} ranks, conditions {', '.join(plan.conditions)}, seeds "
-        f"{', '.join(map(str, plan.seeds))}; results go to {out}"
+        f"comparing {', '.join(entry.label for entry in plan.entries)}: {plan.shared.model} on "
+        f"{plan.shared.data}, {plan.shared.ranks} ranks, conditions {', '.join(plan.conditions)}, "
+        f"seeds {', '.join(map(str, plan.seeds))}; results go to {out}"
     ]
     untuned = [entry.label for entry in plan.entries if plan.lr_grid and "lr" in entry.overrides]
     if untuned:
@@ -278,7 +329,9 @@ def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
     return "\n".join(lines)
 
 
-def _report_results(result: ComparisonResult, plan: ComparisonPlan, out: Path, console: Console) -> int:
+def _report_results(
+    result: ComparisonResult, plan: ComparisonPlan, out: Path, console: Console
+) -> int:
     """Writes the report, prints the results table and any failures, and returns the exit code."""
     from lasgd.lab.report.writer import write_report  # requires the `compare` extra
 
@@ -294,22 +347,26 @@ def _report_results(result: ComparisonResult, plan: ComparisonPlan, out: Path, c
     if failed := result.failed:
         first = failed[0]
         print_error(
-            f"lasgd: {len(failed)} of {len(runs)} runs did not finish, the first is {first['algorithm']}, "
-            f"{first['condition']}, seed {first['seed']}: {first['error'] or first['status']}. Run the same command "
-            "again to retry them."
+            f"lasgd: {len(failed)} of {len(runs)} runs did not finish, the first is "
+            f"{first['algorithm']}, {first['condition']}, seed {first['seed']}: "
+            f"{first['error'] or first['status']}. Run the same command again to retry them."
         )
         return 1
     return 0
 
 
 def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[ComparisonEntry, ...]:
-    """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]... Raises ConfigurationError.
+    """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]...
+
+    Raises ConfigurationError.
 
     A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`.
     """
     specs = _split_commas(arguments)
     if not any(specs):
-        raise ConfigurationError("--algorithms: no entry is given. Expected names, as in lasgd,sync_sgd.")
+        raise ConfigurationError(
+            "--algorithms: no entry is given. Expected names, as in lasgd,sync_sgd."
+        )
     label_counts: Counter[str] = Counter()
     return tuple(_parse_entry(spec, shared, label_counts) for spec in specs)
 
@@ -321,19 +378,24 @@ def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -
     context = f"--algorithms: entry {spec!r}"
     if not name:
         raise ConfigurationError(
-            f"{context} names no algorithm. Expected NAME[:setting=value]..., separated by commas, as in "
-            "lasgd,local_sgd:steps-per-round=10."
+            f"{context} names no algorithm. Expected NAME[:setting=value]..., separated by commas, "
+            "as in lasgd,local_sgd:steps-per-round=10."
         )
     values: dict[str, Any] = {}
     for pair in pairs:
         key, equals, value = (token.strip() for token in pair.partition("="))
         if not equals or not value:
-            raise ConfigurationError(f"{context}: {pair!r} is not a setting. Expected setting=value, as in lr=0.1.")
+            raise ConfigurationError(
+                f"{context}: {pair!r} is not a setting. Expected setting=value, as in lr=0.1."
+            )
         if key in values:
             raise ConfigurationError(f"{context}: {key!r} is given twice.")
         values[key] = value
         if key.replace("-", "_") not in TrainSettings.model_fields:
-            allowed = (field.replace("_", "-") for field in TrainSettings.model_fields.keys() - SHARED_FIELDS)
+            allowed = (
+                field.replace("_", "-")
+                for field in TrainSettings.model_fields.keys() - SHARED_FIELDS
+            )
             raise unknown_name_error(f"{context}: setting", key, allowed)
     values = check_keys(values, f"{context}: setting")
     for field in values:
@@ -347,15 +409,25 @@ def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -
         parsed = TrainSettings.model_validate(values)
     overrides = {field: getattr(parsed, field) for field in values}
     label = ":".join(
-        [name, *(f"{field.replace('_', '-')}={_format_value(value)}" for field, value in overrides.items())]
+        [
+            name,
+            *(
+                f"{field.replace('_', '-')}={_format_value(value)}"
+                for field, value in overrides.items()
+            ),
+        ]
     )
     if name == ALONE:
-        name, overrides = DEFAULT_REFERENCE, overrides | {"ranks": 1}
+        name = DEFAULT_REFERENCE
+        overrides = overrides | {"ranks": 1}
     label_counts[label] += 1
-    entry = ComparisonEntry(label if label_counts[label] == 1 else f"{label} ({label_counts[label]})", name, overrides)
+    entry = ComparisonEntry(
+        label if label_counts[label] == 1 else f"{label} ({label_counts[label]})", name, overrides
+    )
     with _prefix_errors(context):
         settings = entry.settings(shared, "fast", 0)
-    # With a budget in seconds, the condition decides how many steps there are, and with them the best learning rate.
+    # With a budget in seconds, the condition decides how many steps there are, and with them the
+    # best learning rate.
     return replace(entry, is_tuned_once=settings.seconds is None and find(name).is_synchronous)
 
 
@@ -364,7 +436,9 @@ def _prefix_errors(context: str) -> Iterator[None]:
     try:
         yield
     except ValidationError as error:
-        raise ConfigurationError("\n".join(f"{context}: {line}" for line in format_validation_error(error))) from error
+        raise ConfigurationError(
+            "\n".join(f"{context}: {line}" for line in format_validation_error(error))
+        ) from error
 
 
 def _format_value(value: Any) -> str:

@@ -19,9 +19,9 @@ from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.communication.network.secret import Secret
 
 HELP = (
-    "Check this host, and the network between hosts.\n\n"
-    "Without arguments, only this host is checked. With --join, it measures the route, rate and round trip to each "
-    "rank of a run, also through NAT. Before a run, start it with --listen on one host, and run the command that it "
+    "Check this host, and the network between hosts.\n\nWithout arguments, only this host is "
+    "checked. With --join, it measures the route, rate and round trip to each rank of a run, also "
+    "through NAT. Before a run, start it with --listen on one host, and run the command that it "
     "prints on each of the others. The exit code is 0 if no check fails."
 )
 
@@ -44,7 +44,8 @@ def doctor(
     Args:
         host: HOST:PORT at which `lasgd doctor --listen` is running.
         join: The invitation of a run, or a file that holds it. Default: LASGD_INVITATION.
-        address: HOST:PORT of that run's lighthouse, if this host reaches it at another address than the invitation's.
+        address: HOST:PORT of that run's lighthouse, if this host reaches it at another address than
+            the invitation's.
         listen: Accept checks from other hosts until Ctrl-C.
         port: Port to listen on. Use the rendezvous port of your runs.
         out: Folder whose disk is checked.
@@ -58,7 +59,8 @@ def doctor(
     secret = None if server is None else Secret.from_environment()
     if server is not None and secret is None:
         raise ConfigurationError(
-            f"LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints at {server}"
+            "LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints "
+            f"at {server}"
         )
     is_healthy = print_results(check_host(out))
     if server is not None and secret is not None:
@@ -78,23 +80,35 @@ def doctor(
 
 def print_results(results: Iterable[DiagnosticResult]) -> bool:
     """Prints each check result as it arrives. Returns True if none is an error."""
-    console, is_healthy = EscapingConsole(highlight=False), True
+    console = EscapingConsole(highlight=False)
+    is_healthy = True
     for result in results:
         is_healthy &= not result.is_error
         label, style = (
-            ("error", "bold red") if result.is_error else ("note", "yellow") if result.remedy else ("ok", "green")
+            ("error", "bold red")
+            if result.is_error
+            else ("note", "yellow")
+            if result.remedy
+            else ("ok", "green")
         )
-        console.print(Text.assemble((f"{label:<6}", style), f"{result.topic}: {result.detail}"), soft_wrap=True)
+        console.print(
+            Text.assemble((f"{label:<6}", style), f"{result.topic}: {result.detail}"),
+            soft_wrap=True,
+        )
         if result.remedy:
             console.print(Text(f"      -> {result.remedy}"), soft_wrap=True)
     return is_healthy
 
 
 def _listen(port: int) -> bool:
-    """Serves network checks for other hosts until Ctrl-C or an idle timeout. Returns True if none failed."""
+    """Serves network checks for other hosts until Ctrl-C or an idle timeout.
+
+    Returns True if none failed.
+    """
     from lasgd.commands.diagnostics.network_checks import NetworkCheckServer
 
-    secret, is_healthy = Secret.from_environment() or Secret.generate(), True
+    secret = Secret.from_environment() or Secret.generate()
+    is_healthy = True
     with raise_on_sigint(), closing(NetworkCheckServer(secret, port)) as server:
         print_line("")
         print_remote_command(f"lasgd doctor {server.address}", secret)
@@ -114,7 +128,8 @@ def _normalize_address(host: str) -> str:
     """Validates HOST or HOST:PORT and returns HOST:PORT, adding the default port if necessary."""
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):
-        name, port = host, str(DEFAULT_PORT)
+        name = host
+        port = str(DEFAULT_PORT)
     if not name or not port.isdecimal() or not 0 < int(port) < 2**16:
         raise ConfigurationError(
             f"{host!r} should be HOST:PORT, as `lasgd doctor --listen` prints it on the other host"

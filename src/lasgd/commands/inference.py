@@ -19,8 +19,12 @@ PREDICT_HELP = "Classify pictures with the model of a finished run."
 EVALUATE_HELP = "Measure the accuracy of the model of a finished run on labeled images."
 
 Json = Annotated[bool, Parameter(help="Print the results as JSON.")]
-Model = Annotated[str | None, Parameter(help="The run's package.module:callable, if any, to allow importing it.")]
-Device = Annotated[Literal["auto", "cpu", "cuda"], Parameter(help="`auto` uses a GPU if one is available.")]
+Model = Annotated[
+    str | None, Parameter(help="The run's package.module:callable, if any, to allow importing it.")
+]
+Device = Annotated[
+    Literal["auto", "cpu", "cuda"], Parameter(help="`auto` uses a GPU if one is available.")
+]
 
 
 def predict(
@@ -46,17 +50,32 @@ def predict(
 
     paths = []
     for path in images:
-        paths += [path / os.fsdecode(name) for name in list_images(bytes(path))] if path.is_dir() else [path]
+        paths += (
+            [path / os.fsdecode(name) for name in list_images(bytes(path))]
+            if path.is_dir()
+            else [path]
+        )
     if not paths:
-        raise ConfigurationError("found no images. Give files or folders, as in lasgd predict runs/one cat.jpg.")
+        raise ConfigurationError(
+            "found no images. Give files or folders, as in lasgd predict runs/one cat.jpg."
+        )
     classifier, transform = load_classifier(run, model=model)
     rows = list(classify(classifier.to(pick_device(device)), transform, paths, top))
     for row in (failed := [row for row in rows if "error" in row]):
         print_error(f"lasgd: {row['image']}: {row['error']}")
     if json:
         print(dumps(as_json(rows), indent=2))
-    elif cells := [(row["image"], best["class"], best["probability"]) for row in rows for best in row.get("top", ())]:
-        _print_table([("image", "class", "probability"), *((*names, f"{value:.1%}") for *names, value in cells)])
+    elif cells := [
+        (row["image"], best["class"], best["probability"])
+        for row in rows
+        for best in row.get("top", ())
+    ]:
+        _print_table(
+            [
+                ("image", "class", "probability"),
+                *((*names, f"{value:.1%}") for *names, value in cells),
+            ]
+        )
     return 1 if failed else 0
 
 
@@ -74,7 +93,8 @@ def evaluate(
 
     Args:
         run: The run folder.
-        data: A dataset as in lasgd train, of which val is used, or a folder with <class>/*. Default: that of the run.
+        data: A dataset as in lasgd train, of which val is used, or a folder with <class>/*.
+            Default: that of the run.
         workers: Number of DataLoader worker processes.
     """
     from lasgd.recipe import evaluation  # imports torch
@@ -88,18 +108,29 @@ def evaluate(
     was_trained_on = record is not None or _is_dataset_of_run(source, run)
     try:
         with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
-            images = open_validation(source, vars(classifier)["classes"], transform, was_trained_on=was_trained_on)
+            images = open_validation(
+                source, vars(classifier)["classes"], transform, was_trained_on=was_trained_on
+            )
     except DataError as error:
         if record is None:
             raise
-        raise DataError(f"{error} That is the dataset in {run / 'run.json'}; give its location with --data.") from error
-    [result], skipped = evaluation.evaluate([classifier.to(target := pick_device(device))], images, target, workers)
+        raise DataError(
+            f"{error} That is the dataset in {run / 'run.json'}; give its location with --data."
+        ) from error
+    [result], skipped = evaluation.evaluate(
+        [classifier.to(target := pick_device(device))], images, target, workers
+    )
     for message in skipped:
         print_error(f"lasgd: skipped {message}")
-    if record is not None and record.final is not None and not _is_same_result(result, record.final):
+    if (
+        record is not None
+        and record.final is not None
+        and not _is_same_result(result, record.final)
+    ):
         print_error(
             f"lasgd: run.json has a different result, with a top-1 of {record.final.top1:.2%}. "
-            f"{os.path.abspath(source)} may not be the dataset of the run; give its location with --data."
+            f"{os.path.abspath(source)} may not be the dataset of the run; give its location with "
+            "--data."
         )
     num_images = len(images.val) - len(skipped)
     if json:
@@ -113,7 +144,8 @@ def evaluate(
 def _is_dataset_of_run(source: str, run: Path) -> bool:
     try:
         return os.path.samefile(os.path.expanduser(source), str(read_run(run).settings.get("data")))
-    except (OSError, ConfigurationError):  # the model is usable without its dataset and its run.json
+    except (OSError, ConfigurationError):
+        # the model is usable without its dataset and its run.json
         return False
 
 

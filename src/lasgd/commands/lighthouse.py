@@ -16,22 +16,30 @@ from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.communication.network.secret import Secret
 
 HELP = (
-    "Run the rendezvous server of a multi-host run on a machine that does not train.\n\n"
-    "Start it on a host that all others can reach. It prints an invitation, and exits when the run ends. Training "
-    "continues if it fails; repeat the command in the same folder, and the invitation works again."
+    "Run the rendezvous server of a multi-host run on a machine that does not train.\n\nStart it "
+    "on a host that all others can reach. It prints an invitation, and exits when the run ends. "
+    "Training continues if it fails; repeat the command in the same folder, and the invitation "
+    "works again."
 )
 
 
-def lighthouse(*, options: Annotated[LighthouseOptions | None, FLATTEN] = None, ranks: int = 1) -> int:
+def lighthouse(
+    *, options: Annotated[LighthouseOptions | None, FLATTEN] = None, ranks: int = 1
+) -> int:
     """Runs `lasgd lighthouse` and returns its exit code.
 
     Args:
         ranks: Number of ranks to wait for, at most 30 seconds, before the run starts.
     """
     command = "lasgd run --join {} train.py    # or: lasgd train --join ..."
-    with raise_on_sigint(), Lighthouse(options or LighthouseOptions(), command, ranks=ranks) as server:
+    with (
+        raise_on_sigint(),
+        Lighthouse(options or LighthouseOptions(), command, ranks=ranks) as server,
+    ):
         try:
-            while not server.service.has_ended or server.service.present or server.machines.is_needed:
+            while (
+                not server.service.has_ended or server.service.present or server.machines.is_needed
+            ):
                 server.report()
                 time.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
@@ -45,8 +53,8 @@ def lighthouse(*, options: Annotated[LighthouseOptions | None, FLATTEN] = None, 
 def print_remote_command(command: str, secret: Secret) -> None:
     """Prints a command for the user to run on other hosts, and how to pass `secret` to it.
 
-    A secret from the environment is never printed. A generated one is printed only to a terminal. Otherwise it is
-    written to a file with mode 0600, which keeps it out of logs.
+    A secret from the environment is never printed. A generated one is printed only to a terminal.
+    Otherwise it is written to a file with mode 0600, which keeps it out of logs.
     """
     if secret == Secret.from_environment():
         print_line(f"Run on each host, with the same LASGD_SECRET:\n\n    {command}\n")

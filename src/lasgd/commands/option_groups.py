@@ -29,7 +29,11 @@ _FIELDS_BY_GROUP = (
     (HARDWARE, "device nodes within_node precision channels_last compile averages_on"),
     (ELASTIC, "elastic max_restarts min_ranks wait_for_ranks timeout_s start_timeout_s"),
     (AVERAGING, "wire fragments steps_per_round outer_momentum boost"),
-    (BASELINES, "outer_lr top_k error_decay pull anchor_momentum synchronous_fraction staleness_aware topology"),
+    (
+        BASELINES,
+        "outer_lr top_k error_decay pull anchor_momentum synchronous_fraction staleness_aware "
+        "topology",
+    ),
     (EMULATION, "condition faults"),
 )
 
@@ -37,7 +41,9 @@ FLATTEN = Parameter(name="*")
 """Turns each field of a pydantic model into an option of its own."""
 
 _CONFIG = "TOML file with settings, such as batch-size = 64. Command-line options take precedence."
-_PRESET = "Named set of defaults. `imagenet` is a standard ResNet-50 recipe (docs/how-to/imagenet.md)."
+_PRESET = (
+    "Named set of defaults. `imagenet` is a standard ResNet-50 recipe (docs/how-to/imagenet.md)."
+)
 ConfigFile = Annotated[Path | None, Parameter(group=COMMON, help=_CONFIG)]
 PresetName = Annotated[str | None, Parameter(group=DATA, help=_PRESET)]
 CommonPath = Annotated[Path | None, Parameter(group=COMMON)]

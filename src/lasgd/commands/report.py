@@ -9,8 +9,8 @@ from lasgd.library.common.errors import ConfigurationError
 
 HELP = (
     "Write report.html and report.md from the folder of a run, or of one or more comparisons.\n\n"
-    "report.html is self-contained. Several folders are combined into one report, in which the folder name "
-    "distinguishes entries with the same label."
+    "report.html is self-contained. Several folders are combined into one report, in which the "
+    "folder name distinguishes entries with the same label."
 )
 
 
@@ -22,9 +22,13 @@ def report(*folders: Path, out: Path | None = None) -> int:
         out: Folder for the report. Default: the input folder. Required if there are several.
     """
     if not folders:
-        raise ConfigurationError("lasgd report needs the folder of a run or a comparison, as in lasgd report runs/one.")
+        raise ConfigurationError(
+            "lasgd report needs the folder of a run or a comparison, as in lasgd report runs/one."
+        )
     if out is None and folders[1:]:
-        raise ConfigurationError("a report of several folders needs a folder of its own: give --out DIR.")
+        raise ConfigurationError(
+            "a report of several folders needs a folder of its own: give --out DIR."
+        )
     from lasgd.lab.report.writer import write_report  # requires the `compare` extra
 
     for path in write_report(list(folders), out or folders[0]):

@@ -11,7 +11,9 @@ from lasgd.library.common.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_model
 
 
-def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun"] | None = None) -> None:
+def check_settings(
+    settings: TrainSettings, launcher: Literal["local", "torchrun"] | None = None
+) -> None:
     """Raises ConfigurationError for invalid or conflicting options, and for those that `launcher` does not support."""
     settings.condition.check(settings.world_size)
     settings.faults.check(settings.world_size)
@@ -23,11 +25,17 @@ def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun
         budget(settings, None)
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
     if launcher == "torchrun" and settings.faults:
-        raise ConfigurationError("--faults works only if lasgd train starts the ranks itself, without torchrun.")
+        raise ConfigurationError(
+            "--faults works only if lasgd train starts the ranks itself, without torchrun."
+        )
     if launcher == "torchrun" and settings.condition.needs_namespaces:
-        raise ConfigurationError("--condition: under torchrun, link= takes only one bandwidth and a latency.")
+        raise ConfigurationError(
+            "--condition: under torchrun, link= takes only one bandwidth and a latency."
+        )
     if launcher == "local" and not settings.elastic and any(link.has_nat for link in links):
-        raise ConfigurationError("--condition: ranks behind NAT need the relay of an elastic run. Add --elastic")
+        raise ConfigurationError(
+            "--condition: ranks behind NAT need the relay of an elastic run. Add --elastic"
+        )
     if launcher == "local" and any(fault.kind == "cut" for fault in settings.faults.planned):
         from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 
@@ -38,21 +46,25 @@ def check_settings(settings: TrainSettings, launcher: Literal["local", "torchrun
             raise ConfigurationError(f"--faults: cut: there are no emulated links to cut: {reason}")
 
 
-def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, launcher: str | None) -> None:
+def _check_elastic_options(
+    settings: TrainSettings, supports_elastic: bool, launcher: str | None
+) -> None:
     """Raises ConfigurationError for options that require --elastic or conflict with it."""
     if settings.elastic:
         message = "--elastic and --join cannot be combined with {}."
         conflicts = {
             f"--algorithm {settings.algorithm}, which needs a fixed set of ranks": not supports_elastic,
             "round= in --condition": settings.condition.round_s is not None,
-            "torchrun. For several hosts, use --machines and --join without it": launcher == "torchrun",
+            "torchrun. For several hosts, use --machines and --join without it": launcher
+            == "torchrun",
         }
     else:
         message = "{} requires an elastic run. Add --elastic"
         conflicts = {
             "--min-ranks": settings.min_ranks > 1,
             "--max-restarts": settings.max_restarts,
-            "--faults: join": launcher == "local" and any(fault.kind == "join" for fault in settings.faults.planned),
+            "--faults: join": launcher == "local"
+            and any(fault.kind == "join" for fault in settings.faults.planned),
         }
     for option, is_present in conflicts.items():
         if is_present:
@@ -62,8 +74,8 @@ def _check_elastic_options(settings: TrainSettings, supports_elastic: bool, laun
 def check_data_and_model(settings: TrainSettings) -> str:
     """Opens the dataset and builds a custom model once, so that errors appear before the ranks start.
 
-    This also unpacks a dataset archive and downloads pretrained weights. Returns the description of the data to
-    print. Raises ConfigurationError or DataError.
+    This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
+    the data to print. Raises ConfigurationError or DataError.
     """
     from lasgd.recipe.models import BUILT_IN, build_model, check_model
     from lasgd.recipe.setup import check_device, open_dataset
@@ -72,17 +84,23 @@ def check_data_and_model(settings: TrainSettings) -> str:
     if Path(settings.data).is_file():
         print_line(f"opening {settings.data}; the archive is unpacked on first use")
     with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
-        name, model = settings.model, None
+        name = settings.model
+        model = None
         if name not in BUILT_IN or settings.pretrained:
-            model = build_model(name, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained)
+            model = build_model(
+                name, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained
+            )
         data = open_dataset(settings)
-        if model is not None and is_library_model(name):  # some architectures have a fixed image size
+        # some architectures have a fixed image size
+        if model is not None and is_library_model(name):
             check_model(model, channels=3, image_size=data.image_size, num_classes=10)
     return data.describe()
 
 
 def check_simulation(settings: SimulationSettings) -> str | None:
-    """Validates the options, dataset, model, cluster and memory requirements of a simulation. Raises LasgdError.
+    """Validates the options, dataset, model, cluster and memory requirements of a simulation.
+
+    Raises LasgdError.
 
     Returns the description of the data to print, if it trains on any.
     """
@@ -95,7 +113,9 @@ def check_simulation(settings: SimulationSettings) -> str | None:
         description = check_data_and_model(settings)
         return None if settings.no_gradients else description
     if not settings.no_gradients:
-        raise ConfigurationError("--model-bytes works only with --no-gradients, because gradients need a model.")
+        raise ConfigurationError(
+            "--model-bytes works only with --no-gradients, because gradients need a model."
+        )
     workload = recipe_setup.load_workload(settings)
     recipe_setup.build_simulation(settings, workload)
     return None

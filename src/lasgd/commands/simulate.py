@@ -21,10 +21,11 @@ from lasgd.library.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.recipe.settings import SimulationSettings, run_name
 
 HELP = (
-    "Simulate a training run on a cluster of any size, in one process on this machine.\n\n"
-    "--ranks, --network and --compute describe the cluster. The simulation trains the real model and reports its "
-    "accuracy and the time that the cluster would need. With --no-gradients it reports only the speed. "
-    "All ranks share the --workers; checkpoints, timeouts, --ema and --compile are ignored."
+    "Simulate a training run on a cluster of any size, in one process on this machine.\n\n--ranks, "
+    "--network and --compute describe the cluster. The simulation trains the real model and "
+    "reports its accuracy and the time that the cluster would need. With --no-gradients it reports "
+    "only the speed. All ranks share the --workers; checkpoints, timeouts, --ema and --compile are "
+    "ignored."
 )
 
 
@@ -39,30 +40,41 @@ def simulate(
     """Runs `lasgd simulate` and returns its exit code.
 
     Args:
-        out: Run folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-virtual-TIME.
+        out: Run folder for the results, new or empty. Default:
+            runs/DATA-MODEL-ALGORITHM-virtual-TIME.
         advise: Simulate every algorithm on this cluster, without training, and recommend one.
-        run: With --advise: take step times, bandwidth, model size and batch size from this finished run folder.
+        run: With --advise: take step times, bandwidth, model size and batch size from this finished
+            run folder.
     """
     resolved = resolve_settings(settings, config, schema=SimulationSettings)
-    from lasgd.commands.advise import check_advice_options, describe_cluster, print_advice  # imports torch
+    from lasgd.commands.advise import (  # imports torch
+        check_advice_options,
+        describe_cluster,
+        print_advice,
+    )
 
     explicit = frozenset(resolved.model_fields_set)
     resolved = collapse_nodes(resolved.model_copy(update={"ranks": resolved.world_size}))
     if advise:
         if out is not None:
-            raise ConfigurationError("--advise writes nothing, so it cannot be combined with --out.")
+            raise ConfigurationError(
+                "--advise writes nothing, so it cannot be combined with --out."
+            )
         check_advice_options(() if settings is None else settings.model_fields_set)
         check_settings(resolved)
         print_advice(resolved, explicit, run, EscapingConsole())
         return 0
     if run is not None:
-        raise ConfigurationError("--run works only with --advise, which reads the measurements of that run.")
+        raise ConfigurationError(
+            "--run works only with --advise, which reads the measurements of that run."
+        )
     data_description = check_simulation(resolved)
     out = out or new_run_path(run_name(resolved))
     with prepare_run_folder(out, None):
         print_line(
-            f"simulating {resolved.algorithm} on {format_count(resolved.world_size, 'virtual rank')}: "
-            f"{describe_cluster(resolved)}; results go to {out}"
+            f"simulating {resolved.algorithm} on "
+            f"{format_count(resolved.world_size, 'virtual rank')}: {describe_cluster(resolved)}; "
+            f"results go to {out}"
         )
         if data_description:
             print_line(data_description)
@@ -72,5 +84,7 @@ def simulate(
             with raise_on_sigint():
                 code = run_simulation(resolved, out)
     if code == INTERRUPTED:
-        print_error(f"interrupted; {out} contains the results so far. A simulation cannot be resumed")
+        print_error(
+            f"interrupted; {out} contains the results so far. A simulation cannot be resumed"
+        )
     return code

@@ -12,7 +12,14 @@ from cyclopts import Parameter
 
 from lasgd.commands.config import read_resumed_settings, resolve_settings
 from lasgd.commands.multi_gpu_options import resolve_nodes
-from lasgd.commands.option_groups import ELASTIC, FLATTEN, OUTPUT, CommonPath, ConfigFile, PresetName
+from lasgd.commands.option_groups import (
+    ELASTIC,
+    FLATTEN,
+    OUTPUT,
+    CommonPath,
+    ConfigFile,
+    PresetName,
+)
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.launcher.invitation import Invitation
@@ -34,9 +41,10 @@ from lasgd.library.run_folder.records import (
 from lasgd.recipe.settings import BUDGETS, TrainSettings, resume_options, run_name
 
 HELP = (
-    "Train an image classifier on several ranks, none of which waits for another.\n\n"
-    "A rank is a process with its own copy of the model. The command starts all ranks on this machine and supervises "
-    "them. To train on several machines, give --machines to the first, and --join with its invitation to the others."
+    "Train an image classifier on several ranks, none of which waits for another.\n\nA rank is a "
+    "process with its own copy of the model. The command starts all ranks on this machine and "
+    "supervises them. To train on several machines, give --machines to the first, and --join with "
+    "its invitation to the others."
 )
 
 
@@ -55,22 +63,27 @@ def train(
 
     Args:
         out: Run folder for the results, new or empty. Default: runs/DATA-MODEL-ALGORITHM-TIME.
-        resume: Resume from the latest checkpoint in this run folder, with the same settings. --ranks may change. A
-            larger total of --epochs, --samples or --seconds extends the run, even if it has finished.
+        resume: Resume from the latest checkpoint in this run folder, with the same settings.
+            --ranks may change. A larger total of --epochs, --samples or --seconds extends the run,
+            even if it has finished.
         trackers: Experiment trackers to log metrics to, separated by commas: tensorboard, wandb.
         join: Invitation to an elastic run, or a file that holds it. Default: $LASGD_INVITATION.
     """
     stored = None if resume is None else read_resumed_settings(resume)
     torchrun_size, rank = _read_torchrun_environment(os.environ)
     if "LASGD_MACHINE" in os.environ:
-        raise ConfigurationError("lasgd train starts its own ranks. Instead of lasgd run, use its --machines or --join")
+        raise ConfigurationError(
+            "lasgd train starts its own ranks. Instead of lasgd run, use its --machines or --join"
+        )
     invitation = Invitation.wait_given(join, lighthouse and lighthouse.address)
     joins = invitation is not None or lighthouse is not None
     settings = resolve_settings(settings, config, stored, preset=preset, joins=joins)
     if joins:
         settings = settings.model_copy(update={"elastic": True})
     environment = {} if rank is None else os.environ
-    settings = resolve_nodes(_resolve_ranks(settings, stored, torchrun_size), environment, resumes=stored is not None)
+    settings = resolve_nodes(
+        _resolve_ranks(settings, stored, torchrun_size), environment, resumes=stored is not None
+    )
     check_settings(settings, "local" if rank is None else "torchrun")
     tracker_names = tuple(name.strip() for name in trackers.split(",") if name.strip())
     if tracker_names:
@@ -79,12 +92,19 @@ def train(
         check_trackers(tracker_names)
     data_description = None
     if rank is None:
-        data_description = check_data_and_model(settings)  # under torchrun each rank does this itself
+        # under torchrun each rank does this itself
+        data_description = check_data_and_model(settings)
     elif out is None and resume is None:
-        raise ConfigurationError("under torchrun all ranks need the same run folder: give --out DIR.")
+        raise ConfigurationError(
+            "under torchrun all ranks need the same run folder: give --out DIR."
+        )
     out = out or resume or new_run_path(run_name(settings))
-    is_multi_host = int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size) < settings.world_size
-    extends = stored is not None and any(getattr(stored, name) != getattr(settings, name) for name in BUDGETS)
+    is_multi_host = (
+        int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size) < settings.world_size
+    )
+    extends = stored is not None and any(
+        getattr(stored, name) != getattr(settings, name) for name in BUDGETS
+    )
 
     with contextlib.ExitStack() as stack:
         if rank in (None, 0):
@@ -92,21 +112,25 @@ def train(
             nodes = "" if settings.nodes is None else f" on {format_count(settings.nodes, 'node')}"
             print_line(
                 f"training {settings.model} on {settings.data} with {settings.algorithm}: "
-                f"{format_count(settings.world_size, 'rank')}{nodes}, condition {settings.condition}; "
-                f"results go to {out}"
+                f"{format_count(settings.world_size, 'rank')}{nodes}, condition "
+                f"{settings.condition}; results go to {out}"
             )
         stack.enter_context(fail_safe_output())
         if data_description:
             print_line(data_description)
-        if extends and environment.get("LOCAL_RANK", "0") == "0":  # every host may have a folder of its own
+        # every host may have a folder of its own
+        if extends and environment.get("LOCAL_RANK", "0") == "0":
             assert stored is not None and resume is not None
             _prepare_extension(stored, settings, resume, out)
         stack.enter_context(report_unexpected_errors(out))
         if rank is None:
             from lasgd.recipe.launch import launch
 
-            with raise_on_sigint():  # so that Ctrl-C removes an emulated network while no supervisor is running
-                code = launch(settings, out, resume, trackers=tracker_names, join=invitation or lighthouse)
+            # so that Ctrl-C removes an emulated network while no supervisor is running
+            with raise_on_sigint():
+                code = launch(
+                    settings, out, resume, trackers=tracker_names, join=invitation or lighthouse
+                )
             if code == INTERRUPTED and is_finished(out):  # Ctrl-C came after the end of the run
                 return 0
         else:
@@ -116,7 +140,9 @@ def train(
         return code
 
 
-def _prepare_extension(stored: TrainSettings, settings: TrainSettings, resume: Path, out: Path) -> None:
+def _prepare_extension(
+    stored: TrainSettings, settings: TrainSettings, resume: Path, out: Path
+) -> None:
     """Says how the run in `resume` is extended, and keeps its finished model if `out` is the same folder."""
     from lasgd.recipe.resume import describe_extension  # imports torch
 
@@ -125,16 +151,20 @@ def _prepare_extension(stored: TrainSettings, settings: TrainSettings, resume: P
         print_line(f"the finished model is kept in {subfolder}")
 
 
-def _resolve_ranks(settings: TrainSettings, stored: TrainSettings | None, torchrun_size: int | None) -> TrainSettings:
+def _resolve_ranks(
+    settings: TrainSettings, stored: TrainSettings | None, torchrun_size: int | None
+) -> TrainSettings:
     """Returns the settings with the final number of ranks. Under torchrun, that is its world size.
 
-    Raises ConfigurationError if --ranks differs from it. The number stored by a resumed run is overridden.
+    Raises ConfigurationError if --ranks differs from it. The number stored by a resumed run is
+    overridden.
     """
     stored_ranks = None if stored is None else stored.ranks
     ranks = torchrun_size or settings.world_size
     if settings.ranks not in (None, stored_ranks, ranks):
         raise ConfigurationError(
-            f"--ranks {settings.ranks} disagrees with torchrun, which started {ranks} (WORLD_SIZE). Omit --ranks."
+            f"--ranks {settings.ranks} disagrees with torchrun, which started {ranks} "
+            "(WORLD_SIZE). Omit --ranks."
         )
     return settings.model_copy(update={"ranks": ranks})
 
@@ -144,13 +174,15 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
     if "RANK" not in environment or "WORLD_SIZE" not in environment:
         return None, None
     try:
-        rank, world_size = int(environment["RANK"]), int(environment["WORLD_SIZE"])
+        rank = int(environment["RANK"])
+        world_size = int(environment["WORLD_SIZE"])
     except ValueError:
-        rank, world_size = -1, 0
+        rank = -1
+        world_size = 0
     if not 0 <= rank < world_size:
         raise ConfigurationError(
-            f"RANK={environment['RANK']} and WORLD_SIZE={environment['WORLD_SIZE']} in the environment are "
-            "inconsistent; expected 0 <= RANK < WORLD_SIZE, as torchrun sets them."
+            f"RANK={environment['RANK']} and WORLD_SIZE={environment['WORLD_SIZE']} in the "
+            "environment are inconsistent; expected 0 <= RANK < WORLD_SIZE, as torchrun sets them."
         )
     return world_size, rank
 
@@ -158,28 +190,39 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
 def _run_one_rank(
     settings: TrainSettings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]
 ) -> int:
-    emulation: LinkEmulation = "none" if settings.condition.bandwidth_bytes_per_s is None else "user space"
+    emulation: LinkEmulation = (
+        "none" if settings.condition.bandwidth_bytes_per_s is None else "user space"
+    )
     stored = settings.model_dump(mode="json")
     try:
         if rank == 0:
             write_json_atomically(out / "settings.json", stored)
         from lasgd.recipe.rank import run_rank
 
-        with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive and restores the cursor
+        # so that Ctrl-C removes a partially unpacked archive and restores the cursor
+        with raise_on_sigint():
             return run_rank(settings, out, resume, emulation, trackers)
     except Exception as error:
         record_error(error)  # torchrun shows it
         if rank == 0:
             with contextlib.suppress(LasgdError):  # the first error matters more
                 write_unfinished(
-                    out, stored, settings.world_size, link_emulation=emulation, status="failed", error=str(error)
+                    out,
+                    stored,
+                    settings.world_size,
+                    link_emulation=emulation,
+                    status="failed",
+                    error=str(error),
                 )
         raise
 
 
 def _resume_hint(options: str, out: Path, is_multi_host: bool) -> str:
     if is_multi_host and has_checkpoint(out):
-        return f"interrupted; resume with the same command on each host, but {options} instead of --out"
+        return (
+            f"interrupted; resume with the same command on each host, but {options} instead of "
+            "--out"
+        )
     if has_checkpoint(out):
         return f"interrupted; resume with: lasgd train {options}"
     return "interrupted before the first checkpoint, so the run cannot be resumed"

@@ -24,12 +24,17 @@ def report_unexpected_errors(out: Path) -> Iterator[None]:
 
 def describe_unexpected_error(error: BaseException, *folders: Path) -> str:
     """Saves the traceback in the first writable of `folders` or as a temporary file, and returns a message."""
-    message = f"unexpected {type(error).__name__}: {error}. This is a bug in lasgd or in the model; please report it."
+    message = (
+        f"unexpected {type(error).__name__}: {error}. This is a bug in lasgd or in the model; "
+        "please report it."
+    )
     if isinstance(error, OSError):  # such as a full disk or a resource limit
         message = f"operating system error: {error}."
     for folder in (*folders, None):
         with contextlib.suppress(OSError):
-            descriptor, path = tempfile.mkstemp(prefix="lasgd-traceback-", suffix=".log", dir=folder)
+            descriptor, path = tempfile.mkstemp(
+                prefix="lasgd-traceback-", suffix=".log", dir=folder
+            )
             with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
                 file.writelines(traceback.format_exception(error))
             return f"{message} The traceback is in {path}"

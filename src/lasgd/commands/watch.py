@@ -15,9 +15,10 @@ from lasgd.library.run_folder.status import RunStatus, newest_run, read_status
 from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay, print_summary, show_status
 
 HELP = (
-    "Monitor a training run: its progress, its loss and the state of each rank.\n\n"
-    "Works for `lasgd train` and for your own loop with lasgd.attach(run=...). It only reads the run folder, so you "
-    "can start and stop it at any time. It exits when the run ends, with code 0 if the run finished and 1 otherwise."
+    "Monitor a training run: its progress, its loss and the state of each rank.\n\nWorks for "
+    "`lasgd train` and for your own loop with lasgd.attach(run=...). It only reads the run folder, "
+    "so you can start and stop it at any time. It exits when the run ends, with code 0 if the run "
+    "finished and 1 otherwise."
 )
 
 
@@ -37,7 +38,9 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
     if current.run is not None:
         print_summary(current.run, out=str(folder))
     else:
-        print_line(f"the run in {folder} has stopped: all its processes exited without recording a reason")
+        print_line(
+            f"the run in {folder} has stopped: all its processes exited without recording a reason"
+        )
     return 0 if current.status == "finished" else 1
 
 
@@ -57,7 +60,14 @@ def _wait_end(folder: Path) -> RunStatus:
 def _format_json(folder: Path, current: RunStatus) -> str:
     latest: dict[str, Any] = dict(current.lines[-1]) if current.lines else {}
     ranks: Mapping[str, list[Any]] = latest.get("ranks") or {"rank": []}
-    rows = [{name: values[index] for name, values in ranks.items()} for index in range(len(ranks["rank"]))]
-    state = {"folder": str(folder), "status": current.status, "silent_s": round(current.silent_s, 1)}
+    rows = [
+        {name: values[index] for name, values in ranks.items()}
+        for index in range(len(ranks["rank"]))
+    ]
+    state = {
+        "folder": str(folder),
+        "status": current.status,
+        "silent_s": round(current.silent_s, 1),
+    }
     error = None if current.run is None else current.run.get("error")
     return dumps(as_json({**state, "error": error, **latest, "ranks": rows}))

@@ -17,26 +17,36 @@ from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.library.common.errors import PeerError, format_ranks
 from lasgd.library.communication.transport import cost
-from lasgd.library.communication.transport.base import DDPProcessGroup, P2PMessage, P2PTransport, Rows, Transport
+from lasgd.library.communication.transport.base import (
+    DDPProcessGroup,
+    P2PMessage,
+    P2PTransport,
+    Rows,
+    Transport,
+)
 from lasgd.library.communication.transport.gloo_process_group import megabytes
 
 
 class EmulatedLink:
     """Computes how long collectives and messages should take on the links of a `ClusterSpec`.
 
-    If that cluster description has both a bandwidth and a round time, the longer duration applies. `vector_bytes` is
-    the size of all parameters, to which the round time refers.
+    If that cluster description has both a bandwidth and a round time, the longer duration applies.
+    `vector_bytes` is the size of all parameters, to which the round time refers.
     """
 
     def __init__(self, spec: ClusterSpec, world_size: int, vector_bytes: int):
         if vector_bytes <= 0:
             raise ValueError(f"vector_bytes is {vector_bytes}; expected more than 0")
-        self.latency_s, self._bandwidth = spec.latency_s, spec.bandwidth_bytes_per_s or math.inf
-        self._world_size, self._round_s_per_byte = world_size, (spec.round_s or 0.0) / vector_bytes
+        self.latency_s = spec.latency_s
+        self._bandwidth = spec.bandwidth_bytes_per_s or math.inf
+        self._world_size = world_size
+        self._round_s_per_byte = (spec.round_s or 0.0) / vector_bytes
 
     def all_reduce_s(self, n_bytes: int, header_bytes: int) -> float:
         """Returns the emulated duration of a ring all-reduce of `n_bytes` of parameters and the status header."""
-        ring_s = cost.ring_all_reduce_s(header_bytes + n_bytes, self._world_size, self.latency_s, self._bandwidth)
+        ring_s = cost.ring_all_reduce_s(
+            header_bytes + n_bytes, self._world_size, self.latency_s, self._bandwidth
+        )
         return max(self._round_s_per_byte * n_bytes, ring_s)
 
     def all_to_all_s(self, n_bytes: int, header_bytes: int) -> float:
@@ -45,7 +55,8 @@ class EmulatedLink:
 
     def message_s(self, values: Tensor | None) -> float:
         """Returns how long a message with this tensor occupies the emulated link, excluding the latency."""
-        n, n_bytes = self._world_size, MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
+        n = self._world_size
+        n_bytes = MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
         # A round time implies the bandwidth at which a ring all-reduce would take that long.
         implied_s = self._round_s_per_byte * n_bytes * n / (2 * (n - 1)) if n > 1 else 0.0
         return max(implied_s, n_bytes / self._bandwidth)
@@ -65,33 +76,44 @@ class DelayedTransport:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Takes ownership of `transport`. Exchanges of small metadata are forwarded without delay."""
-        self.link, self.clock, self._sleep = link, clock, sleep
-        self._transport, self.rank, self.world_size, self.address = (
-            transport,
-            transport.rank,
-            transport.world_size,
-            transport.address,
-        )
-        self.wait_exchange, self.publish = transport.wait_exchange, transport.publish
-        self.abort, self.leave, self.links = transport.abort, transport.leave, transport.links
+        """Takes ownership of `transport`.
+
+        Exchanges of small metadata are forwarded without delay.
+        """
+        self.link = link
+        self.clock = clock
+        self._sleep = sleep
+        self._transport = transport
+        self.rank = transport.rank
+        self.world_size = transport.world_size
+        self.address = transport.address
+        self.wait_exchange = transport.wait_exchange
+        self.publish = transport.publish
+        self.abort = transport.abort
+        self.leave = transport.leave
+        self.links = transport.links
 
     @property
     def bytes_sent(self) -> int:
         """The payload bytes that this rank has sent through the wrapped transport."""
         return self._transport.bytes_sent
 
-    def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
+    def wait_all_reduce(
+        self, header: Tensor, vector: Tensor, timeout_s: float
+    ) -> tuple[float, float]:
         """All-reduces the status header and the vector, and then sleeps for the rest of the emulated duration."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_reduce(header, vector, timeout_s)
-        # The emulated time begins when the last member has joined, as on a slow link. If it began when this rank
-        # joined, a rank that waits long for a straggler would then pay nothing for the transfer.
+        # The emulated time begins when the last member has joined, as on a slow link. If it began
+        # when this rank joined, a rank that waits long for a straggler would then pay nothing for
+        # the transfer.
         end_s = joined_s + self.link.all_reduce_s(vector.nbytes, header.nbytes)
         operation = f"all-reduce of {megabytes(vector)}"
         return joined_s, self.wait_end(operation, arrived_s, end_s, begin_s, timeout_s)
 
-    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
+    def wait_all_to_all(
+        self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
+    ) -> tuple[float, float]:
         """Sends one chunk to each rank (all-to-all), and then sleeps for the rest of the emulated duration."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_to_all(header, chunks, received, timeout_s)
@@ -103,28 +125,35 @@ class DelayedTransport:
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """All-gathers the ranks' chunks, and then sleeps for the rest of the emulated duration.
 
-        The emulated time starts at this call, because the preceding all-to-all has synchronized the ranks.
+        The emulated time starts at this call, because the preceding all-to-all has synchronized the
+        ranks.
         """
         begin_s = self.clock()
         arrived_s = self._transport.wait_all_gather(chunk, received, timeout_s)
         n_bytes = max(self.world_size * chunk.nbytes, cost.total_bytes(received))
         end_s = begin_s + self.link.all_to_all_s(n_bytes, 0)
-        return self.wait_end(f"all-gather of {n_bytes / 1e6:.3g} MB", arrived_s, end_s, begin_s, timeout_s)
+        return self.wait_end(
+            f"all-gather of {n_bytes / 1e6:.3g} MB", arrived_s, end_s, begin_s, timeout_s
+        )
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Broadcasts the tensor of rank `source`, and then sleeps for the emulated duration."""
         begin_s = self.clock()
         self._transport.wait_broadcast(tensor, source, timeout_s)
-        # The time at which the last member joined is unknown, so the emulated time starts after the real broadcast.
-        # That makes the broadcast too long by the time that the real one took, and never too short.
+        # The time at which the last member joined is unknown, so the emulated time starts after the
+        # real broadcast. That makes the broadcast too long by the time that the real one took, and
+        # never too short.
         arrived_s = self.clock()
         end_s = arrived_s + self.link.broadcast_s(tensor.nbytes)
         self.wait_end(f"broadcast of {megabytes(tensor)}", arrived_s, end_s, begin_s, timeout_s)
 
-    def wait_end(self, operation: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float) -> float:
+    def wait_end(
+        self, operation: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float
+    ) -> float:
         """Sleeps until `end_s`, the emulated end of a collective that really finished at `arrived_s`.
 
-        Returns the completion time. Raises PeerError if the sleep extends beyond `timeout_s` after `begin_s`.
+        Returns the completion time. Raises PeerError if the sleep extends beyond `timeout_s` after
+        `begin_s`.
         """
         if end_s <= arrived_s:
             return arrived_s
@@ -133,9 +162,9 @@ class DelayedTransport:
         if end_s > deadline_s:
             others = format_ranks([rank for rank in range(self.world_size) if rank != self.rank])
             raise PeerError(
-                f"{operation} not finished after {timeout_s:.1f} s on the emulated link; it would have taken "
-                f"{end_s - deadline_s:.1f} s more. Waited for {others}. Raise timeout_s, or choose a "
-                "faster condition"
+                f"{operation} not finished after {timeout_s:.1f} s on the emulated link; it would "
+                f"have taken {end_s - deadline_s:.1f} s more. Waited for {others}. Raise "
+                "timeout_s, or choose a faster condition"
             )
         return self.clock()
 
@@ -155,7 +184,10 @@ class DelayedTransport:
 
 @dataclass(frozen=True)
 class DelayedAllReduceHandle:
-    """A running all-reduce on an emulated link. The tiny `marker` all-reduce reveals when the last rank has joined."""
+    """A running all-reduce on an emulated link.
+
+    The tiny `marker` all-reduce reveals when the last rank has joined.
+    """
 
     marker: Any
     inner: Any
@@ -167,18 +199,25 @@ class DelayedAllReduceHandle:
 class DelayedDDPProcessGroup:
     """Wraps DDP's gradient process group, so that its all-reduces run one after another at an emulated link's speed.
 
-    The emulated time of each starts when all ranks have joined it and the previous one has finished.
+    The emulated time of each starts when all ranks have joined it and the previous one has
+    finished.
     """
 
     def __init__(self, gradient_group: DDPProcessGroup, transport: DelayedTransport):
-        self._gradient_group, self._transport = gradient_group, transport
-        self.set_timeout, self.failure = gradient_group.set_timeout, gradient_group.failure
-        self.check_peers, self.leave = gradient_group.check_peers, gradient_group.leave
+        self._gradient_group = gradient_group
+        self._transport = transport
+        self.set_timeout = gradient_group.set_timeout
+        self.failure = gradient_group.failure
+        self.check_peers = gradient_group.check_peers
+        self.leave = gradient_group.leave
         self._free_s = 0.0  # when the link has transmitted all earlier buckets
 
     @property
     def process_group(self) -> dist.ProcessGroup:
-        """The process group to pass to DDP. Collectives that are called on it directly are not slowed down."""
+        """The process group to pass to DDP.
+
+        Collectives that are called on it directly are not slowed down.
+        """
         return self._gradient_group.process_group
 
     @property
@@ -186,7 +225,9 @@ class DelayedDDPProcessGroup:
         """The Gloo backend of the process group that DDP uses."""
         return self._gradient_group.backend
 
-    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> DelayedAllReduceHandle:
+    def start_all_reduce(
+        self, tensor: Tensor, timeout_s: float, is_payload: bool = True
+    ) -> DelayedAllReduceHandle:
         """Starts an asynchronous in-place sum of the tensor over all ranks, and returns its handle."""
         begin_s = self._transport.clock()
         marker = self._gradient_group.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
@@ -198,27 +239,45 @@ class DelayedDDPProcessGroup:
         self._gradient_group.wait_all_reduce(handle.marker)
         joined_s = self._transport.clock()
         self._gradient_group.wait_all_reduce(handle.inner)
-        self._free_s = max(self._free_s, joined_s) + self._transport.link.all_reduce_s(handle.n_bytes, 0)
+        self._free_s = max(self._free_s, joined_s) + self._transport.link.all_reduce_s(
+            handle.n_bytes, 0
+        )
         operation = f"all-reduce of gradients of {handle.n_bytes / 1e6:.3g} MB"
-        self._transport.wait_end(operation, self._transport.clock(), self._free_s, handle.begin_s, handle.timeout_s)
+        self._transport.wait_end(
+            operation, self._transport.clock(), self._free_s, handle.begin_s, handle.timeout_s
+        )
 
     def wait_emulated_broadcast(self, n_bytes: int) -> None:
         """Sleeps for as long as DDP's buffer broadcast would take on the emulated link."""
-        self._transport.wait_until(self._transport.clock() + self._transport.link.broadcast_s(n_bytes))
+        self._transport.wait_until(
+            self._transport.clock() + self._transport.link.broadcast_s(n_bytes)
+        )
 
 
 class DelayedP2PTransport:
     """Wraps a point-to-point transport and withholds each message until it would have arrived on emulated links.
 
-    A message sent at time t departs at max(t, the previous departure) + its transmission time. It arrives at max(its
-    departure + latency, the previous arrival + its transmission time). Both ranks read time.time(), so between hosts
-    the emulation is only as accurate as their clocks. A rank's messages to itself are not delayed.
+    A message sent at time t departs at max(t, the previous departure) + its transmission time. It
+    arrives at max(its departure + latency, the previous arrival + its transmission time). Both
+    ranks read time.time(), so between hosts the emulation is only as accurate as their clocks. A
+    rank's messages to itself are not delayed.
     """
 
-    def __init__(self, p2p: P2PTransport, rank: int, link: EmulatedLink, clock: Callable[[], float] = time.time):
-        self._p2p, self._rank, self._link, self._clock = p2p, rank, link, clock
-        self._up_free_s = self._down_free_s = 0.0  # when this rank's link becomes free, in each direction
-        self._send_lock, self._receive_lock = threading.Lock(), threading.Lock()
+    def __init__(
+        self,
+        p2p: P2PTransport,
+        rank: int,
+        link: EmulatedLink,
+        clock: Callable[[], float] = time.time,
+    ):
+        self._p2p = p2p
+        self._rank = rank
+        self._link = link
+        self._clock = clock
+        # when this rank's link becomes free, in each direction
+        self._up_free_s = self._down_free_s = 0.0
+        self._send_lock = threading.Lock()
+        self._receive_lock = threading.Lock()
         self._pending: dict[int, list[P2PMessage]] = {}  # by channel, in the order of arrival
 
     @property
@@ -226,7 +285,15 @@ class DelayedP2PTransport:
         """The message bytes that this rank has sent through the wrapped transport."""
         return self._p2p.bytes_sent
 
-    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
+    def send(
+        self,
+        peer: int,
+        channel: int,
+        values: Tensor | None,
+        weight: float,
+        tag: int,
+        due_s: float = 0.0,
+    ) -> None:
         """Sends a message immediately, stamped with the earliest time at which the receiver may deliver it."""
         if peer != self._rank:
             with self._send_lock:
@@ -261,7 +328,8 @@ class DelayedP2PTransport:
             return replace(message, due_s=0.0)
         seconds = self._link.message_s(message.values)
         with self._receive_lock:
-            # The message crosses both links at the same time, so it has occupied this one since before `due_s`.
+            # The message crosses both links at the same time, so it has occupied this one since
+            # before `due_s`.
             self._down_free_s = max(message.due_s, self._down_free_s + seconds)
             return replace(message, due_s=self._down_free_s)
 

@@ -1,8 +1,9 @@
 """Injects planned faults into the processes and links of a real run, and records which were injected.
 
-The supervisor kills, suspends and starts ranks and partitions the network. It follows the run in progress.jsonl, which
-is written every second, so these faults are up to a second late. A rank injects NaN into its own parameters at a step
-boundary. Each fault is appended to logs/faults.jsonl immediately, because its rank may not survive the run.
+The supervisor kills, suspends and starts ranks and partitions the network. It follows the run in
+progress.jsonl, which is written every second, so these faults are up to a second late. A rank
+injects NaN into its own parameters at a step boundary. Each fault is appended to logs/faults.jsonl
+immediately, because its rank may not survive the run.
 """
 
 from __future__ import annotations
@@ -39,12 +40,19 @@ def log_fault(out: Path, record: FaultRecord) -> None:
 
 def read_fault_records(faults: FaultPlan, out: Path) -> list[FaultRecord]:
     """Reads the fault log of the run folder `out` and returns one record for each planned fault."""
-    lines = (out / FAULT_LOG).read_text(encoding="utf-8").splitlines() if (out / FAULT_LOG).exists() else []
+    lines = (
+        (out / FAULT_LOG).read_text(encoding="utf-8").splitlines()
+        if (out / FAULT_LOG).exists()
+        else []
+    )
     return match_fault_records(faults, map(FaultRecord.model_validate_json, lines))
 
 
 def match_fault_records(faults: FaultPlan, records: Iterable[FaultRecord]) -> list[FaultRecord]:
-    """Returns one record for each planned fault, in plan order. Faults without a record are reported as never due."""
+    """Returns one record for each planned fault, in plan order.
+
+    Faults without a record are reported as never due.
+    """
     by_fault: dict[str, list[FaultRecord]] = {}
     for record in records:
         by_fault.setdefault(record.fault, []).append(record)
@@ -59,8 +67,14 @@ def match_fault_records(faults: FaultPlan, records: Iterable[FaultRecord]) -> li
 
 def missed_faults_error(records: Iterable[FaultRecord]) -> LasgdError | None:
     """Returns an error that lists the planned faults that were not injected and why, or None if all were."""
-    missing = [f"{record.fault} ({record.why_not})" for record in records if record.happened_s is None]
-    return LasgdError(f"--faults: some faults were not injected: {', '.join(missing)}.") if missing else None
+    missing = [
+        f"{record.fault} ({record.why_not})" for record in records if record.happened_s is None
+    ]
+    return (
+        LasgdError(f"--faults: some faults were not injected: {', '.join(missing)}.")
+        if missing
+        else None
+    )
 
 
 def clear_fault_logs(out: Path) -> None:
@@ -80,20 +94,31 @@ class FaultInjector:
         network: ShapedNetwork | None,
         start_rank: Callable[[], int | None] | None = None,
     ):
-        """`start_rank` starts an extra rank and returns its number, or None if too late. Without it, joins fail."""
+        """`start_rank` starts an extra rank and returns its number, or None if too late.
+
+        Without it, joins fail.
+        """
         self._faults = faults
         self._pending = [fault for fault in faults.planned if fault.kind != "nan"]
-        self._out, self._supervisor, self._network, self._start_rank = out, supervisor, network, start_rank
-        self._active: list[tuple[float, Fault]] = []  # hangs and cuts, with the times at which they end
+        self._out = out
+        self._supervisor = supervisor
+        self._network = network
+        self._start_rank = start_rank
+        # hangs and cuts, with the times at which they end
+        self._active: list[tuple[float, Fault]] = []
         self._members: set[int] = set()  # according to progress.jsonl
         self._written_s = 0.0  # when its last line was written
-        self._stale_until_s: dict[int, float] = {}  # by rank: until when progress.jsonl may list it wrongly
+        # by rank: until when progress.jsonl may list it wrongly
+        self._stale_until_s: dict[int, float] = {}
         self._mtime_ns = 0  # of progress.jsonl at the last read
         self._round = 0
         self._start_s: float | None = None  # wall-clock time of the first local step
 
     def poll(self) -> None:
-        """Injects the faults that are due, and ends expired hangs and network partitions. Does not block."""
+        """Injects the faults that are due, and ends expired hangs and network partitions.
+
+        Does not block.
+        """
         now_s = time.time()
         for end_s, fault in [entry for entry in self._active if entry[0] <= now_s]:
             self._active.remove((end_s, fault))
@@ -109,15 +134,20 @@ class FaultInjector:
         elapsed_s = now_s - self._start_s
         for fault in [fault for fault in self._pending if fault.at.is_due(self._round, elapsed_s)]:
             if self._must_postpone(fault):
-                break  # later faults wait too, or a rank might join before the one it replaces is killed
+                # later faults wait too, or a rank might join before the one it replaces is killed
+                break
             self._pending.remove(fault)
             why_not = self._inject(fault, now_s)
             happened_s = round(elapsed_s, 3) if why_not is None else None
-            record = FaultRecord(fault=str(fault), happened_s=happened_s, round=self._round, why_not=why_not)
+            record = FaultRecord(
+                fault=str(fault), happened_s=happened_s, round=self._round, why_not=why_not
+            )
             log_fault(self._out, record)
 
     def _must_postpone(self, fault: Fault) -> bool:
-        members = {rank for rank in self._members if self._written_s >= self._stale_until_s.get(rank, 0.0)}
+        members = {
+            rank for rank in self._members if self._written_s >= self._stale_until_s.get(rank, 0.0)
+        }
         # Waiting does not help if a target rank has exited.
         is_running = (self._supervisor.signal_rank(rank, 0) for rank in fault.lost)
         return self._faults.must_postpone(fault, members) and all(is_running)
@@ -137,8 +167,12 @@ class FaultInjector:
             self._members = set(lines[-1].get("ranks", {}).get("rank", ()))
 
     def _inject(self, fault: Fault, now_s: float) -> str | None:
-        """Injects one fault into the running job. Returns None on success, or the reason why it was impossible."""
-        rank, until_s = fault.rank, now_s + (fault.duration_s or 0.0)
+        """Injects one fault into the running job.
+
+        Returns None on success, or the reason why it was impossible.
+        """
+        rank = fault.rank
+        until_s = now_s + (fault.duration_s or 0.0)
         if fault.kind == "join":
             if self._start_rank is None:
                 return "the run does not accept joining ranks"
@@ -166,15 +200,25 @@ class RankFaultInjector:
     """Injects a rank's `nan` faults on its training thread, and logs its steps for the analysis of a chaos test."""
 
     def __init__(self, faults: FaultPlan, rank: int, out: Path):
-        self._pending = [fault for fault in faults.planned if fault.kind == "nan" and fault.rank == rank]
-        self._out, self._steps = out, StepLog(out, rank)
+        self._pending = [
+            fault for fault in faults.planned if fault.kind == "nan" and fault.rank == rank
+        ]
+        self._out = out
+        self._steps = StepLog(out, rank)
 
     @torch.no_grad()
     def at_boundary(self, model: nn.Module, round_: int, counters: RankCounters) -> None:
         """Logs the completed local step, and fills the parameters with NaN if such a fault is due."""
         self._steps.add(counters.samples, round_)
-        for fault in [fault for fault in self._pending if fault.at.is_due(round_, counters.elapsed_s)]:
+        for fault in [
+            fault for fault in self._pending if fault.at.is_due(round_, counters.elapsed_s)
+        ]:
             self._pending.remove(fault)
             for parameter in model.parameters():
                 parameter.fill_(float("nan"))
-            log_fault(self._out, FaultRecord(fault=str(fault), happened_s=round(counters.elapsed_s, 3), round=round_))
+            log_fault(
+                self._out,
+                FaultRecord(
+                    fault=str(fault), happened_s=round(counters.elapsed_s, 3), round=round_
+                ),
+            )

@@ -7,11 +7,12 @@
                                  ├─ r1 ── delay, ─── wan0: upload, NAT   lan0: download ── link0
                                  ...      loss
 
-The kernel's token bucket filter (tbf) limits each link in both directions. A link with latency, loss, a buffer size or
-NAT has a router, because TCP keeps a queue on its own host short. Delay and loss come from the kernel's netem, or else
-from VDE's `wirefilter`, a process between two TAP devices. The bridge has its own namespace, so the
-machine's firewall and forwarding rules do not affect the ranks and need no change. Namespaces are named
-`lasgd-<pid>-<start time>-<number>-<role>`, after the process that created them. If that process was killed, they are
+The kernel's token bucket filter (tbf) limits each link in both directions. A link with latency,
+loss, a buffer size or NAT has a router, because TCP keeps a queue on its own host short. Delay and
+loss come from the kernel's netem, or else from VDE's `wirefilter`, a process between two TAP
+devices. The bridge has its own namespace, so the machine's firewall and forwarding rules do not
+affect the ranks and need no change. Namespaces are named `lasgd-<pid>-<start
+time>-<number>-<role>`, after the process that created them. If that process was killed, they are
 removed when the next network is created.
 """
 
@@ -41,11 +42,15 @@ MAX_RANKS = 64
 
 _DEVICE = "link0"  # the rank's end of its link, with the same name in every namespace
 _COMMAND_TIMEOUT_S = 10.0
-_LOCK = Path("/run/lasgd-network.lock")  # never removed, because another process may just be opening it
+# never removed, because another process may just be opening it
+_LOCK = Path("/run/lasgd-network.lock")
 _NAME = re.compile(r"lasgd-(\d+)-(\d+)-(\d+)-\w+")  # pid, start time, number
-# 198.18/15 is reserved for benchmarks (RFC 2544) and hardly ever in use; if it is, private addresses serve instead.
+# 198.18/15 is reserved for benchmarks (RFC 2544) and hardly ever in use; if it is, private
+# addresses serve instead.
 _BLOCKS = (IPv4Network("198.18.0.0/15"), IPv4Network("10.192.0.0/15"))
-_PRIVATE_ADDRESS, _GATEWAY = "192.168.1.2", "192.168.1.1"  # the same behind every router, as in most homes
+# the same behind every router, as in most homes
+_PRIVATE_ADDRESS = "192.168.1.2"
+_GATEWAY = "192.168.1.1"
 _NAT_RULES = """table ip lasgd {
     chain outbound { type nat hook postrouting priority srcnat; oifname wan0 masquerade; }
     chain inbound { type filter hook input priority filter; iifname wan0 ct state new drop; }
@@ -78,10 +83,15 @@ def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 
             _shape(probe, _DEVICE, 2.5e6)
             if any(link.has_nat for link in links):
                 _run("ip", "netns", "exec", probe, _path_of("nft"), _NAT_RULES)
-            if any(link.latency_s or link.loss for link in links) and not _has_netem(probe, "port0"):
+            if any(link.latency_s or link.loss for link in links) and not _has_netem(
+                probe, "port0"
+            ):
                 if any(0 < link.latency_s < 2e-3 for link in links):
                     return "a latency below 2 ms needs netem, which this kernel lacks"
-                _path_of("wirefilter", "latency and loss need netem, which this kernel lacks, or wirefilter: ")
+                _path_of(
+                    "wirefilter",
+                    "latency and loss need netem, which this kernel lacks, or wirefilter: ",
+                )
                 _ip(f"-n {probe} tuntap add name tap0 mode tap")
         finally:
             _remove([probe])
@@ -96,9 +106,9 @@ class ShapedNetwork:
         with ShapedNetwork(4, 2.5e6) as network:
             Popen([*network.command_prefix(rank), ...], env={**os.environ, **network.environment(rank)})
 
-    Ranks reach each other at `rank_address`, and the parent process at `host_address`, where its store must listen.
-    They reach nothing else: no name server, no downloads. The parent's own link is not limited. Several networks may
-    exist at the same time, in one process or in many.
+    Ranks reach each other at `rank_address`, and the parent process at `host_address`, where its
+    store must listen. They reach nothing else: no name server, no downloads. The parent's own link
+    is not limited. Several networks may exist at the same time, in one process or in many.
     """
 
     host_address: str
@@ -107,22 +117,37 @@ class ShapedNetwork:
     def __init__(self, world_size: int, links: float | Sequence[Link]) -> None:
         """`links` holds the link of each rank, or is the bandwidth of all in bytes/s.
 
-        Raises ConfigurationError if `world_size` is not 1 to 64 or a link is missing or has no bandwidth.
+        Raises ConfigurationError if `world_size` is not 1 to 64 or a link is missing or has no
+        bandwidth.
         """
         if not 1 <= world_size <= MAX_RANKS:
-            raise ConfigurationError(f"{world_size} ranks on emulated links; expected 1 to {MAX_RANKS}.")
+            raise ConfigurationError(
+                f"{world_size} ranks on emulated links; expected 1 to {MAX_RANKS}."
+            )
         self.world_size = world_size
-        self.links = list(links) if isinstance(links, Sequence) else [Link(links, links)] * world_size
-        if sum(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in self.links) != world_size:
-            raise ConfigurationError(f"emulated links {links}; expected {world_size}, each with a positive bandwidth.")
+        self.links = (
+            list(links) if isinstance(links, Sequence) else [Link(links, links)] * world_size
+        )
+        if (
+            sum(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in self.links)
+            != world_size
+        ):
+            raise ConfigurationError(
+                f"emulated links {links}; expected {world_size}, each with a positive bandwidth."
+            )
         self._wires = contextlib.ExitStack()
         self._names: _NamespaceNames | None = None
         self._subnet = _BLOCKS[0]
 
     def __enter__(self) -> ShapedNetwork:
-        """Creates the namespaces and links. On failure, removes what was created and raises ConfigurationError."""
+        """Creates the namespaces and links.
+
+        On failure, removes what was created and raises ConfigurationError.
+        """
         if self._names is not None:
-            raise ConfigurationError("this emulated network is in use already; create one ShapedNetwork for each run.")
+            raise ConfigurationError(
+                "this emulated network is in use already; create one ShapedNetwork for each run."
+            )
         try:
             with _machine_lock():
                 remove_stale_networks()
@@ -146,8 +171,12 @@ class ShapedNetwork:
             error.add_note(f"Cleanup also failed: {cleanup_error}")
 
     def close(self) -> None:
-        """Removes the emulated network if it exists. Raises ConfigurationError if a namespace or device remains."""
-        names, self._names = self._names, None
+        """Removes the emulated network if it exists.
+
+        Raises ConfigurationError if a namespace or device remains.
+        """
+        names = self._names
+        self._names = None
         self._wires.close()
         if names is not None:
             names.remove()
@@ -163,18 +192,27 @@ class ShapedNetwork:
     def environment(self, rank: int) -> dict[str, str]:
         """Returns the environment variables that make Gloo and NCCL use the rank's emulated link."""
         self._check_rank(rank)
-        # Ranks cannot reach a name server, and torch would warn of that whenever a rank opens its store.
+        # Ranks cannot reach a name server, and torch would warn of that whenever a rank opens its
+        # store.
         log_level = os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR")
-        return {"GLOO_SOCKET_IFNAME": _DEVICE, "NCCL_SOCKET_IFNAME": _DEVICE, "TORCH_CPP_LOG_LEVEL": log_level}
+        return {
+            "GLOO_SOCKET_IFNAME": _DEVICE,
+            "NCCL_SOCKET_IFNAME": _DEVICE,
+            "TORCH_CPP_LOG_LEVEL": log_level,
+        }
 
     def rank_address(self, rank: int) -> str:
-        """Returns the rank's IPv4 address on the emulated network. With NAT, that is its router's address."""
+        """Returns the rank's IPv4 address on the emulated network.
+
+        With NAT, that is its router's address.
+        """
         return str(self._subnet[2 + self._check_rank(rank)])
 
     def cut(self, sides: Sequence[Sequence[int]]) -> None:
         """Partitions the network, so that ranks reach only the ranks of their own group in `sides`.
 
-        The parent and unlisted ranks belong to the first group. TCP retransmits lost data when the partition ends.
+        The parent and unlisted ranks belong to the first group. TCP retransmits lost data when the
+        partition ends.
         """
         for side in sides[1:]:
             self._run_in_hub(f"link add name cut{side[0]} type bridge")
@@ -195,7 +233,9 @@ class ShapedNetwork:
     @property
     def _active_names(self) -> _NamespaceNames:
         if self._names is None:
-            raise ConfigurationError("this emulated network does not exist; use ShapedNetwork in a `with` statement.")
+            raise ConfigurationError(
+                "this emulated network does not exist; use ShapedNetwork in a `with` statement."
+            )
         return self._names
 
     def _check_rank(self, rank: int) -> int:
@@ -204,7 +244,8 @@ class ShapedNetwork:
         return rank
 
     def _create(self, names: _NamespaceNames) -> None:
-        hub, bits = names.namespace("hub"), self._subnet.prefixlen
+        hub = names.namespace("hub")
+        bits = self._subnet.prefixlen
         self.host_address = str(self._subnet[1])
         _ip(f"netns add {hub}")
         _ip(f"-n {hub} link set lo up")
@@ -215,7 +256,8 @@ class ShapedNetwork:
         _ip(f"addr add {self.host_address}/{bits} dev {names.device}")
         _ip(f"link set {names.device} up")
         for rank, link in enumerate(self.links):
-            namespace, port = names.namespace(f"r{rank}"), f"r{rank}"
+            namespace = names.namespace(f"r{rank}")
+            port = f"r{rank}"
             _ip(f"netns add {namespace}")
             _ip(f"-n {namespace} link set lo up")
             if link.latency_s or link.needs_packets:
@@ -233,18 +275,25 @@ class ShapedNetwork:
     def _create_router(self, rank: int, link: Link) -> None:
         """Connects a rank to the hub through a router, with standard frames and the system's congestion control."""
         hub, host, router = map(self.namespace, ("hub", f"r{rank}", f"router{rank}"))
-        port, public = f"r{rank}", self.rank_address(rank)
+        port = f"r{rank}"
+        public = self.rank_address(rank)
         _ip(f"netns add {router}")
         _ip(f"-n {router} link add name lan0 type veth peer name {_DEVICE} netns {host}")
-        delay_s, loss_percent = link.latency_s / 2, 100 * (1 - (1 - link.loss) ** 0.5)
+        delay_s = link.latency_s / 2
+        loss_percent = 100 * (1 - (1 - link.loss) ** 0.5)
         if (delay_s or loss_percent) and not _has_netem(router, "lan0"):
             self._start_wirefilter(router, port, delay_s, loss_percent)
             _ip(f"-n {router} link set {port} netns {hub}")
         else:
             _ip(f"-n {router} link add name wan0 type veth peer name {port} netns {hub}")
-            netem = f"root netem delay {round(delay_s * 1e6)}us loss {loss_percent:f}% limit 1000000"
-            for namespace, device in ((hub, port), (host, _DEVICE)) if delay_s or loss_percent else ():
-                _ip(f"-n {namespace} link set {device} gso_max_segs 1")  # or one loss drops many segments
+            netem = (
+                f"root netem delay {round(delay_s * 1e6)}us loss {loss_percent:f}% limit 1000000"
+            )
+            for namespace, device in (
+                ((hub, port), (host, _DEVICE)) if delay_s or loss_percent else ()
+            ):
+                # or one loss drops many segments
+                _ip(f"-n {namespace} link set {device} gso_max_segs 1")
                 _run("tc", *f"-n {namespace} qdisc add dev {device} {netem}".split())
         _ip(f"-n {hub} link set {port} master bridge0 up")
         for namespace, device in ((router, "wan0"), (router, "lan0"), (host, _DEVICE)):
@@ -253,7 +302,10 @@ class ShapedNetwork:
         _ip(f"-n {host} addr add {_PRIVATE_ADDRESS if link.has_nat else public}/32 dev {_DEVICE}")
         _ip(f"-n {host} route add default via {_GATEWAY} dev {_DEVICE} onlink")
         _set_sysctl(router, "ip_forward", "1")
-        _ip(f"-n {router} addr add {public if link.has_nat else self._subnet[128 + rank]}/24 dev wan0")
+        _ip(
+            f"-n {router} addr add {public if link.has_nat else self._subnet[128 + rank]}/24 dev "
+            "wan0"
+        )
         if link.has_nat:
             _run("ip", "netns", "exec", router, _path_of("nft"), _NAT_RULES)
         else:  # the router answers ARP requests for its rank
@@ -263,22 +315,36 @@ class ShapedNetwork:
         _shape(router, "wan0", link.up_bytes_per_s, link.buffer_s)
         _shape(router, "lan0", link.down_bytes_per_s, link.buffer_s)
 
-    def _start_wirefilter(self, router: str, port: str, delay_s: float, loss_percent: float) -> None:
-        """Joins the new TAP devices `wan0` and `port` in `router`. The process exits when its standard input closes."""
+    def _start_wirefilter(
+        self, router: str, port: str, delay_s: float, loss_percent: float
+    ) -> None:
+        """Joins the new TAP devices `wan0` and `port` in `router`.
+
+        The process exits when its standard input closes.
+        """
         options = f"-v :tap://{port} -d {round(delay_s * 1e3)} -l {loss_percent:f}".split()
         command = [_path_of("ip"), "netns", "exec", router, _path_of("wirefilter"), *options]
         with tempfile.TemporaryDirectory() as home:
-            # wirefilter splits -v at the first colon, so the first end can be a URL only as the user's default switch.
+            # wirefilter splits -v at the first colon, so the first end can be a URL only as the
+            # user's default switch.
             Path(home, ".vdeplug").mkdir()
             Path(home, ".vdeplug", "default").write_text("tap://wan0\n")
-            pipes: dict = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
+            pipes: dict = {
+                "stdin": subprocess.PIPE,
+                "stdout": subprocess.DEVNULL,
+                "stderr": subprocess.PIPE,
+            }
             # It has its own session, so that the links outlast a Ctrl-C while the ranks shut down.
-            wire = subprocess.Popen(command, env={"HOME": home}, start_new_session=True, text=True, **pipes)
+            wire = subprocess.Popen(
+                command, env={"HOME": home}, start_new_session=True, text=True, **pipes
+            )
             self._wires.enter_context(wire)
             self._wires.callback(wire.kill)
             assert wire.stderr is not None
             if "starting" not in (message := wire.stderr.readline()):
-                raise ConfigurationError(f"emulated network: `{shlex.join(command)}` failed: {message.strip()}")
+                raise ConfigurationError(
+                    f"emulated network: `{shlex.join(command)}` failed: {message.strip()}"
+                )
 
     def _check_reachable(self) -> None:
         """Raises ConfigurationError if rank 0 cannot connect to the parent; without this check, ranks would hang."""
@@ -286,31 +352,49 @@ class ShapedNetwork:
         with socket.create_server((self.host_address, 0)) as server:
             port = server.getsockname()[1]
             try:
-                _run(*self.command_prefix(0), sys.executable, "-I", "-S", "-c", connect, self.host_address, str(port))
+                _run(
+                    *self.command_prefix(0),
+                    sys.executable,
+                    "-I",
+                    "-S",
+                    "-c",
+                    connect,
+                    self.host_address,
+                    str(port),
+                )
             except ConfigurationError as error:
                 raise ConfigurationError(
-                    f"ranks in network namespaces cannot connect to {self.host_address} on this machine. If a firewall "
-                    f"drops incoming traffic on the devices lasgd*, allow it; or run without root, and links are "
-                    f"emulated in user space."
+                    f"ranks in network namespaces cannot connect to {self.host_address} on this "
+                    "machine. If a firewall drops incoming traffic on the devices lasgd*, allow "
+                    "it; or run without root, and links are emulated in user space."
                 ) from error
 
 
 def remove_stale_networks() -> None:
-    """Removes the network namespaces that dead processes have left behind. Raises ConfigurationError on failure."""
-    networks = {tuple(map(int, match.groups())) for match in map(_NAME.fullmatch, _namespaces()) if match}
+    """Removes the network namespaces that dead processes have left behind.
+
+    Raises ConfigurationError on failure.
+    """
+    networks = {
+        tuple(map(int, match.groups())) for match in map(_NAME.fullmatch, _namespaces()) if match
+    }
     for pid, start, number in sorted(networks):
         if _start_time(pid) != start:
             _NamespaceNames(number, pid, start).remove()
 
 
 class _NamespaceNames:
-    """The namespace and device names of an emulated network. The process's start time guards against pid reuse."""
+    """The namespace and device names of an emulated network.
+
+    The process's start time guards against pid reuse.
+    """
 
     def __init__(self, number: int, pid: int | None = None, start: int | None = None) -> None:
         pid = os.getpid() if pid is None else pid
         start = _start_time(pid) if start is None else start
         self.prefix = f"lasgd-{pid}-{start}-{number}-"
-        self.device = f"lasgd{pid}n{number}"  # pid < 2**22 and number < 100 stay within the kernel's 15 characters
+        # pid < 2**22 and number < 100 stay within the kernel's 15 characters
+        self.device = f"lasgd{pid}n{number}"
 
     def namespace(self, role: str) -> str:
         return self.prefix + role
@@ -322,7 +406,8 @@ class _NamespaceNames:
 def _start_time(pid: int) -> int | None:
     """Returns the start time of a process in clock ticks since boot, or None if it is dead or a zombie."""
     try:
-        # The file reads `pid (name) state ...`. The start time is field 22; the name may contain brackets and spaces.
+        # The file reads `pid (name) state ...`. The start time is field 22; the name may contain
+        # brackets and spaces.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:
         return None
@@ -345,9 +430,12 @@ def _remove(namespaces: Iterable[str], device: str = "") -> None:
     namespaces = set(namespaces)
 
     def cleanup_commands() -> list[str]:
-        # The device would disappear with its namespace, but only some time later; deleting it takes effect at once.
+        # The device would disappear with its namespace, but only some time later; deleting it takes
+        # effect at once.
         devices = _devices() & {device} if device else ()
-        return [f"link del {device}" for _ in devices] + [f"netns del {n}" for n in sorted(namespaces & _namespaces())]
+        return [f"link del {device}" for _ in devices] + [
+            f"netns del {n}" for n in sorted(namespaces & _namespaces())
+        ]
 
     errors: list[ConfigurationError] = []
     for command in cleanup_commands():
@@ -361,10 +449,13 @@ def _remove(namespaces: Iterable[str], device: str = "") -> None:
 
 def _free_number() -> int:
     """Returns the lowest index that none of this process's emulated networks uses."""
-    devices, namespaces = _devices(), _namespaces()
+    devices = _devices()
+    namespaces = _namespaces()
     for number in range(100):
         names = _NamespaceNames(number)
-        if names.device not in devices and not any(name.startswith(names.prefix) for name in namespaces):
+        if names.device not in devices and not any(
+            name.startswith(names.prefix) for name in namespaces
+        ):
             return number
     raise ConfigurationError("this process has 100 emulated networks already; close some of them.")
 
@@ -379,35 +470,52 @@ def _free_subnet() -> IPv4Network:
     for route in json.loads(_ip("-j -4 route show table all") or "[]"):
         with contextlib.suppress(ValueError):  # `default` is not a network
             network = ip_network(route.get("dst", ""), strict=False)
-            if isinstance(network, IPv4Network) and network.prefixlen >= 8:  # a tunnel may take half of all addresses
+            # a tunnel may take half of all addresses
+            if isinstance(network, IPv4Network) and network.prefixlen >= 8:
                 used.append(network)
     for block in _BLOCKS:
         subnets = list(block.subnets(new_prefix=24))
-        first = os.getpid() % len(subnets)  # containers do not see each other's devices, and so rarely choose the same
+        # containers do not see each other's devices, and so rarely choose the same
+        first = os.getpid() % len(subnets)
         for subnet in subnets[first:] + subnets[:first]:
             if not any(subnet.overlaps(network) for network in used):
                 return subnet
-    raise ConfigurationError(f"no free subnet for emulated links in {' and '.join(map(str, _BLOCKS))}.")
+    raise ConfigurationError(
+        f"no free subnet for emulated links in {' and '.join(map(str, _BLOCKS))}."
+    )
 
 
-def token_bucket_bytes(bandwidth_bytes_per_s: float, buffer_s: float | None = None) -> tuple[int, int]:
+def token_bucket_bytes(
+    bandwidth_bytes_per_s: float, buffer_s: float | None = None
+) -> tuple[int, int]:
     """Returns the burst size and the queue limit of the token bucket filter for a link with this bandwidth.
 
-    A burst passes at once after a pause, so it must be small compared to a fragment of 150 kB and to the pauses between
-    rounds: at most 128 KiB and 10 ms. It must hold two full frames, or nothing passes, and 1 ms, or the kernel wakes up
-    too rarely to reach the rate. The default queue holds 200 ms and at least 64 KiB, which TCP sends at once.
+    A burst passes at once after a pause, so it must be small compared to a fragment of 150 kB and
+    to the pauses between rounds: at most 128 KiB and 10 ms. It must hold two full frames, or
+    nothing passes, and 1 ms, or the kernel wakes up too rarely to reach the rate. The default queue
+    holds 200 ms and at least 64 KiB, which TCP sends at once.
     """
-    ten_ms, one_ms = 1e-2 * bandwidth_bytes_per_s, 1e-3 * bandwidth_bytes_per_s
+    ten_ms = 1e-2 * bandwidth_bytes_per_s
+    one_ms = 1e-3 * bandwidth_bytes_per_s
     burst = round(max(2 * frame_bytes(bandwidth_bytes_per_s), min(128 * 1024, ten_ms), one_ms))
-    queue = buffer_s * bandwidth_bytes_per_s if buffer_s else max(64 * 1024, 0.2 * bandwidth_bytes_per_s)
+    queue = (
+        buffer_s * bandwidth_bytes_per_s
+        if buffer_s
+        else max(64 * 1024, 0.2 * bandwidth_bytes_per_s)
+    )
     return burst, min(burst + round(queue), 2**32 - 1)
 
 
-def _shape(namespace: str, device: str, bandwidth_bytes_per_s: float, buffer_s: float | None = None) -> None:
+def _shape(
+    namespace: str, device: str, bandwidth_bytes_per_s: float, buffer_s: float | None = None
+) -> None:
     burst, limit = token_bucket_bytes(bandwidth_bytes_per_s, buffer_s)
     rate_bits_per_s = round(bandwidth_bytes_per_s * 8)
     add = f"-n {namespace} qdisc add dev {device}"
-    _run("tc", *f"{add} root handle 1: tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b".split())
+    _run(
+        "tc",
+        *f"{add} root handle 1: tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b".split(),
+    )
 
 
 def _has_netem(namespace: str, device: str) -> bool:
@@ -426,8 +534,9 @@ def _set_sysctl(namespace: str, name: str, value: str) -> None:
 def _use_reno(namespace: str) -> None:
     """Selects TCP Reno congestion control in a network namespace, if the system allows it.
 
-    BBR, the default on some systems, sends at the bandwidth that it has measured. It underestimates that in a ring,
-    where every link waits for another: all-reduces took longer with BBR, and their durations varied.
+    BBR, the default on some systems, sends at the bandwidth that it has measured. It underestimates
+    that in a ring, where every link waits for another: all-reduces took longer with BBR, and their
+    durations varied.
     """
     with contextlib.suppress(ConfigurationError):
         _set_sysctl(namespace, "tcp_congestion_control", "reno")
@@ -439,7 +548,8 @@ def _machine_lock() -> Iterator[None]:
     import fcntl
 
     with _LOCK.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)  # the timeouts of its commands limit how long a process holds the lock
+        # the timeouts of its commands limit how long a process holds the lock
+        fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
@@ -447,7 +557,9 @@ def _path_of(tool: str, context: str = "") -> str:
     path = shutil.which(tool) or shutil.which(tool, path="/usr/sbin:/sbin:/usr/bin:/bin")
     if path is None:
         package = _PACKAGES.get(tool, "iproute2")
-        raise ConfigurationError(f"{context}the command `{tool}` is not installed (on Debian: package {package})")
+        raise ConfigurationError(
+            f"{context}the command `{tool}` is not installed (on Debian: package {package})"
+        )
     return path
 
 
@@ -456,7 +568,10 @@ def _ip(arguments: str) -> str:
 
 
 def _run(*command: str) -> str:
-    """Runs `ip` or `tc` and returns its output. Raises a ConfigurationError that shows the command and its message."""
+    """Runs `ip` or `tc` and returns its output.
+
+    Raises a ConfigurationError that shows the command and its message.
+    """
     path = command[0] if "/" in command[0] else _path_of(command[0])
     context = f"emulated network: `{shlex.join(command)}`"
     try:
@@ -469,10 +584,14 @@ def _run(*command: str) -> str:
             env={**os.environ, "LC_ALL": "C"},
         )
     except subprocess.TimeoutExpired as error:
-        raise ConfigurationError(f"{context} did not end within {_COMMAND_TIMEOUT_S:g} s") from error
+        raise ConfigurationError(
+            f"{context} did not end within {_COMMAND_TIMEOUT_S:g} s"
+        ) from error
     except OSError as error:
         raise ConfigurationError(f"{context} could not be started: {error}") from error
     if result.returncode != 0:
         message = " ".join((result.stderr or result.stdout).split())
-        raise ConfigurationError(f"{context} failed (exit {result.returncode}): {message or 'no message'}")
+        raise ConfigurationError(
+            f"{context} failed (exit {result.returncode}): {message or 'no message'}"
+        )
     return result.stdout

@@ -1,7 +1,8 @@
 """Pads local steps with sleep, so that a few cores can emulate many machines, including slow ones.
 
-The training thread calls `begin()` before the forward pass and `wait_step_end()` after the backward pass. If gradients
-are all-reduced during the backward pass, it also calls `wait_gradient_ready()` for each bucket.
+The training thread calls `begin()` before the forward pass and `wait_step_end()` after the backward
+pass. If gradients are all-reduced during the backward pass, it also calls `wait_gradient_ready()`
+for each bucket.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ from lasgd.library.common.errors import InternalError
 class SlowStepEmulator:
     """Sleeps on the training thread, so that forward and backward passes take as long as a `ClusterSpec` specifies.
 
-    With `step=`, the target duration is step_s times the rank's straggler factor. Without it, the target is the compute
-    time times that factor. Stalls are added at the start of the step. A step that computes for longer than its target
-    counts as an overrun, and a run with many overruns does not represent the described cluster.
+    With `step=`, the target duration is step_s times the rank's straggler factor. Without it, the
+    target is the compute time times that factor. Stalls are added at the start of the step. A step
+    that computes for longer than its target counts as an overrun, and a run with many overruns does
+    not represent the described cluster.
 
-    A slow machine is slow throughout a step, so `wait_gradient_ready()` stretches the step proportionally. If a
-    gradient is ready after u seconds of a step that computes for c seconds, it is sent after u * target / c seconds.
-    The median of the latest nine steps estimates c, and the first step is padded only at its end.
+    A slow machine is slow throughout a step, so `wait_gradient_ready()` stretches the step
+    proportionally. If a gradient is ready after u seconds of a step that computes for c seconds, it
+    is sent after u * target / c seconds. The median of the latest nine steps estimates c, and the
+    first step is padded only at its end.
 
-    Time spent waiting for the network does not count as compute time. Steps are timed on the host, so with a GPU,
-    synchronize before calling `wait_gradient_ready()` and `wait_step_end()`.
+    Time spent waiting for the network does not count as compute time. Steps are timed on the host,
+    so with a GPU, synchronize before calling `wait_gradient_ready()` and `wait_step_end()`.
     """
 
     steps: int
@@ -50,16 +53,22 @@ class SlowStepEmulator:
     ) -> None:
         """Raises ConfigurationError if a straggler of the emulated cluster is not one of `world_size` ranks.
 
-        `local_step` is the index of the next step, so that a resumed run continues the same sequence of stalls.
-        `waited_s` returns the total time for which forward and backward passes have waited for the network.
+        `local_step` is the index of the next step, so that a resumed run continues the same
+        sequence of stalls. `waited_s` returns the total time for which forward and backward passes
+        have waited for the network.
         """
         spec.check(world_size)
         self.steps = self.overruns = 0
-        self._spec, self._rank, self._seed, self._local_step = spec, rank, seed, local_step
+        self._spec = spec
+        self._rank = rank
+        self._seed = seed
+        self._local_step = local_step
         self._factor = spec.factor(rank, world_size)
         self.is_idle = spec.step_s is None and self._factor == 1.0 and spec.stall_probability == 0.0
         """Whether the spec adds no delay to this rank's steps."""
-        self._clock, self._sleep, self._waited_s = clock, sleep, waited_s
+        self._clock = clock
+        self._sleep = sleep
+        self._waited_s = waited_s
         self._start_s: float | None = None
         self._waited_before_s = 0.0  # `waited_s()` when the step began
         self._slept_s = 0.0  # within the step
@@ -67,10 +76,19 @@ class SlowStepEmulator:
         self._recent_s: deque[float] = deque(maxlen=9)  # compute times of the latest steps
 
     def begin(self) -> None:
-        """Starts timing a local step. Call it before the forward pass; a second call restarts the timing."""
+        """Starts timing a local step.
+
+        Call it before the forward pass; a second call restarts the timing.
+        """
         if not self.is_idle:
-            self._start_s, self._waited_before_s, self._slept_s = self._clock(), self._waited_s(), 0.0
-            stalls = is_stalled(self._spec.stall_probability, self._seed, self._rank, self._local_step)
+            self._start_s, self._waited_before_s, self._slept_s = (
+                self._clock(),
+                self._waited_s(),
+                0.0,
+            )
+            stalls = is_stalled(
+                self._spec.stall_probability, self._seed, self._rank, self._local_step
+            )
             self._stalled_s = self._spec.stall_s if stalls else 0.0
 
     def wait_gradient_ready(self) -> None:
@@ -97,9 +115,10 @@ class SlowStepEmulator:
 
     def _sleep_to(self, start_s: float, length_s: float) -> None:
         """Sleeps until the current step has lasted `length_s` plus its stall and its network waits."""
-        # The end is counted from the step's own beginning, so that waking up late lengthens one step and not the next.
-        # On Linux, time.sleep wakes up 0.1 ms late if a core is free (median; 0.2 ms at the 90th percentile), and
-        # milliseconds late if none is. Busy waiting would take a core from the other ranks.
+        # The end is counted from the step's own beginning, so that waking up late lengthens one
+        # step and not the next. On Linux, time.sleep wakes up 0.1 ms late if a core is free
+        # (median; 0.2 ms at the 90th percentile), and milliseconds late if none is. Busy waiting
+        # would take a core from the other ranks.
         deadline_s = start_s + self._network_s() + self._stalled_s + length_s
         sleep_start_s = now_s = self._clock()
         while (remaining_s := deadline_s - now_s) > 0:
@@ -108,12 +127,18 @@ class SlowStepEmulator:
         self._slept_s += now_s - sleep_start_s
 
     def wait_step_end(self) -> None:
-        """Sleeps until the local step has reached its target duration. Raises InternalError without a `begin()`."""
+        """Sleeps until the local step has reached its target duration.
+
+        Raises InternalError without a `begin()`.
+        """
         if self.is_idle:
             self.steps += 1
             return
         if self._start_s is None:
-            raise InternalError(f"rank {self._rank}: wait_step_end() without begin() at local step {self._local_step}")
+            raise InternalError(
+                f"rank {self._rank}: wait_step_end() without begin() at local step "
+                f"{self._local_step}"
+            )
         computed_s = self._computed_s(self._start_s)
         if self._spec.step_s is None:
             target_s = computed_s * self._factor

@@ -11,9 +11,11 @@ from pathlib import Path
 def imports_package(script: Path, package: str, root: Path) -> bool:
     """Returns whether `script`, or a module below `root` that it imports, has an import statement for `package`.
 
-    Files that cannot be read or parsed count as importing nothing, because Python reports them itself.
+    Files that cannot be read or parsed count as importing nothing, because Python reports them
+    itself.
     """
-    pending, visited = [script], {script.resolve()}
+    pending = [script]
+    visited = {script.resolve()}
     while pending:
         for folder, name in _imports_in(pending.pop(), root):
             if folder == root and name.partition(".")[0] == package:

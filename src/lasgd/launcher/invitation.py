@@ -23,11 +23,15 @@ INVITATION = re.compile(r"lasgd-(\d[\w.+]{0,30})-([A-Z2-7]{20,})", re.ASCII)
 MAX_FILE_BYTES = 2**14
 STARTUP_RETRIES = 3  # the first machine may have been started at the same time
 PROBE_TIMEOUT_S = 8.0
-"""The timeout of one round trip. It allows for router buffers of 2 s in both directions, and for lost packets."""
+"""The timeout of one round trip. It allows for router buffers of 2 s in both directions, and for
+lost packets."""
 
 
 class Invitation(NamedTuple):
-    """The `HOST:PORT` of a lighthouse, and the secret that it requires. `repr` does not reveal the secret."""
+    """The `HOST:PORT` of a lighthouse, and the secret that it requires.
+
+    `repr` does not reveal the secret.
+    """
 
     address: str
     secret: Secret
@@ -41,27 +45,36 @@ class Invitation(NamedTuple):
 
     @staticmethod
     def read(text: str, source: str = "--join") -> Invitation:
-        """Parses an invitation, a file that holds one, or HOST:PORT with LASGD_SECRET. Raises ConfigurationError."""
+        """Parses an invitation, a file that holds one, or HOST:PORT with LASGD_SECRET.
+
+        Raises ConfigurationError.
+        """
         if os.path.exists(text):
             try:
                 with open(text, encoding="utf-8-sig", errors="replace") as file:
                     text, source = file.read(MAX_FILE_BYTES), f"{source}: {text}"
             except OSError as error:
-                raise ConfigurationError(f"{source}: cannot read {text}: {error.strerror}") from error
+                raise ConfigurationError(
+                    f"{source}: cannot read {text}: {error.strerror}"
+                ) from error
         elif ADDRESS.fullmatch(text):
             if (secret := Secret.from_environment()) is None:
-                raise ConfigurationError(f"{source} {text}: give the run's invitation instead, or set LASGD_SECRET")
+                raise ConfigurationError(
+                    f"{source} {text}: give the run's invitation instead, or set LASGD_SECRET"
+                )
             return Invitation(text, secret)
-        if match := INVITATION.fullmatch("".join(text.split())):  # terminals and mail programs wrap long lines
+        # terminals and mail programs wrap long lines
+        if match := INVITATION.fullmatch("".join(text.split())):
             with contextlib.suppress(ValueError):
                 data = base64.b32decode(match[2] + "=" * (-len(match[2]) % 8))
                 if data[:4] == zlib.crc32(data[4:]).to_bytes(4):
                     address, secret_text = data[4:].decode().split(" ", 1)
-                    if ADDRESS.fullmatch(address) and "\0" not in secret_text:  # both go into environment variables
+                    # both go into environment variables
+                    if ADDRESS.fullmatch(address) and "\0" not in secret_text:
                         return Invitation(address, Secret(secret_text), match[1])
         raise ConfigurationError(
-            f"{source}: the invitation is incomplete or mistyped, or its file does not exist. Copy all of it from the "
-            f"first machine; it looks like lasgd-{PROTOCOL_VERSION}-ABC..."
+            f"{source}: the invitation is incomplete or mistyped, or its file does not exist. Copy "
+            f"all of it from the first machine; it looks like lasgd-{PROTOCOL_VERSION}-ABC..."
         )
 
     @staticmethod
@@ -78,7 +91,10 @@ class Invitation(NamedTuple):
         return invitation
 
     def wait_checked(self, timeout_s: float = PROBE_TIMEOUT_S) -> None:
-        """Raises a LasgdError unless the lighthouse accepts the secret. `timeout_s` applies to each round trip."""
+        """Raises a LasgdError unless the lighthouse accepts the secret.
+
+        `timeout_s` applies to each round trip.
+        """
         import zmq
         from zmq.utils.monitor import recv_monitor_message
 
@@ -93,21 +109,28 @@ class Invitation(NamedTuple):
                     raise OSError("another program, or a port mapping that leads nowhere")
         except (OSError, OverflowError, ValueError) as error:
             raise PeerError(
-                f"{problem} ({getattr(error, 'strerror', None) or error}). Check that the first machine's command is "
-                "still running and that its firewall allows this port. If it is behind NAT, give it --address"
+                f"{problem} ({getattr(error, 'strerror', None) or error}). Check that the first "
+                "machine's command is still running and that its firewall allows this port. If it "
+                "is behind NAT, give it --address"
             ) from error
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         with zmq.Context() as context, context.socket(zmq.DEALER) as client:
-            client.linger, client.ipv6 = 0, True
+            client.linger = 0
+            client.ipv6 = True
             configure_client(client, self.secret)
             with client.get_monitor_socket(events) as monitor:
                 client.connect(f"tcp://{self.address}")
-                event = recv_monitor_message(monitor)["event"] if monitor.poll(int(2000 * timeout_s)) else None
+                event = (
+                    recv_monitor_message(monitor)["event"]
+                    if monitor.poll(int(2000 * timeout_s))
+                    else None
+                )
                 client.disable_monitor()
-        if event == zmq.EVENT_DISCONNECTED:  # the wait was too short for the server to time out a slow handshake
+        # the wait was too short for the server to time out a slow handshake
+        if event == zmq.EVENT_DISCONNECTED:
             raise ConfigurationError(
-                f"the lighthouse at {self.address} rejects this invitation or secret, which belongs to another run. "
-                "Get the current invitation from the first machine"
+                f"the lighthouse at {self.address} rejects this invitation or secret, which "
+                "belongs to another run. Get the current invitation from the first machine"
             )
 
 

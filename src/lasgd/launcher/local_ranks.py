@@ -16,7 +16,12 @@ from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse
 from lasgd.launcher.machine_link import MachineLink
 from lasgd.launcher.processes.child import POLL_INTERVAL_S
-from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand, RankExit, SupervisorResult
+from lasgd.launcher.processes.supervisor import (
+    ProcessSupervisor,
+    RankCommand,
+    RankExit,
+    SupervisorResult,
+)
 from lasgd.launcher.rank_outcomes import (
     MachineResult,
     RankOutcome,
@@ -34,14 +39,17 @@ from lasgd.library.communication.rendezvous.lighthouse_client import allocate_ra
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""
 ROOT_CAUSE_TIMEOUT_S = 2.0
-"""After a PeerError in a node, how long its other ranks get to report the error that has caused it."""
+"""After a PeerError in a node, how long its other ranks get to report the error that has caused it.
+"""
 
 
 class RankLauncher:
-    """Runs the ranks of this machine under a `supervisor`. A replacement gets a new rank and the same local rank.
+    """Runs the ranks of this machine under a `supervisor`.
 
-    The ranks form nodes, by default of one rank each. The ranks of a node get torchrun's variables for a process group
-    of their own, and are killed and replaced together.
+    A replacement gets a new rank and the same local rank.
+
+    The ranks form nodes, by default of one rank each. The ranks of a node get torchrun's variables
+    for a process group of their own, and are killed and replaced together.
     """
 
     def __init__(
@@ -55,10 +63,13 @@ class RankLauncher:
         node_size: int = 1,
         sets_torchrun_variables: bool = True,
     ):
-        """Reserves `count` ranks, which start when `supervisor` is entered. Raises LasgdError if that is refused.
+        """Reserves `count` ranks, which start when `supervisor` is entered.
 
-        `command(rank, local_rank)` describes a process, and its variables take precedence. `stack` releases the
-        launcher's resources. A program that should believe that it runs alone must not get torchrun's variables.
+        Raises LasgdError if that is refused.
+
+        `command(rank, local_rank)` describes a process, and its variables take precedence. `stack`
+        releases the launcher's resources. A program that should believe that it runs alone must not
+        get torchrun's variables.
         """
         self.local_ranks: dict[int, int] = {}
         """The local rank of every rank that this machine has started."""
@@ -68,13 +79,16 @@ class RankLauncher:
         """Called with a message for each failure, up to the first one that ends the other ranks."""
         self.last_reported: RankExit | None = None
         """The failure for which `on_lost` was called last."""
-        self._command, self._node_size, self._has_failed = command, node_size, False
+        self._command = command
+        self._node_size = node_size
+        self._has_failed = False
         self._sets_torchrun_variables = sets_torchrun_variables
         self._restarts_left = DEFAULT_RESTARTS if max_restarts is None else max_restarts
         self._nodes: dict[int, tuple[int, ...]] = {}  # by rank
         self._last_failures: dict[int, str] = {}  # by the first local rank of the node
         self._lost: set[int] = set()  # the ranks of the nodes that have failed
-        self._doomed: set[int] = set()  # those whose errors can only be the result of their node's first failure
+        # those whose errors can only be the result of their node's first failure
+        self._doomed: set[int] = set()
         self._abort_reason = ""  # why ranks were terminated that could never have joined the run
         self._lighthouse = lighthouse
         address, secret, _ = lighthouse.local if isinstance(lighthouse, Lighthouse) else lighthouse
@@ -84,17 +98,24 @@ class RankLauncher:
         self._link = stack.enter_context(closing(MachineLink(address, secret, name)))
         self._link.wait_reported()  # from here on, the lighthouse stays for this machine
         if isinstance(self._link.problem, OSError):
-            raise PeerError(f"the lighthouse at {address} is gone. See the output of the first machine's command")
+            raise PeerError(
+                f"the lighthouse at {address} is gone. See the output of the first machine's "
+                "command"
+            )
         self._store = stack.enter_context(closing(StoreClient(address, secret)))
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
         self._environment = secret.environment() | {
             "LASGD_LIGHTHOUSE": address,
             "LASGD_INVITATION": "",
             "LASGD_MACHINE": f"{name}/{count // node_size}",
-            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, usable_cores() // count)),
-            "PYTHONUNBUFFERED": os.environ.get("PYTHONUNBUFFERED") or "1",  # keeps the log of a killed rank complete
+            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS")
+            or str(max(1, usable_cores() // count)),
+            # keeps the log of a killed rank complete
+            "PYTHONUNBUFFERED": os.environ.get("PYTHONUNBUFFERED") or "1",
         }
-        commands = (item for first in range(0, count, node_size) for item in self._allocate(first).items())
+        commands = (
+            item for first in range(0, count, node_size) for item in self._allocate(first).items()
+        )
         self.supervisor = ProcessSupervisor(dict(commands), grace_s)
         self.supervisor.tolerate_failure = self._tolerate_failure
         self.supervisor.poll_callbacks.append(self._poll)
@@ -102,9 +123,12 @@ class RankLauncher:
             self.supervisor.poll_callbacks.append(lighthouse.report)
 
     def start_rank(self, local_rank: int | None = None, waits: bool = False) -> int | None:
-        """Starts one more node during the run. Returns its first rank, or None if the run accepts no more ranks.
+        """Starts one more node during the run.
 
-        With `waits`, it waits for up to ten minutes for an unreachable lighthouse, which may be restarting.
+        Returns its first rank, or None if the run accepts no more ranks.
+
+        With `waits`, it waits for up to ten minutes for an unreachable lighthouse, which may be
+        restarting.
         """
         try:
             first = max(self.local_ranks.values()) + 1 if local_rank is None else local_rank
@@ -117,7 +141,9 @@ class RankLauncher:
 
     def wait_judged(self, exits: SupervisorResult) -> MachineResult:
         """Returns the result of this machine, after all its ranks have exited."""
-        ranks = [RankOutcome(status, *self._read_state(rank)) for rank, status in exits.ended.items()]
+        ranks = [
+            RankOutcome(status, *self._read_state(rank)) for rank, status in exits.ended.items()
+        ]
         cause = exits.cause
         if self._abort_reason:
             if not any(rank.state for rank in ranks):
@@ -125,18 +151,23 @@ class RankLauncher:
             cause = self.last_reported  # the rank whose replacement came too late
         elif cause is not None:
             self._link.wait_reported()  # the run may have finished in the meantime
-        stop_signal, has_ended = self.supervisor.stop_signal, self._link.status.has_ended
+        stop_signal = self.supervisor.stop_signal
+        has_ended = self._link.status.has_ended
         return judge_machine(ranks, self.script_failure, cause, stop_signal, has_ended)
 
     def wait_run_ended(self, result: MachineResult) -> str:
         """Reports this machine's `result`, and stays while the run needs this command or its outcome is open.
 
-        The machine of the lighthouse serves the others. Another one waits if it has finished, for the leader's script.
-        Returns why the run has failed, or "" if it has not or if that is unknown.
+        The machine of the lighthouse serves the others. Another one waits if it has finished, for
+        the leader's script. Returns why the run has failed, or "" if it has not or if that is
+        unknown.
         """
-        link, exit_codes = self._link, self.supervisor.exit_codes
+        link = self._link
+        exit_codes = self.supervisor.exit_codes
         failure = result.failure if result.state == "failed" else ""
-        link.update(state=result.state, exit_codes=exit_codes, failure=failure, leader=result.leader)
+        link.update(
+            state=result.state, exit_codes=exit_codes, failure=failure, leader=result.leader
+        )
         link.wait_reported()
         if isinstance(self._lighthouse, Lighthouse):
             is_cancelled = self.supervisor.is_ending and not self._link.status.has_started
@@ -159,9 +190,12 @@ class RankLauncher:
 
     def _poll(self) -> None:
         """Reports exits to the lighthouse, and terminates ranks that wait in vain to begin training."""
-        exit_codes, status = self.supervisor.exit_codes, self._link.status
+        exit_codes = self.supervisor.exit_codes
+        status = self._link.status
         self._link.update(exit_codes=exit_codes)
-        is_lighthouse_done = status.has_ended and status.is_decided and self._link.problem is not None
+        is_lighthouse_done = (
+            status.has_ended and status.is_decided and self._link.problem is not None
+        )
         running = [rank for rank, code in exit_codes.items() if code is None]
         if status.failure and not status.has_started:
             self._abort_reason = status.failure
@@ -174,7 +208,11 @@ class RankLauncher:
         """Returns whether the other ranks continue after a failure, and replaces the rank if that may help."""
         if is_script_failure(status) and status.rank not in self._doomed:
             self.script_failure = self.script_failure or status
-        if status.rank in self._lost or self._has_failed or (self.supervisor.is_ending and status.code < 0):
+        if (
+            status.rank in self._lost
+            or self._has_failed
+            or (self.supervisor.is_ending and status.code < 0)
+        ):
             return not self._has_failed
         state, _ = self._read_state(status.rank)
         self._end_node(status)
@@ -193,7 +231,9 @@ class RankLauncher:
         self._lost.update(node)
         if status.is_peer_error:
             deadline_s = time.monotonic() + ROOT_CAUSE_TIMEOUT_S
-            while time.monotonic() < deadline_s and any(self.supervisor.signal_rank(rank, 0) for rank in node):
+            while time.monotonic() < deadline_s and any(
+                self.supervisor.signal_rank(rank, 0) for rank in node
+            ):
                 time.sleep(POLL_INTERVAL_S)
         else:
             self._doomed.update(node)
@@ -203,17 +243,25 @@ class RankLauncher:
     def _replace(self, status: RankExit, state: str) -> int | None:
         """Starts a replacement for a failed rank's node if that may help, and returns its first rank.
 
-        A rank that was lost during training is always replaced. So is one that was lost earlier, or whose program
-        raised an exception during training, unless its predecessor failed in the same way.
+        A rank that was lost during training is always replaced. So is one that was lost earlier, or
+        whose program raised an exception during training, unless its predecessor failed in the same
+        way.
         """
-        first, failure = self.local_ranks[self._nodes[status.rank][0]], f"{state} {status.description}"
+        first = self.local_ranks[self._nodes[status.rank][0]]
+        failure = f"{state} {status.description}"
         is_repeated = self._last_failures.get(first) == failure
         was_lost = state == "training" and is_transient(status, state)
         self._last_failures[first] = "" if was_lost else failure
-        if is_repeated or not may_replace(status, state) or not self._restarts_left or self.supervisor.is_ending:
+        if (
+            is_repeated
+            or not may_replace(status, state)
+            or not self._restarts_left
+            or self.supervisor.is_ending
+        ):
             return None
         waits = state == "training" and not is_script_failure(status)
-        if not waits:  # only a rank that was not at fault is worth waiting for a lighthouse that is down
+        # only a rank that was not at fault is worth waiting for a lighthouse that is down
+        if not waits:
             self._link.wait_reported()
             if isinstance(self._link.problem, OSError):
                 return None
@@ -221,13 +269,19 @@ class RankLauncher:
         self._restarts_left -= new_rank is not None
         return new_rank
 
-    def _allocate(self, first: int, should_retry: Callable[[], bool] = lambda: True) -> dict[int, RankCommand]:
+    def _allocate(
+        self, first: int, should_retry: Callable[[], bool] = lambda: True
+    ) -> dict[int, RankCommand]:
         """Reserves the ranks of the node that begins with the local rank `first`, and returns their commands."""
-        commands, group_variables = {}, torchrun_environment(self._node_size)
+        commands = {}
+        group_variables = torchrun_environment(self._node_size)
         for index in range(self._node_size):
             rank = allocate_rank(self._store, should_retry)
             self.local_ranks[rank], command = first + index, self._command(rank, first + index)
-            environment = self._environment | {"LASGD_RANK": str(rank), STATE_FILE: str(self._folder / str(rank))}
+            environment = self._environment | {
+                "LASGD_RANK": str(rank),
+                STATE_FILE: str(self._folder / str(rank)),
+            }
             if self._sets_torchrun_variables:
                 environment |= group_variables | {"RANK": str(index), "LOCAL_RANK": str(index)}
             commands[rank] = replace(command, environment=environment | command.environment)

@@ -22,14 +22,18 @@ TRAINING_INTERVAL_S = 10.0
 WAITING_INTERVAL_S = 0.5
 """The same before and after training."""
 REQUEST_TIMEOUT_S = 60.0
-"""A lighthouse that is silent for this long counts as lost. One that refuses the connection does so at once."""
+"""A lighthouse that is silent for this long counts as lost. One that refuses the connection does so
+at once."""
 DELIVERY_TIMEOUT_S = 5.0
 """How long the launcher waits for the reply to a report before it continues without one."""
 ANNOUNCE_AFTER_S = 3.0
 
 
 class MachineLink:
-    """Reports to the lighthouse's `MachineRegistry`. A background thread repeats the latest report."""
+    """Reports to the lighthouse's `MachineRegistry`.
+
+    A background thread repeats the latest report.
+    """
 
     def __init__(self, address: str, secret: Secret, name: str):
         """Starts the thread. `name` consists of 16 random hexadecimal digits."""
@@ -37,9 +41,11 @@ class MachineLink:
         self.status = RunStatus()
         """The latest reply."""
         self.problem: OSError | PeerError | None = None
-        """Why the latest report has failed. An OSError means that the lighthouse could not be reached."""
+        """Why the latest report has failed. An OSError means that the lighthouse could not be
+        reached."""
         self._client = StoreClient(address, secret, waits_for_restart=False, name=self.report.name)
-        self._changed, self._is_closed = threading.Event(), False
+        self._changed = threading.Event()
+        self._is_closed = False
         self._waiters: queue.SimpleQueue[threading.Event] = queue.SimpleQueue()
         threading.Thread(target=self._send_reports, name="lasgd-machine", daemon=True).start()
 
@@ -64,11 +70,16 @@ class MachineLink:
         attempted.wait(timeout_s)
 
     def wait_outcome(self, timeout_s: float = LEADER_TIMEOUT_S) -> str:
-        """Waits until the leader's script has ended on another machine. Returns why the run has failed, or "".
+        """Waits until the leader's script has ended on another machine.
 
-        If the outcome cannot be learned, or a signal arrives, the exit code of the leader's machine has to tell it.
+        Returns why the run has failed, or "".
+
+        If the outcome cannot be learned, or a signal arrives, the exit code of the leader's machine
+        has to tell it.
         """
-        leader, begin_s, has_announced = self.report.leader, time.monotonic(), False
+        leader = self.report.leader
+        begin_s = time.monotonic()
+        has_announced = False
         interrupts = InterruptCounter()
         with interrupts.install([signal.SIGINT, signal.SIGTERM]):
             while not self.status.is_decided:
@@ -76,11 +87,17 @@ class MachineLink:
                 if self.problem and leader is not None and leader in self.status.host_ranks:
                     return leader_failure(leader)
                 if self.problem or interrupts.count or waited_s > timeout_s:
-                    print_line("training has finished. The leader's own command reports how its script ends")
+                    print_line(
+                        "training has finished. The leader's own command reports how its script "
+                        "ends"
+                    )
                     return ""
                 if waited_s > ANNOUNCE_AFTER_S and not has_announced:
                     has_announced = True
-                    print_line("waiting for the leader's script to end on another machine; Ctrl-C stops waiting")
+                    print_line(
+                        "waiting for the leader's script to end on another machine; Ctrl-C stops "
+                        "waiting"
+                    )
                 time.sleep(WAITING_INTERVAL_S / 5)
         return self.status.failure
 
@@ -91,11 +108,16 @@ class MachineLink:
                 return
             waiters = [self._waiters.get() for _ in range(self._waiters.qsize())]
             try:
-                [reply] = self._client.request_values(1, "machine", self.report.encode(), timeout_s=REQUEST_TIMEOUT_S)
-                self.status, self.problem = RunStatus.decode(reply), None
+                [reply] = self._client.request_values(
+                    1, "machine", self.report.encode(), timeout_s=REQUEST_TIMEOUT_S
+                )
+                self.status = RunStatus.decode(reply)
+                self.problem = None
             except (OSError, PeerError) as error:
                 self.problem = error
             for attempted in waiters:
                 attempted.set()
             is_training = self.status.has_started and not self.status.has_ended
-            self._changed.wait(TRAINING_INTERVAL_S if is_training and not self.problem else WAITING_INTERVAL_S)
+            self._changed.wait(
+                TRAINING_INTERVAL_S if is_training and not self.problem else WAITING_INTERVAL_S
+            )

@@ -1,7 +1,8 @@
 """The lighthouse's record of the launchers of a run, from which it decides whether the run has succeeded.
 
-The membership service knows only the ranks that have connected. A launcher also knows those that failed before that,
-and how their scripts ended afterwards. Like the membership service, the registry is rebuilt after a restart.
+The membership service knows only the ranks that have connected. A launcher also knows those that
+failed before that, and how their scripts ended afterwards. Like the membership service, the
+registry is rebuilt after a restart.
 """
 
 from __future__ import annotations
@@ -21,15 +22,18 @@ from lasgd.library.communication.rendezvous.membership_messages import MAX_RANKS
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 
 MachineState = Literal["running", "finished", "left", "failed", "lost"]
-"""Whether a machine has ranks, or else how they have ended. One that stops reporting while running is lost too."""
+"""Whether a machine has ranks, or else how they have ended. One that stops reporting while running
+is lost too."""
 
 SILENT_TIMEOUT_S = 120.0
 """How long the lighthouse waits for a machine that is silent, because the network may recover."""
 CLOSED_TIMEOUT_S = 4.0
 """The same if its connection was closed, which usually means that its command was killed."""
 MAX_REPORT_INTERVAL_S = 15.0
-"""A connected launcher reports at least this often, so the lighthouse stays this long for it to learn the outcome."""
-MAX_FAILURE_LENGTH, MAX_MACHINES = 500, 4096
+"""A connected launcher reports at least this often, so the lighthouse stays this long for it to
+learn the outcome."""
+MAX_FAILURE_LENGTH = 500
+MAX_MACHINES = 4096
 
 _Failure = Annotated[str, Meta(max_length=MAX_FAILURE_LENGTH)]
 _QuotedFailure = Annotated[str, Meta(max_length=2 * MAX_FAILURE_LENGTH)]
@@ -46,7 +50,8 @@ class MachineReport:
     """The random name of the launcher's connection."""
     state: MachineState = "running"
     exit_codes: dict[int, int | None] = field(default_factory=dict)
-    """The exit code of every rank that the launcher has started, or None for one that is running."""
+    """The exit code of every rank that the launcher has started, or None for one that is running.
+    """
     failure: str = ""
     leader: int | None = None
     """The rank whose script is expected to save the model, if this machine has finished the run."""
@@ -59,7 +64,9 @@ class MachineReport:
     @staticmethod
     def decode(payload: bytes) -> MachineReport:
         """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
-        name, state, exit_codes, failure, leader = decode(payload, "a launcher", "its report", schema=_Report)
+        name, state, exit_codes, failure, leader = decode(
+            payload, "a launcher", "its report", schema=_Report
+        )
         return MachineReport(name, state, dict(exit_codes), failure, leader)
 
 
@@ -83,7 +90,9 @@ class RunStatus:
     @staticmethod
     def decode(payload: bytes) -> RunStatus:
         """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
-        *fields, host_ranks = decode(payload, "the lighthouse", "the status of the run", schema=_Status)
+        *fields, host_ranks = decode(
+            payload, "the lighthouse", "the status of the run", schema=_Status
+        )
         return RunStatus(*fields, host_ranks=tuple(host_ranks))
 
 
@@ -91,8 +100,10 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
     """Returns why the run has failed, "" if it has not, or None while that is open.
 
     Args:
-        machines: The latest reports. Those of machines that are no longer running are in the order of their ends.
-        missing_for_start: How many more running machines the run needs to start. It is 0 once it has started.
+        machines: The latest reports. Those of machines that are no longer running are in the order
+            of their ends.
+        missing_for_start: How many more running machines the run needs to start. It is 0 once it
+            has started.
     """
     failures = [machine.failure for machine in machines if machine.state == "failed"]
     if missing_for_start > 0 and failures:
@@ -108,11 +119,19 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
         return None
     if not machines or states[-1] == "left":
         return ""
-    return f"no machine has finished the run. The last one has failed: {machines[-1].failure or 'its ranks were lost'}"
+    return (
+        "no machine has finished the run. The last one has failed: "
+        f"{machines[-1].failure or 'its ranks were lost'}"
+    )
 
 
-def script_state(machines: Sequence[MachineReport], rank: int) -> Literal["running", "succeeded", "failed"]:
-    """Returns what has become of the script of `rank`. One that no launcher knows is not held against the run."""
+def script_state(
+    machines: Sequence[MachineReport], rank: int
+) -> Literal["running", "succeeded", "failed"]:
+    """Returns what has become of the script of `rank`.
+
+    One that no launcher knows is not held against the run.
+    """
     machine = next((each for each in reversed(machines) if rank in each.exit_codes), None)
     if machine is None or machine.exit_codes[rank] == 0:
         return "succeeded"
@@ -123,7 +142,9 @@ def script_state(machines: Sequence[MachineReport], rank: int) -> Literal["runni
 
 def leader_failure(leader: int) -> str:
     """Returns the message for a run whose leader has not completed its script."""
-    return f"training has finished, but the leader, rank {leader}, did not reach the end of its script"
+    return (
+        f"training has finished, but the leader, rank {leader}, did not reach the end of its script"
+    )
 
 
 @dataclass
@@ -143,16 +164,28 @@ class _Machine:
 
     def report_at(self, now_s: float) -> MachineReport:
         if self.report.state == "running" and now_s > self.lost_s:
-            return replace(self.report, state="lost", failure="its command was killed or has lost its connection")
+            return replace(
+                self.report,
+                state="lost",
+                failure="its command was killed or has lost its connection",
+            )
         return self.report
 
 
 class MachineRegistry:
-    """Collects the reports of the launchers. Runs on the store server's thread; any thread may read the attributes."""
+    """Collects the reports of the launchers.
+
+    Runs on the store server's thread; any thread may read the attributes.
+    """
 
     operations: Collection[str] = ("machine", "script_state", "disconnected")
 
-    def __init__(self, membership: MembershipService, machines: int = 1, now_s: Callable[[], float] = time.monotonic):
+    def __init__(
+        self,
+        membership: MembershipService,
+        machines: int = 1,
+        now_s: Callable[[], float] = time.monotonic,
+    ):
         """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
         self.host = ""
         """The name of the launcher in whose process the lighthouse runs, if any."""
@@ -161,7 +194,9 @@ class MachineRegistry:
         """The latest reports of all machines except the host."""
         self.is_needed = False
         """Whether another machine is still running, or waits for the outcome of the run."""
-        self._membership, self._required, self._now_s = membership, machines, now_s
+        self._membership = membership
+        self._required = machines
+        self._now_s = now_s
         self._machines: dict[str, _Machine] = {}
         self._undecided_s = now_s()  # when the outcome was last open
 
@@ -181,7 +216,8 @@ class MachineRegistry:
         if operation == "machine":
             self._record(MachineReport.decode(argument), now_s)
         elif machine := self._machines.get(decode_text(argument)):
-            # After a longer silence, it is the lighthouse that has given up on the connection, during an outage.
+            # After a longer silence, it is the lighthouse that has given up on the connection,
+            # during an outage.
             is_sudden = now_s - machine.seen_s < MAX_REPORT_INTERVAL_S
             machine.closed_s = now_s if is_sudden else math.inf
         self.tick(now_s)
@@ -189,8 +225,14 @@ class MachineRegistry:
 
     def _record(self, report: MachineReport, now_s: float) -> None:
         previous = self._machines.get(report.name)
-        if previous is None and not self.host and self.status.is_decided and not self.status.has_ended:
-            self._machines.clear()  # a lighthouse of its own serves the next attempt, whatever the last one did
+        if (
+            previous is None
+            and not self.host
+            and self.status.is_decided
+            and not self.status.has_ended
+        ):
+            # a lighthouse of its own serves the next attempt, whatever the last one did
+            self._machines.clear()
         if previous is None and len(self._machines) >= MAX_MACHINES:
             raise RequestRejected(f"{MAX_MACHINES:,} machines are registered already")
         machine = self._machines[report.name] = _Machine(report, now_s)
@@ -217,13 +259,25 @@ class MachineRegistry:
         failure = judge_run(reports, missing_for_start)
         if failure is None:
             self._undecided_s = now_s
-        host_codes = self._machines[self.host].report.exit_codes if self.host in self._machines else {}
+        host_codes = (
+            self._machines[self.host].report.exit_codes if self.host in self._machines else {}
+        )
         host_ranks = tuple(rank for rank, code in host_codes.items() if code is None)
         self.status = RunStatus(
-            membership.has_started, membership.has_ended, failure is not None, failure or "", host_ranks
+            membership.has_started,
+            membership.has_ended,
+            failure is not None,
+            failure or "",
+            host_ranks,
         )
 
-        others = [machine for machine in self._machines.values() if machine.report.name != self.host]
-        is_connected = any(machine.closed_s > now_s and machine.lost_s > now_s for machine in others)
+        others = [
+            machine for machine in self._machines.values() if machine.report.name != self.host
+        ]
+        is_connected = any(
+            machine.closed_s > now_s and machine.lost_s > now_s for machine in others
+        )
         self.others = tuple(report for report in reports if report.name != self.host)
-        self.is_needed = failure is None or (is_connected and now_s < self._undecided_s + MAX_REPORT_INTERVAL_S)
+        self.is_needed = failure is None or (
+            is_connected and now_s < self._undecided_s + MAX_REPORT_INTERVAL_S
+        )

@@ -25,17 +25,22 @@ class ProgramCommand:
 
     def __post_init__(self) -> None:
         if not self.words:
-            raise ConfigurationError("the command is missing. Expected: lasgd run [OPTIONS] -- COMMAND [ARGUMENTS]")
+            raise ConfigurationError(
+                "the command is missing. Expected: lasgd run [OPTIONS] -- COMMAND [ARGUMENTS]"
+            )
         name = self.words[0]
         if not (self.is_module or os.path.isfile(name) or shutil.which(name)):
             raise ConfigurationError(
-                f"there is no file {name} in {os.getcwd()}, and no such command. Expected: lasgd run [OPTIONS] -- "
-                "COMMAND [ARGUMENTS]"
+                f"there is no file {name} in {os.getcwd()}, and no such command. Expected: lasgd "
+                "run [OPTIONS] -- COMMAND [ARGUMENTS]"
             )
 
     @property
     def imports_lasgd(self) -> bool:
-        """Whether the program's own Python files import lasgd. Such a program needs no instrumentation."""
+        """Whether the program's own Python files import lasgd.
+
+        Such a program needs no instrumentation.
+        """
         if self.is_module:
             module = Path(*self.words[0].split("."))
             files = [module.with_suffix(".py"), module / "__main__.py"]

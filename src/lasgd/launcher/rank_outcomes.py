@@ -26,7 +26,8 @@ TRANSIENT_ERRORS = {
     "OutOfMemoryError",
     "AcceleratorError",  # raised by torch when a GPU fails
 }
-"""Exception types that another attempt may not meet again, because they depend on the host or its network."""
+"""Exception types that another attempt may not meet again, because they depend on the host or its
+network."""
 
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 """The signals that a process causes itself."""
@@ -45,10 +46,14 @@ class RankOutcome:
 
 @dataclass(frozen=True)
 class MachineResult:
-    """What the ranks of one machine have achieved. The run as a whole may still fail on another machine."""
+    """What the ranks of one machine have achieved.
+
+    The run as a whole may still fail on another machine.
+    """
 
     state: MachineState
-    """It is "lost" if the others have finished the run before this machine's lost ranks could be replaced."""
+    """It is "lost" if the others have finished the run before this machine's lost ranks could be
+    replaced."""
     exit_code: int
     failure: str = ""
     leader: int | None = None
@@ -109,7 +114,10 @@ def judge_machine(
         return MachineResult("left", INTERRUPTED, leader=leader)
     for rank in finished:
         if rank.exit.code != 0:
-            failure = f"rank {rank.exit.rank} did not reach the end of its script: it {rank.exit.description}"
+            failure = (
+                f"rank {rank.exit.rank} did not reach the end of its script: it "
+                f"{rank.exit.description}"
+            )
             return MachineResult("failed", 1, failure, leader)
     if finished:
         return MachineResult("finished", 0, leader=leader)
@@ -120,8 +128,9 @@ def judge_machine(
         return MachineResult("failed", 1, f"rank {cause.rank} {cause.description}")
     if not has_trained and stop_signal is None:
         failure = (
-            "the program has exited without averaging. It must take steps with a torch.optim.Optimizer, in a Python "
-            "that reads PYTHONPATH. If it imports lasgd, it must call lasgd.attach"
+            "the program has exited without averaging. It must take steps with a "
+            "torch.optim.Optimizer, in a Python that reads PYTHONPATH. If it imports lasgd, it "
+            "must call lasgd.attach"
         )
         return MachineResult("failed", 1, failure)
     return MachineResult("left", 0)

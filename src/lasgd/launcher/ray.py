@@ -1,7 +1,7 @@
 """A Ray Train trainer whose workers form an elastic lasgd run. See docs/how-to/ray.md.
 
-It uses only Ray's public API, and therefore cannot remove the barrier from `ray.train.report`. It makes that call fail
-instead of hang (docs/design/0044-ray-train.md).
+It uses only Ray's public API, and therefore cannot remove the barrier from `ray.train.report`. It
+makes that call fail instead of hang (docs/design/0044-ray-train.md).
 """
 
 from __future__ import annotations
@@ -31,23 +31,26 @@ except ImportError:
     raise
 
 COLLECTIVE_TIMEOUT_VARIABLE = "RAY_TRAIN_COLLECTIVE_TIMEOUT_S"
-"""Ray's setting for how long `ray.train.report` and `ray.train.collective` wait for the other workers."""
+"""Ray's setting for how long `ray.train.report` and `ray.train.collective` wait for the other
+workers."""
 FATAL_ERROR_KEY = "ray/fatal error"
 """The key in the lighthouse's store for an error that replacing the worker cannot repair."""
 LIGHTHOUSE_TIMEOUT_S = 30.0
 
 BARRIER_MESSAGE = (
-    "ray.train.report, ray.train.collective and get_preemption_info wait for all workers, which LasgdTrainer does not "
-    "support, because its workers take different numbers of steps and may be replaced. Pass run= to lasgd.attach for "
-    "checkpoints and the final model, and use averaging.log for metrics. See docs/how-to/ray.md"
+    "ray.train.report, ray.train.collective and get_preemption_info wait for all workers, which "
+    "LasgdTrainer does not support, because its workers take different numbers of steps and may be "
+    "replaced. Pass run= to lasgd.attach for checkpoints and the final model, and use "
+    "averaging.log for metrics. See docs/how-to/ray.md"
 )
 
 
 class LasgdTrainer(TorchTrainer):
     """A `TorchTrainer` that replaces a failed worker while the others keep training.
 
-    The training function must call `lasgd.attach`. There is no torch process group, and `ray.train.report` raises a
-    ConfigurationError. The arguments are those of `TorchTrainer`, which has further ones that are not supported.
+    The training function must call `lasgd.attach`. There is no torch process group, and
+    `ray.train.report` raises a ConfigurationError. The arguments are those of `TorchTrainer`, which
+    has further ones that are not supported.
     """
 
     def __init__(
@@ -68,7 +71,8 @@ class LasgdTrainer(TorchTrainer):
 
     def fit(self) -> Any:
         """Runs the training and returns Ray's `Result`, which has no metrics and no checkpoint."""
-        # Ray copies the variable to this run's controller. Later trainers of the same driver must not inherit it.
+        # Ray copies the variable to this run's controller. Later trainers of the same driver must
+        # not inherit it.
         previous = os.environ.get(COLLECTIVE_TIMEOUT_VARIABLE)
         os.environ[COLLECTIVE_TIMEOUT_VARIABLE] = "0"
         try:
@@ -127,16 +131,20 @@ def _set_environment(environment: dict[str, str], is_replacement: bool) -> None:
 def _worker_context() -> Iterator[None]:
     """Wraps the training function, and decides which of its errors make `fit` fail.
 
-    Ray replaces a worker after any error, and `fit` succeeds if the replacement returns. A replacement that starts
-    after the end of the run has to return, or the loss of one worker would fail a finished run. That must not hide an
-    error of the script, so such an error is stored, and every replacement raises it again.
+    Ray replaces a worker after any error, and `fit` succeeds if the replacement returns. A
+    replacement that starts after the end of the run has to return, or the loss of one worker would
+    fail a finished run. That must not hide an error of the script, so such an error is stored, and
+    every replacement raises it again.
     """
     worker = ray.train.get_context().get_world_rank()
     is_replacement = not os.environ["LASGD_RANK"]
     secret = Secret.from_environment()
     assert secret is not None
     select_device = TorchConfig().train_func_context
-    with contextlib.closing(StoreClient(os.environ["LASGD_LIGHTHOUSE"], secret)) as lighthouse, select_device():
+    with (
+        contextlib.closing(StoreClient(os.environ["LASGD_LIGHTHOUSE"], secret)) as lighthouse,
+        select_device(),
+    ):
         store = SharedStore(lighthouse, timeout_s=LIGHTHOUSE_TIMEOUT_S)
         if is_replacement and store.check([FATAL_ERROR_KEY]):
             raise PeerError(decode_text(store.get(FATAL_ERROR_KEY)))
@@ -145,7 +153,9 @@ def _worker_context() -> Iterator[None]:
         except PeerError as error:
             if not is_replacement or not _has_ended(lighthouse):
                 raise
-            logging.getLogger("lasgd").warning(f"worker {worker} was replaced after the end of the run: {error}")
+            logging.getLogger("lasgd").warning(
+                f"worker {worker} was replaced after the end of the run: {error}"
+            )
         except Exception as error:
             # The class of Ray's timeout error is private, but its message names the setting.
             if COLLECTIVE_TIMEOUT_VARIABLE in str(error):
@@ -153,11 +163,19 @@ def _worker_context() -> Iterator[None]:
                 raise ConfigurationError(BARRIER_MESSAGE) from error
             if _has_ended(lighthouse):
                 description = f"{type(error).__name__}: {error}"
-                store.set(FATAL_ERROR_KEY, f"worker {worker} has failed after the end of the run: {description}")
+                store.set(
+                    FATAL_ERROR_KEY,
+                    f"worker {worker} has failed after the end of the run: {description}",
+                )
             raise
 
 
 def _has_ended(lighthouse: StoreClient) -> bool:
-    """Returns whether training has finished. The rank that the request reserves stays unused, which is harmless."""
-    reply = lighthouse.request_json("allocate_rank", timeout_s=LIGHTHOUSE_TIMEOUT_S, schema=RankAllocation)
+    """Returns whether training has finished.
+
+    The rank that the request reserves stays unused, which is harmless.
+    """
+    reply = lighthouse.request_json(
+        "allocate_rank", timeout_s=LIGHTHOUSE_TIMEOUT_S, schema=RankAllocation
+    )
     return reply.has_ended

@@ -11,7 +11,12 @@ from pydantic import BaseModel, Field
 from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.run_folder.records import has_checkpoint, is_finished, read_record, write_json_atomically
+from lasgd.library.run_folder.records import (
+    has_checkpoint,
+    is_finished,
+    read_record,
+    write_json_atomically,
+)
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.model_libraries import find_model, loading_errors, read_folder
@@ -31,32 +36,45 @@ class ClassifierRecord(BaseModel, extra="forbid"):
 
 
 def save_classifier(out: Path, settings: TrainSettings, data: ImageSplits) -> None:
-    """Writes classifier.json, and the files with which a model's own library loads `out`. Raises LasgdError."""
+    """Writes classifier.json, and the files with which a model's own library loads `out`.
+
+    Raises LasgdError.
+    """
     files = (
-        find_model(settings.model).files(data.classes, data.preprocessing) if is_library_model(settings.model) else {}
+        find_model(settings.model).files(data.classes, data.preprocessing)
+        if is_library_model(settings.model)
+        else {}
     )
     fields = {"classes": data.classes, "preprocessing": data.preprocessing}
-    files[CLASSIFIER_FILE] = ClassifierRecord(model=settings.model, norm=settings.norm, **fields).model_dump()
+    files[CLASSIFIER_FILE] = ClassifierRecord(
+        model=settings.model, norm=settings.norm, **fields
+    ).model_dump()
     for name, contents in files.items():
         write_json_atomically(out / name, contents)
 
 
-def load_classifier(run: str | os.PathLike[str], *, model: str | None = None) -> tuple[nn.Module, Preprocessing]:
-    """Returns the model that `lasgd train` saved in a run folder, and its transform. Needs no network.
+def load_classifier(
+    run: str | os.PathLike[str], *, model: str | None = None
+) -> tuple[nn.Module, Preprocessing]:
+    """Returns the model that `lasgd train` saved in a run folder, and its transform.
+
+    Needs no network.
 
         model, transform = lasgd.load_classifier("runs/pets")
         logits = model(transform(Image.open("cat.jpg"))[None])
         print(model.classes[logits.argmax()])
 
-    The model is on the CPU and in evaluation mode, and its attribute `classes` has the class names. The transform
-    converts a PIL image of any mode and size into a tensor (C, H, W).
+    The model is on the CPU and in evaluation mode, and its attribute `classes` has the class names.
+    The transform converts a PIL image of any mode and size into a tensor (C, H, W).
 
     Args:
         run: The run folder. It cannot make this function execute code.
-        model: The import path `package.module:callable`, if the run was trained with one. It is imported and called.
+        model: The import path `package.module:callable`, if the run was trained with one. It is
+            imported and called.
 
     Raises:
-        ConfigurationError: If the folder has no complete model, or if it needs a `model` that was not passed.
+        ConfigurationError: If the folder has no complete model, or if it needs a `model` that was
+            not passed.
     """
     folder = Path(run)
     if not (folder / CLASSIFIER_FILE).exists():
@@ -64,20 +82,33 @@ def load_classifier(run: str | os.PathLike[str], *, model: str | None = None) ->
     record = read_record(folder / CLASSIFIER_FILE, ClassifierRecord)
     if model is None and is_import_path(record.model):
         raise ConfigurationError(
-            f"{folder}: loading this model imports and calls {record.model!r}. If you trust that code, repeat it with "
-            "--model, or with model= in Python."
+            f"{folder}: loading this model imports and calls {record.model!r}. If you trust that "
+            "code, repeat it with --model, or with model= in Python."
         )
     if model not in (None, record.model):
-        raise ConfigurationError(f"{folder} was trained with the model {record.model!r}, not with {model!r}.")
-    num_classes, channels = len(record.classes), len(record.preprocessing.mean)
+        raise ConfigurationError(
+            f"{folder} was trained with the model {record.model!r}, not with {model!r}."
+        )
+    num_classes = len(record.classes)
+    channels = len(record.preprocessing.mean)
     with loading_errors(str(folder)):
         if is_library_model(record.model) and not record.model.startswith("torchvision:"):
             module = read_folder(folder).build(num_classes, pretrained=False)
         else:
-            module = build_model(record.model, num_classes=num_classes, channels=channels, norm=record.norm)
-        extra_state = {key: value for key, value in module.state_dict().items() if not isinstance(value, Tensor)}
-        module.load_state_dict(extra_state | safetensors.torch.load_file(folder / "model.safetensors"))
-    check_model(module, channels=channels, image_size=record.preprocessing.size, num_classes=num_classes)
+            module = build_model(
+                record.model, num_classes=num_classes, channels=channels, norm=record.norm
+            )
+        extra_state = {
+            key: value
+            for key, value in module.state_dict().items()
+            if not isinstance(value, Tensor)
+        }
+        module.load_state_dict(
+            extra_state | safetensors.torch.load_file(folder / "model.safetensors")
+        )
+    check_model(
+        module, channels=channels, image_size=record.preprocessing.size, num_classes=num_classes
+    )
     vars(module)["classes"] = record.classes
     return module.eval(), record.preprocessing
 
@@ -86,6 +117,16 @@ def _why_no_classifier(folder: Path) -> str:
     if not folder.is_dir():
         return "is not a folder. Expected the run folder of lasgd train"
     if is_finished(folder) or not (folder / "settings.json").exists():
-        return f"has no {CLASSIFIER_FILE}. Only lasgd train, and lasgd simulate with gradients, write that file"
-    remedy = f"resume it with: lasgd train --resume {folder}" if has_checkpoint(folder) else "start it again"
-    return f"has no model, because its run has not finished. Wait for it or, if it has stopped, {remedy}"
+        return (
+            f"has no {CLASSIFIER_FILE}. Only lasgd train, and lasgd simulate with gradients, write "
+            "that file"
+        )
+    remedy = (
+        f"resume it with: lasgd train --resume {folder}"
+        if has_checkpoint(folder)
+        else "start it again"
+    )
+    return (
+        "has no model, because its run has not finished. Wait for it or, if it has stopped, "
+        f"{remedy}"
+    )

@@ -1,7 +1,7 @@
 """Verifies that all hosts have the same dataset before training starts.
 
-Samples and labels are indices into sorted lists. If files or classes differ between hosts, the same label means
-different things, and training fails silently.
+Samples and labels are indices into sorted lists. If files or classes differ between hosts, the same
+label means different things, and training fails silently.
 """
 
 from __future__ import annotations
@@ -19,15 +19,20 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import ImageFiles, Images, InMemoryImageDataset
 
-NUM_SIZE_PROBES, NUM_CONTENT_PROBES = 1000, 50
-"""How many evenly spaced files are compared by size and by content. Each probe may be a request to a file server."""
+NUM_SIZE_PROBES = 1000
+NUM_CONTENT_PROBES = 50
+"""How many evenly spaced files are compared by size and by content. Each probe may be a request to
+a file server."""
 MAX_CONTENT_BYTES = 2**16  # per probed file
 
 _SectionDigests = tuple[Label, Label, Label, Label, Label]
 
 
 def wait_same_data(group: RankGroup, name: str, data: ImageSplits, timeout_s: float) -> None:
-    """Raises ConfigurationError on all ranks if their datasets differ. `name` is this rank's path. Collective."""
+    """Raises ConfigurationError on all ranks if their datasets differ.
+
+    `name` is this rank's path. Collective.
+    """
     sections = describe_dataset(data)
     report = [name, [_digest("\n".join(lines)) for lines in sections]]
     reports = _wait_all_gather(group, "data", report, timeout_s, schema=tuple[str, _SectionDigests])
@@ -44,25 +49,33 @@ def _wait_raise_mismatch(
     """Raises a ConfigurationError that quotes the first dataset difference between members 0 and `other`."""
     if group.is_joining:  # the other ranks are training and exchange nothing more
         raise ConfigurationError(
-            f"the images of --data {names[1]} differ from those that the run has: {lines[0]} and what follows. Copy "
-            "the same images to every host, with the same names"
+            f"the images of --data {names[1]} differ from those that the run has: {lines[0]} and "
+            "what follows. Copy the same images to every host, with the same names"
         )
     line_digests = _wait_all_gather(
         group, "data digests", [_digest(line)[:8] for line in lines], timeout_s, schema=list[Label]
     )
-    ours, theirs = line_digests[0], line_digests[other]
+    ours = line_digests[0]
+    theirs = line_digests[other]
     index = next((n for n, (a, b) in enumerate(zip_longest(ours, theirs)) if a != b), len(ours))
     differing = _wait_all_gather(
-        group, "data line", lines[index] if index < len(lines) else "nothing more", timeout_s, schema=str
+        group,
+        "data line",
+        lines[index] if index < len(lines) else "nothing more",
+        timeout_s,
+        schema=str,
     )
     paths = " and ".join(dict.fromkeys([names[0], names[other]]))
     raise ConfigurationError(
-        f"ranks disagree on the images of --data {paths}: rank {group.members[0]} has {differing[0]}, where rank "
-        f"{group.members[other]} has {differing[other]}. Copy the same images to every host, with the same names"
+        f"ranks disagree on the images of --data {paths}: rank {group.members[0]} has "
+        f"{differing[0]}, where rank {group.members[other]} has {differing[other]}. Copy the same "
+        "images to every host, with the same names"
     )
 
 
-def _wait_all_gather(group: RankGroup, topic: str, value: object, timeout_s: float, *, schema: Any) -> list:
+def _wait_all_gather(
+    group: RankGroup, topic: str, value: object, timeout_s: float, *, schema: Any
+) -> list:
     payloads = group.wait_exchange(topic, encode(value), timeout_s)
     return decode_all(payloads, group.members, topic, schema=schema)
 
@@ -74,14 +87,25 @@ def describe_dataset(data: ImageSplits) -> list[list[str]]:
     return classes + [train + val for train, val in zip(*splits, strict=True)]
 
 
-def _describe_split(images: Images, classes: Sequence[str]) -> tuple[list[str], list[str], list[str], list[str]]:
+def _describe_split(
+    images: Images, classes: Sequence[str]
+) -> tuple[list[str], list[str], list[str], list[str]]:
     """Returns a split's image counts per class, sampled file sizes, file name digests and sampled content digests."""
     if isinstance(images, InMemoryImageDataset):
-        return [f"{len(images):,} images"], [], [], [f"images with the digest {_digest(images.pixels.tobytes())}"]
-    files, counts = images.files, np.bincount(images.files.labels, minlength=len(classes)).tolist()
+        return (
+            [f"{len(images):,} images"],
+            [],
+            [],
+            [f"images with the digest {_digest(images.pixels.tobytes())}"],
+        )
+    files = images.files
+    counts = np.bincount(images.files.labels, minlength=len(classes)).tolist()
     folders = [f"{files.split}/{name}" for name in classes]
     return (
-        [f"{format_count(count, 'image')} in {folder}" for folder, count in zip(folders, counts, strict=True)],
+        [
+            f"{format_count(count, 'image')} in {folder}"
+            for folder, count in zip(folders, counts, strict=True)
+        ],
         [
             f"{files.name(index)} of {_describe_size(files, index)}"
             for index in _evenly_spaced(len(files), NUM_SIZE_PROBES)

@@ -1,8 +1,9 @@
 """Saves model snapshots during training, so that they can be evaluated afterwards without costing training time.
 
-At each evaluation point the leader saves the mean of the replicas in means/, and every rank saves its own replica in
-replicas/. The replicas give the consensus distance, and also the mean for algorithms that never compute it (gossip,
-parameter servers). That requires a run folder that all hosts share.
+At each evaluation point the leader saves the mean of the replicas in means/, and every rank saves
+its own replica in replicas/. The replicas give the consensus distance, and also the mean for
+algorithms that never compute it (gossip, parameter servers). That requires a run folder that all
+hosts share.
 """
 
 from __future__ import annotations
@@ -52,10 +53,15 @@ class EvalSnapshotStore:
         self.folder = out / name
 
     def save(self, snapshot: EvalSnapshot, index: int | None = None) -> None:
-        """Writes a model snapshot under `index`, by default its number of samples. Raises LasgdError."""
+        """Writes a model snapshot under `index`, by default its number of samples.
+
+        Raises LasgdError.
+        """
         self.folder.mkdir(parents=True, exist_ok=True)
         metadata = {name: json.dumps(value) for name, value in snapshot.metadata.items()}
-        with atomic_write(self.folder / f"{snapshot.samples if index is None else index:012d}.safetensors") as path:
+        with atomic_write(
+            self.folder / f"{snapshot.samples if index is None else index:012d}.safetensors"
+        ) as path:
             path.write_bytes(safetensors.torch.save({"vector": snapshot.vector}, metadata=metadata))
 
     def __len__(self) -> int:
@@ -84,8 +90,11 @@ class EvalSnapshotSaver:
     """
 
     def __init__(self, averaging: Averaging, recorder: Recorder, earlier_wall_s: float):
-        self._averaging, self._recorder, self._earlier_wall_s = averaging, recorder, earlier_wall_s
-        self._means, self._replicas = EvalSnapshotStore(recorder.folder), recorder.folder / "replicas"
+        self._averaging = averaging
+        self._recorder = recorder
+        self._earlier_wall_s = earlier_wall_s
+        self._means = EvalSnapshotStore(recorder.folder)
+        self._replicas = recorder.folder / "replicas"
         self._evaluation_by_samples: dict[int, int] = {}
         self.writer = BackgroundWriter(recorder.warnings.add)
 
@@ -104,7 +113,9 @@ class EvalSnapshotSaver:
 
     def save_replica(self, replica: MeanSnapshot) -> None:
         """Saves this rank's replica in replicas/EVALUATION-WORLD_SIZE/."""
-        store = EvalSnapshotStore(self._replicas, f"{replica.evaluation}-{self._averaging.world_size}")
+        store = EvalSnapshotStore(
+            self._replicas, f"{replica.evaluation}-{self._averaging.world_size}"
+        )
         self._submit(store, replica, self._averaging.rank)
 
     def reduce_replicas(self) -> None:
@@ -115,7 +126,9 @@ class EvalSnapshotSaver:
                 replicas = list(store)
                 distances[evaluation] = distance = consensus_distance(replicas)
                 if self._averaging.uses_p2p:
-                    self._means.save(replace(replicas[0], vector=mean_replica(replicas), consensus=distance))
+                    self._means.save(
+                        replace(replicas[0], vector=mean_replica(replicas), consensus=distance)
+                    )
         for mean in self._means:
             if (evaluation := self._evaluation_by_samples.get(mean.samples)) in distances:
                 self._means.save(replace(mean, consensus=distances[evaluation]))
@@ -128,7 +141,9 @@ class EvalSnapshotSaver:
     def _submit(self, store: EvalSnapshotStore, source: MeanSnapshot, index: int) -> None:
         snapshot = EvalSnapshot(source.vector, source.samples, self.wall_s(source.at_s))
         if not self.writer.submit(lambda: store.save(snapshot, index)):
-            self._recorder.warnings.add(f"skipped a snapshot for evaluation {source.evaluation}: the disk was busy")
+            self._recorder.warnings.add(
+                f"skipped a snapshot for evaluation {source.evaluation}: the disk was busy"
+            )
 
     def _replica_stores(self) -> Iterator[tuple[int, int, EvalSnapshotStore]]:
         for folder in sorted(self._replicas.glob("[0-9]*-*[0-9]")):

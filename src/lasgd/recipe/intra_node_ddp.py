@@ -21,70 +21,95 @@ from lasgd.recipe.settings import TrainSettings
 
 
 def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:
-    """Returns the number of DDP nodes that all ranks agree on, or None if every rank is its own replica. Collective.
+    """Returns the number of DDP nodes that all ranks agree on, or None if every rank is its own replica.
 
-    Automatically chosen nodes are dropped if hosts differ. Raises ConfigurationError on all ranks if explicit node
-    counts differ, or if a node would span several hosts.
+    Collective.
+
+    Automatically chosen nodes are dropped if hosts differ. Raises ConfigurationError on all ranks
+    if explicit node counts differ, or if a node would span several hosts.
     """
     host_size = int(os.environ.get("LOCAL_WORLD_SIZE") or group.world_size)
     payload = encode([settings.nodes or 0, host_size, settings.within_node])
     payloads = group.wait_exchange("nodes", payload, settings.start_timeout_s)
     rows = decode_all(payloads, group.members, "nodes", schema=tuple[Count, PositiveCount, Label])
     node_counts, host_sizes, modes = zip(*rows, strict=True)
-    if other := next((rank for rank, theirs in enumerate(node_counts) if theirs != node_counts[0]), None):
+    if other := next(
+        (rank for rank, theirs in enumerate(node_counts) if theirs != node_counts[0]), None
+    ):
         if set(modes) == {"auto"}:
             return None
-        ours, theirs = (format_count(n, "node") if n else "none" for n in (node_counts[0], node_counts[other]))
+        ours, theirs = (
+            format_count(n, "node") if n else "none" for n in (node_counts[0], node_counts[other])
+        )
         raise ConfigurationError(
             f"ranks disagree on the number of nodes: rank 0 runs with {ours}, rank {other} with "
             f"{theirs}. Start as many ranks on every machine, or give --within-node async"
         )
     size = group.world_size // settings.nodes if settings.nodes else 1
-    if (rank := next((rank for rank, ranks in enumerate(host_sizes) if ranks % size), None)) is not None:
+    if (
+        rank := next((rank for rank, ranks in enumerate(host_sizes) if ranks % size), None)
+    ) is not None:
         raise ConfigurationError(
-            f"--nodes {settings.nodes}: {format_count(group.world_size, 'rank')} make nodes of {size}, but the machine "
-            f"of rank {rank} has {host_sizes[rank]}. The ranks of a node wait for each other in every step, so "
-            "they should be on one machine. Start as many on every machine"
+            f"--nodes {settings.nodes}: {format_count(group.world_size, 'rank')} make nodes of "
+            f"{size}, but the machine of rank {rank} has {host_sizes[rank]}. The ranks of a node "
+            "wait for each other in every step, so they should be on one machine. Start as many on "
+            "every machine"
         )
     return settings.nodes
 
 
-def wait_node_ddp(model: nn.Module, nodes: int, group: RankGroup, timeout_s: float) -> DistributedDataParallel:
-    """Returns `model` wrapped in DistributedDataParallel over the ranks of its node. Collective over `group`.
+def wait_node_ddp(
+    model: nn.Module, nodes: int, group: RankGroup, timeout_s: float
+) -> DistributedDataParallel:
+    """Returns `model` wrapped in DistributedDataParallel over the ranks of its node.
+
+    Collective over `group`.
 
     Raises ConfigurationError on all ranks if two of them share a GPU, or if only some have one.
     """
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
     _wait_check_gpus(group, gpu, timeout_s)
-    interface = None if "GLOO_SOCKET_IFNAME" in os.environ else interface_of(group.transport.address)
+    interface = (
+        None if "GLOO_SOCKET_IFNAME" in os.environ else interface_of(group.transport.address)
+    )
     if interface:  # the host name may resolve to a wrong address
         os.environ["GLOO_SOCKET_IFNAME"] = interface
-    size, timeout = group.world_size // nodes, timedelta(seconds=timeout_s)
-    # A subgroup needs a default group over all ranks. That one uses Gloo, so that NCCL never connects hosts.
+    size = group.world_size // nodes
+    timeout = timedelta(seconds=timeout_s)
+    # A subgroup needs a default group over all ranks. That one uses Gloo, so that NCCL never
+    # connects hosts.
     store = wait_rendezvous(timeout_s).store
-    dist.init_process_group("gloo", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout)
+    dist.init_process_group(
+        "gloo", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout
+    )
     node_group, _ = dist.new_subgroups(size, timeout=timeout, backend="nccl" if gpu else "gloo")
     if interface:  # it may be the loopback interface, at which other machines cannot reach this one
         del os.environ["GLOO_SOCKET_IFNAME"]
     assert isinstance(node_group, dist.ProcessGroup)
-    return DistributedDataParallel(model, device_mesh=DeviceMesh.from_group(node_group, device.type))
+    return DistributedDataParallel(
+        model, device_mesh=DeviceMesh.from_group(node_group, device.type)
+    )
 
 
 def _wait_check_gpus(group: RankGroup, uuid: str, timeout_s: float) -> None:
-    """Checks that every rank has its own GPU, or that none has one. `uuid` is empty on a CPU. Collective."""
+    """Checks that every rank has its own GPU, or that none has one.
+
+    `uuid` is empty on a CPU. Collective.
+    """
     gpus = group.wait_exchange("gpu", uuid.encode(), timeout_s)
     if not any(gpus):
         return
     if b"" in gpus:
         raise ConfigurationError(
-            f"rank {gpus.index(b'')} has no GPU, but other ranks do. Fix its GPU, or use --device cpu on all hosts"
+            f"rank {gpus.index(b'')} has no GPU, but other ranks do. Fix its GPU, or use --device "
+            "cpu on all hosts"
         )
     for rank, gpu in enumerate(gpus):
         if (first := gpus.index(gpu)) != rank:
             raise ConfigurationError(
-                f"ranks {first} and {rank} share a GPU, but NCCL needs one per rank. Use fewer ranks, replace --nodes "
-                "with --within-node async, or use --device cpu"
+                f"ranks {first} and {rank} share a GPU, but NCCL needs one per rank. Use fewer "
+                "ranks, replace --nodes with --within-node async, or use --device cpu"
             )
 
 

@@ -14,7 +14,12 @@ from rich.console import Console
 
 import lasgd.library.common.errors
 from lasgd.emulation import network_namespaces
-from lasgd.emulation.fault_injection import FaultInjector, clear_fault_logs, missed_faults_error, read_fault_records
+from lasgd.emulation.fault_injection import (
+    FaultInjector,
+    clear_fault_logs,
+    missed_faults_error,
+    read_fault_records,
+)
 from lasgd.emulation.network_namespaces import ShapedNetwork
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
@@ -43,7 +48,8 @@ from lasgd.recipe.display.live import ProgressDisplay, RunWatcher, print_summary
 from lasgd.recipe.settings import TrainSettings, resume_options
 
 TRAIN = ("-P", "-m", "lasgd.launcher.processes.rank_process", "lasgd.recipe.rank")
-"""The Python arguments that start a rank. -P keeps files in the working directory from shadowing packages."""
+"""The Python arguments that start a rank. -P keeps files in the working directory from shadowing
+packages."""
 
 
 def launch(
@@ -56,31 +62,51 @@ def launch(
     command: Sequence[str] = TRAIN,
     grace_s: float = 5.0,
 ) -> int:
-    """Runs one process per local rank until all have exited. Returns the exit code: 0, or 130 after Ctrl-C.
+    """Runs one process per local rank until all have exited.
 
-    `join` is the invitation to a multi-host run, or the options for hosting one. Writes settings.json and logs/ to the
-    run folder `out`, and run.json if no rank could. Raises a LasgdError for the first rank that failed.
+    Returns the exit code: 0, or 130 after Ctrl-C.
+
+    `join` is the invitation to a multi-host run, or the options for hosting one. Writes
+    settings.json and logs/ to the run folder `out`, and run.json if no rank could. Raises a
+    LasgdError for the first rank that failed.
     """
     shows_progress = settings.policy.display_rank is None
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     clear_fault_logs(out)
-    previous_version, notes = file_version(out / "run.json"), list[str]()
+    previous_version = file_version(out / "run.json")
+    notes = list[str]()
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join is not None, stack)
         resume_args = () if resume is None else ("--resume", str(resume))
         tracker_args = ("--trackers", *trackers) if trackers else ()
-        argv = (sys.executable, *command, str(out), *resume_args, "--link-emulation", emulation, *tracker_args)
+        argv = (
+            sys.executable,
+            *command,
+            str(out),
+            *resume_args,
+            "--link-emulation",
+            emulation,
+            *tracker_args,
+        )
         node_size = settings.elastic_node_size
         environment = torchrun_environment(settings.world_size) if node_size == 1 else {}
         if isinstance(join, LighthouseOptions):
-            lighthouse = stack.enter_context(Lighthouse(join, "lasgd train --join {}    # with the same settings"))
+            lighthouse = stack.enter_context(
+                Lighthouse(join, "lasgd train --join {}    # with the same settings")
+            )
         else:
             lighthouse = join or _host_store(settings, network, environment, stack)
         rank_command = functools.partial(_rank_command, settings, out, argv, environment, network)
         ranks = RankLauncher(
-            lighthouse, rank_command, settings.world_size, stack, settings.max_restarts, grace_s, node_size
+            lighthouse,
+            rank_command,
+            settings.world_size,
+            stack,
+            settings.max_restarts,
+            grace_s,
+            node_size,
         )
         ranks.on_lost = lambda _, message: notes.append(message)
         with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
@@ -91,10 +117,13 @@ def launch(
                 display = displays.enter_context(ProgressDisplay(str(out)))
                 supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)
             if settings.faults:
-                injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
+                injector = FaultInjector(
+                    settings.faults, out, supervisor, network, ranks.start_rank
+                )
                 supervisor.poll_callbacks.append(injector.poll)
             outcome = supervisor.wait_ended()
-        if outcome.cause and isinstance(lighthouse, Lighthouse):  # the full report follows when the others are done
+        # the full report follows when the others are done
+        if outcome.cause and isinstance(lighthouse, Lighthouse):
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
         result = _machine_result(ranks, outcome)
         run_failure = ranks.wait_run_ended(result) if join is not None else ""
@@ -102,10 +131,13 @@ def launch(
     for status in outcome.ended.values():
         _clean_up_after(status, out)
     faults = read_fault_records(settings.faults, out)
-    interrupted = outcome.interrupted or any(status.code == INTERRUPTED for status in outcome.ended.values())
+    interrupted = outcome.interrupted or any(
+        status.code == INTERRUPTED for status in outcome.ended.values()
+    )
     if outcome.cause is not None:
         error = _rank_error(outcome.cause, settings.world_size, faults)
-    elif result.state in ("left", "lost") and result.failure:  # the cause is not the failure of a local rank
+    elif result.state in ("left", "lost") and result.failure:
+        # the cause is not the failure of a local rank
         error = LasgdError(result.failure)
     else:
         error = None if interrupted else missed_faults_error(faults)
@@ -113,13 +145,24 @@ def launch(
         if file_version(out / "run.json") not in (None, previous_version):
             _amend_record(out / "run.json", error, faults, notes)
         elif error or faults or interrupted or shows_progress:
-            message = str(error or ("interrupted before a clean shutdown" if interrupted else DEPARTED_MESSAGE))
-            values, run_status = settings.model_dump(mode="json"), "failed" if error else "interrupted"
-            write_unfinished(out, values, settings.world_size, emulation, run_status, message, faults)
+            message = str(
+                error
+                or ("interrupted before a clean shutdown" if interrupted else DEPARTED_MESSAGE)
+            )
+            values = settings.model_dump(mode="json")
+            run_status = "failed" if error else "interrupted"
+            write_unfinished(
+                out, values, settings.world_size, emulation, run_status, message, faults
+            )
     except LasgdError as write_error:
-        print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)  # must not hide the run's own error
+        # must not hide the run's own error
+        print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)
     if error is not None:
-        raise error if outcome.cause is None else _add_hints(error, settings, out, outcome.cause.rank, resume)
+        raise (
+            error
+            if outcome.cause is None
+            else _add_hints(error, settings, out, outcome.cause.rank, resume)
+        )
     if run_failure:
         raise LasgdError(run_failure)
     if shows_progress:
@@ -128,7 +171,8 @@ def launch(
             print_line(DEPARTED_MESSAGE)
         else:
             print_summary(run, out=str(out))
-    if (status := ranks.script_failure) is not None:  # the other ranks have continued, and the record is theirs
+    # the other ranks have continued, and the record is theirs
+    if (status := ranks.script_failure) is not None:
         raise LasgdError(f"{describe_script_failure(status)}\nSee {log_path(out, status.rank)}")
     return INTERRUPTED if interrupted else 0
 
@@ -136,7 +180,8 @@ def launch(
 def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineResult:
     """Returns this machine's result without a leader, because every machine writes its own copy of the results."""
     result = ranks.wait_judged(outcome)
-    if outcome.cause is None and result.leader is not None:  # if the writing rank was lost, the next has taken over
+    # if the writing rank was lost, the next has taken over
+    if outcome.cause is None and result.leader is not None:
         return MachineResult("finished", 0)
     if result.state == "lost":
         return MachineResult("lost", 1, "the run has ended before this machine could return to it")
@@ -149,17 +194,26 @@ def log_path(out: Path, rank: int) -> Path:
 
 
 def _host_store(
-    settings: TrainSettings, network: ShapedNetwork | None, environment: dict[str, str], stack: contextlib.ExitStack
+    settings: TrainSettings,
+    network: ShapedNetwork | None,
+    environment: dict[str, str],
+    stack: contextlib.ExitStack,
 ) -> Invitation:
     """Hosts the store of a single-host run, which other hosts cannot reach, and adds it to the ranks' `environment`."""
-    secret, service = Secret.generate(), MembershipService(settings.replicas, is_new=True)
+    secret = Secret.generate()
+    service = MembershipService(settings.replicas, is_new=True)
     host = network.host_address if network else "127.0.0.1"
     server = stack.enter_context(StoreServer(host, 0, secret, [service, MachineRegistry(service)]))
     loopback = "lo0" if sys.platform == "darwin" else "lo"  # the host name may not resolve
-    environment |= {"LASGD_LIGHTHOUSE": settings.policy.lighthouse(server.address), "GLOO_SOCKET_IFNAME": loopback}
+    environment |= {
+        "LASGD_LIGHTHOUSE": settings.policy.lighthouse(server.address),
+        "GLOO_SOCKET_IFNAME": loopback,
+    }
     if settings.elastic_node_size == 1:  # otherwise each node has a store of its own
         environment["LASGD_STORE"] = server.address
-        environment |= {"MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"} if network else {}
+        environment |= (
+            {"MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"} if network else {}
+        )
     return Invitation(server.address, secret)
 
 
@@ -173,13 +227,18 @@ def _rank_command(
     local_rank: int,
 ) -> RankCommand:
     """Returns the command of a rank. Its `local_rank` selects its GPU and its emulated link."""
-    environment, log = environment | {"LOCAL_RANK": str(local_rank)}, log_path(out, rank)
+    environment = environment | {"LOCAL_RANK": str(local_rank)}
+    log = log_path(out, rank)
     environment |= {"RANK": str(rank)} if settings.elastic_node_size == 1 else {}
     if network is not None:
-        link = local_rank * settings.replicas // settings.world_size  # a node's ranks share one link
-        argv, environment = (*network.command_prefix(link), *argv), environment | network.environment(link)
+        # a node's ranks share one link
+        link = local_rank * settings.replicas // settings.world_size
+        argv = (*network.command_prefix(link), *argv)
+        environment = environment | network.environment(link)
     has_terminal = rank == settings.policy.display_rank
-    return RankCommand(argv, environment, log.with_suffix(".error.json"), None if has_terminal else log)
+    return RankCommand(
+        argv, environment, log.with_suffix(".error.json"), None if has_terminal else log
+    )
 
 
 def _open_network(
@@ -188,7 +247,9 @@ def _open_network(
     """Returns the network namespaces that emulate the `--condition`, if it needs any, and the kind of emulation."""
     condition = settings.condition
     if is_multi_host and condition.bandwidth_bytes_per_s is not None:
-        raise ConfigurationError("--join: links to other hosts cannot be emulated. Leave link= out of --condition")
+        raise ConfigurationError(
+            "--join: links to other hosts cannot be emulated. Leave link= out of --condition"
+        )
     links = condition.links(settings.replicas, settings.faults.joining_ranks)
     if len(links) <= 1:
         return None, "none"
@@ -197,8 +258,13 @@ def _open_network(
         message = f"links can be emulated only with network namespaces: {reason}"
         settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
         if settings.nodes is not None or condition.needs_namespaces:
-            raise ConfigurationError(f"{'--nodes' if settings.nodes else f'--condition {condition}'}: {message}")
-        print(f"lasgd: the link is emulated in user space, not with network namespaces: {reason}", file=sys.stderr)
+            raise ConfigurationError(
+                f"{'--nodes' if settings.nodes else f'--condition {condition}'}: {message}"
+            )
+        print(
+            f"lasgd: the link is emulated in user space, not with network namespaces: {reason}",
+            file=sys.stderr,
+        )
         return None, "user space"
     return stack.enter_context(network_namespaces.ShapedNetwork(len(links), links)), "namespaces"
 
@@ -206,7 +272,10 @@ def _open_network(
 def _clean_up_after(status: RankExit, out: Path) -> None:
     """Appends a failed rank's traceback to its log, and restores the cursor that a killed rank 0 may have hidden."""
     if status.error is not None:
-        with contextlib.suppress(OSError), open(log_path(out, status.rank), "a", encoding="utf-8") as log:
+        with (
+            contextlib.suppress(OSError),
+            open(log_path(out, status.rank), "a", encoding="utf-8") as log,
+        ):
             log.write(status.error.traceback)
     if status.rank == 0 and status.code < 0 and (console := Console()).is_terminal:
         console.show_cursor()
@@ -214,37 +283,57 @@ def _clean_up_after(status: RankExit, out: Path) -> None:
 
 
 def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
-    """Returns the exception to raise for a failed rank process. A LasgdError that the rank raised keeps its type."""
+    """Returns the exception to raise for a failed rank process.
+
+    A LasgdError that the rank raised keeps its type.
+    """
     rank = f"rank {status.rank} of {world_size}"
     if status.error is not None:
-        error_type, message = getattr(lasgd.library.common.errors, status.error.kind, None), status.error.text.strip()
+        error_type = getattr(lasgd.library.common.errors, status.error.kind, None)
+        message = status.error.text.strip()
         if isinstance(error_type, type) and issubclass(error_type, LasgdError):
             return error_type(message if message.startswith("rank ") else f"{rank}: {message}")
-        summary = f"{status.error.kind}: {message.splitlines()[0]}" if message else status.error.kind
+        summary = (
+            f"{status.error.kind}: {message.splitlines()[0]}" if message else status.error.kind
+        )
         return LasgdError(f"{rank} failed with an unexpected error: {summary}")
-    description, hint = status.description, ""
+    description = status.description
+    hint = ""
     if status.code >= 0:
         description += " without reporting an error"
     elif status.code == -signal.SIGKILL:
-        if injected := [record.fault for record in faults if record.fault.startswith(f"kill={status.rank}@")]:
+        if injected := [
+            record.fault for record in faults if record.fault.startswith(f"kill={status.rank}@")
+        ]:
             description = f"was killed, as --faults asked ({injected[0]})"
         else:
-            hint = " The usual cause is running out of memory; reduce --ranks, --workers or --batch-size."
+            hint = (
+                " The usual cause is running out of memory; reduce --ranks, --workers or "
+                "--batch-size."
+            )
     return LasgdError(f"{rank} {description}; the other ranks were ended.{hint}")
 
 
-def _add_hints(error: LasgdError, settings: TrainSettings, out: Path, rank: int, resume: Path | None) -> LasgdError:
+def _add_hints(
+    error: LasgdError, settings: TrainSettings, out: Path, rank: int, resume: Path | None
+) -> LasgdError:
     """Returns a copy of `error` that also names the failed rank's log and the command that resumes the run."""
-    lines, log = [str(error)], log_path(out, rank)
+    lines = [str(error)]
+    log = log_path(out, rank)
     if log.exists() and log.stat().st_size:
         lines.append(f"See {log}")
     is_checkpoint_unusable = resume is not None and type(error) is ConfigurationError
     if has_checkpoint(out) and not is_checkpoint_unusable:
-        lines.append(f"The newest checkpoint is kept; resume with: lasgd train {resume_options(settings, out)}")
+        lines.append(
+            "The newest checkpoint is kept; resume with: lasgd train "
+            f"{resume_options(settings, out)}"
+        )
     return type(error)("\n".join(lines))
 
 
-def _amend_record(path: Path, error: LasgdError | None, faults: Sequence[FaultRecord], notes: Sequence[str]) -> None:
+def _amend_record(
+    path: Path, error: LasgdError | None, faults: Sequence[FaultRecord], notes: Sequence[str]
+) -> None:
     """Adds what only the launcher knows to the run.json that a rank wrote: the root cause, faults and restarts."""
     if error or faults or notes:
         record = read_json(path) | ({"status": "failed", "error": str(error)} if error else {})

@@ -11,17 +11,23 @@ from torch.nn import functional
 from lasgd.recipe.settings import TrainSettings
 
 
-def compute_gradients(model: nn.Module, images: Tensor, labels: Tensor, settings: TrainSettings) -> Tensor:
+def compute_gradients(
+    model: nn.Module, images: Tensor, labels: Tensor, settings: TrainSettings
+) -> Tensor:
     """Runs the forward and backward passes, and returns the detached mean cross-entropy loss."""
     if settings.channels_last:
         images = images.contiguous(memory_format=torch.channels_last)
     with torch.autocast(images.device.type, torch.bfloat16, enabled=settings.precision == "bf16"):
-        loss = functional.cross_entropy(model(images), labels, label_smoothing=settings.label_smoothing)
+        loss = functional.cross_entropy(
+            model(images), labels, label_smoothing=settings.label_smoothing
+        )
     loss.backward()
     return loss.detach()
 
 
-def step_optimizer(optimizer: torch.optim.Optimizer, settings: TrainSettings, progress: float) -> None:
+def step_optimizer(
+    optimizer: torch.optim.Optimizer, settings: TrainSettings, progress: float
+) -> None:
     """Sets the learning rate for the run's `progress` (0 to 1), steps the optimizer and clears the gradients."""
     lr = settings.lr * lr_factor(progress, settings.warmup)
     for group in optimizer.param_groups:
@@ -33,7 +39,8 @@ def step_optimizer(optimizer: torch.optim.Optimizer, settings: TrainSettings, pr
 def lr_factor(progress: float, warmup: float) -> float:
     """Returns the fraction of the peak learning rate at `progress` (0 to 1): linear warm-up, then cosine decay to zero.
 
-    The warm-up starts at 1 % of the peak, because `progress` stays at 0 until the first averaging round completes.
+    The warm-up starts at 1 % of the peak, because `progress` stays at 0 until the first averaging
+    round completes.
     Source: Loshchilov & Hutter (2017), "SGDR", without restarts.
     """
     if progress < warmup:

@@ -36,9 +36,16 @@ class TrainingLoop:
         at_boundary: Sequence[Callable[[], None]] = (),
     ):
         """Prepares the training loop. The callbacks in `at_boundary` run after every local step."""
-        self._settings, self._model, self._optimizer, self._batches = settings, model, optimizer, batches
-        self._averaging, self._padding, self._checkpointer, self._notes = averaging, padding, checkpointer, notes
-        self._at_boundary, self._moving_average = at_boundary, moving_average
+        self._settings = settings
+        self._model = model
+        self._optimizer = optimizer
+        self._batches = batches
+        self._averaging = averaging
+        self._padding = padding
+        self._checkpointer = checkpointer
+        self._notes = notes
+        self._at_boundary = at_boundary
+        self._moving_average = moving_average
         self._forward: Any = torch.compile(averaging.model) if settings.compile else averaging.model
         self._device = next(model.parameters()).device
         averaging.on_bucket(self._wait_bucket)
@@ -71,4 +78,5 @@ class TrainingLoop:
 
     def _wait_device(self) -> None:
         if self._device.type == "cuda" and not self._padding.is_idle:
-            torch.cuda.current_stream(self._device).synchronize()  # step padding measures time on the host
+            # step padding measures time on the host
+            torch.cuda.current_stream(self._device).synchronize()

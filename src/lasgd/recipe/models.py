@@ -1,6 +1,7 @@
 """The built-in image classifiers (four ResNets and a small CNN), and loading of a user's model by import path.
 
-Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, num_classes). None is pretrained.
+Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, num_classes). None is
+pretrained.
 """
 
 from __future__ import annotations
@@ -25,10 +26,16 @@ from lasgd.recipe.settings import is_import_path, is_library_model
 
 NORM_GROUPS = 8
 EPSILON = 1e-4  # added to a filter's squared norm to avoid division by zero
-_LIBRARY_NAMES = "timm:NAME, torchvision:NAME, a ./FOLDER, or a Hugging Face repository such as microsoft/resnet-50"
+_LIBRARY_NAMES = (
+    "timm:NAME, torchvision:NAME, a ./FOLDER, or a Hugging Face repository such as "
+    "microsoft/resnet-50"
+)
 
 Norm = Callable[[int], nn.Module]  # channels -> normalization layer
-NORMS: dict[str, Norm] = {"group": lambda channels: nn.GroupNorm(NORM_GROUPS, channels), "batch": nn.BatchNorm2d}
+NORMS: dict[str, Norm] = {
+    "group": lambda channels: nn.GroupNorm(NORM_GROUPS, channels),
+    "batch": nn.BatchNorm2d,
+}
 
 
 def build_model(
@@ -36,23 +43,28 @@ def build_model(
 ) -> nn.Module:
     """Returns a new model, initialized from torch's global random number generator unless it is `pretrained`.
 
-    `name` is a key of `BUILT_IN`, a model of model_libraries.py, or an import path `package.module:callable`, which
-    receives only `num_classes`. Raises ConfigurationError if the model is unknown or cannot be constructed.
+    `name` is a key of `BUILT_IN`, a model of model_libraries.py, or an import path
+    `package.module:callable`, which receives only `num_classes`. Raises ConfigurationError if the
+    model is unknown or cannot be constructed.
     """
     if norm not in NORMS:
         raise unknown_name_error("norm", norm, NORMS)
     if is_library_model(name):
         return build_library_model(name, num_classes, pretrained)
     if pretrained and (name in BUILT_IN or is_import_path(name)):
-        raise ConfigurationError(f"--pretrained: there are no weights for the model {name!r}. Choose {_LIBRARY_NAMES}.")
+        raise ConfigurationError(
+            f"--pretrained: there are no weights for the model {name!r}. Choose {_LIBRARY_NAMES}."
+        )
     if is_import_path(name):
         return _build_imported_model(name, num_classes)
     if name not in BUILT_IN and os.path.isdir(name):
-        raise ConfigurationError(f"model {name!r} is not known. To load the folder of that name, write ./{name}.")
+        raise ConfigurationError(
+            f"model {name!r} is not known. To load the folder of that name, write ./{name}."
+        )
     if name not in BUILT_IN:
         raise ConfigurationError(
-            f"{unknown_name_error('model', name, BUILT_IN)} Any other model: {_LIBRARY_NAMES}, or an import path "
-            "package.module:callable."
+            f"{unknown_name_error('model', name, BUILT_IN)} Any other model: {_LIBRARY_NAMES}, or "
+            "an import path package.module:callable."
         )
     return BUILT_IN[name](num_classes, channels, NORMS[norm])
 
@@ -66,19 +78,30 @@ def check_model(model: nn.Module, *, channels: int, image_size: int, num_classes
         with torch.no_grad():
             logits = model.eval()(torch.zeros(shape))
     except Exception as error:  # user code can raise anything
-        hint = " The images are grayscale: convert them to RGB if the model expects color." if channels == 1 else ""
+        hint = (
+            " The images are grayscale: convert them to RGB if the model expects color."
+            if channels == 1
+            else ""
+        )
         raise ConfigurationError(
             f"the model cannot process the images: {format_error(error)}. {expected}{hint}"
         ) from error
     finally:
         model.train(was_training)
     if not isinstance(logits, Tensor) or logits.shape != (2, num_classes):
-        got = f"a tensor of shape {tuple(logits.shape)}" if isinstance(logits, Tensor) else type(logits).__name__
+        got = (
+            f"a tensor of shape {tuple(logits.shape)}"
+            if isinstance(logits, Tensor)
+            else type(logits).__name__
+        )
         raise ConfigurationError(f"the model returns {got}. {expected}")
 
 
 def check_single_images(model: nn.Module, *, channels: int, image_size: int) -> None:
-    """Raises ConfigurationError if BatchNorm prevents training with a batch size of 1. Has no side effects."""
+    """Raises ConfigurationError if BatchNorm prevents training with a batch size of 1.
+
+    Has no side effects.
+    """
     if not any(isinstance(module, _BatchNorm) for module in model.modules()):
         return
     try:
@@ -88,52 +111,77 @@ def check_single_images(model: nn.Module, *, channels: int, image_size: int) -> 
         if "more than 1 value per channel" not in str(error):
             return
         raise ConfigurationError(
-            f"--batch-size: the model cannot train on one image at a time: {format_error(error)}. Use a batch size "
-            "of at least 2, or a model without BatchNorm (--norm group for the built-in models)"
+            f"--batch-size: the model cannot train on one image at a time: {format_error(error)}. "
+            "Use a batch size of at least 2, or a model without BatchNorm (--norm group for the "
+            "built-in models)"
         ) from error
 
 
 class CNN4(nn.Sequential):
-    """A CNN with four 3x3 convolutions for quick benchmarks. It has 391,466 parameters for RGB and 10 classes."""
+    """A CNN with four 3x3 convolutions for quick benchmarks.
+
+    It has 391,466 parameters for RGB and 10 classes.
+    """
 
     def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
-        widths, strides = (channels, 32, 64, 128, 256), (2, 2, 2, 1)
+        widths = (channels, 32, 64, 128, 256)
+        strides = (2, 2, 2, 1)
         layers: list[nn.Module] = []
         for in_channels, width, stride in zip(widths, widths[1:], strides, strict=False):
             layers += [_conv3x3(in_channels, width, stride), norm(width), nn.ReLU(inplace=True)]
-        super().__init__(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[-1], num_classes))
+        super().__init__(
+            *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[-1], num_classes)
+        )
         _init_weights(self)
 
 
 class ResNet8(nn.Sequential):
-    """A shallow ResNet that learns small images in a few epochs. It has 464,842 parameters for RGB and 10 classes."""
+    """A shallow ResNet that learns small images in a few epochs.
+
+    It has 464,842 parameters for RGB and 10 classes.
+    """
 
     def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
         conv = WeightStandardizedConv2d if isinstance(norm(32), nn.GroupNorm) else nn.Conv2d
-        layers = [conv(channels, 32, 4, stride=2, padding=1, bias=False), norm(32), nn.ReLU(inplace=True)]
+        layers = [
+            conv(channels, 32, 4, stride=2, padding=1, bias=False),
+            norm(32),
+            nn.ReLU(inplace=True),
+        ]
         for width in (64, 128):
-            layers += [_conv3x3(width // 2, width, conv=conv), nn.MaxPool2d(2), norm(width), nn.ReLU(inplace=True)]
+            layers += [
+                _conv3x3(width // 2, width, conv=conv),
+                nn.MaxPool2d(2),
+                norm(width),
+                nn.ReLU(inplace=True),
+            ]
             layers += [_BasicBlock(width, width, stride=1, norm=norm, conv=conv)]
-        super().__init__(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, num_classes))
+        super().__init__(
+            *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(128, num_classes)
+        )
         _init_weights(self)
 
 
 class ResNet(nn.Module):
     """The CIFAR ResNet with 6n+2 layers; about 0.27 million parameters for n = 3, and 0.85 million for n = 9.
 
-    Source: K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition" (2016), section 4.2, with
-    parameter-free shortcuts (option A). Unlike in the paper, most residual branches are zero-initialized, and GroupNorm
-    is combined with weight standardization.
+    Source: K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition" (2016),
+    section 4.2, with parameter-free shortcuts (option A). Unlike in the paper, most residual
+    branches are zero-initialized, and GroupNorm is combined with weight standardization.
     """
 
     def __init__(self, n: int, num_classes: int, channels: int, norm: Norm) -> None:
         super().__init__()
         conv = WeightStandardizedConv2d if isinstance(norm(16), nn.GroupNorm) else nn.Conv2d
-        self.stem = nn.Sequential(_conv3x3(channels, width=16, stride=1, conv=conv), norm(16), nn.ReLU(inplace=True))
+        self.stem = nn.Sequential(
+            _conv3x3(channels, width=16, stride=1, conv=conv), norm(16), nn.ReLU(inplace=True)
+        )
         blocks = [_BasicBlock(16, width=16, stride=1, norm=norm, conv=conv) for _ in range(n)]
         for in_channels, width in ((16, 32), (32, 64)):
             blocks += [_BasicBlock(in_channels, width, stride=2, norm=norm, conv=conv)]
-            blocks += [_BasicBlock(width, width, stride=1, norm=norm, conv=conv) for _ in range(n - 1)]
+            blocks += [
+                _BasicBlock(width, width, stride=1, norm=norm, conv=conv) for _ in range(n - 1)
+            ]
         self.blocks = nn.Sequential(*blocks)
         self.head = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, num_classes))
         _init_weights(self)
@@ -146,12 +194,15 @@ class ResNet(nn.Module):
 class _BasicBlock(nn.Module):
     """A residual block with two 3x3 convolutions and a parameter-free shortcut.
 
-    The scale of the last normalization starts at 0, which avoids an early plateau at large learning rates (P. Goyal et
-    al., "Accurate, Large Minibatch SGD", 2017, section 5.1). Blocks that add channels are exempt: for the new channels
-    both branches would be 0, where the ReLU has no gradient.
+    The scale of the last normalization starts at 0, which avoids an early plateau at large learning
+    rates (P. Goyal et al., "Accurate, Large Minibatch SGD", 2017, section 5.1). Blocks that add
+    channels are exempt: for the new channels both branches would be 0, where the ReLU has no
+    gradient.
     """
 
-    def __init__(self, in_channels: int, width: int, stride: int, norm: Norm, conv: type[nn.Conv2d]) -> None:
+    def __init__(
+        self, in_channels: int, width: int, stride: int, norm: Norm, conv: type[nn.Conv2d]
+    ) -> None:
         super().__init__()
         self.stride = stride
         self.new_channels = width - in_channels
@@ -168,15 +219,17 @@ class _BasicBlock(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         shortcut = x
         if self.new_channels:  # option A: every second pixel, and zeros for the new channels
-            shortcut = functional.pad(x[:, :, :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.new_channels))
+            shortcut = functional.pad(
+                x[:, :, :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.new_channels)
+            )
         return functional.relu(self.change(x) + shortcut)
 
 
 class ResNet50(nn.Module):
     """The ImageNet ResNet-50, with 25,557,032 parameters for 1000 classes.
 
-    Source: K. He et al. (2016), section 4.1, with the stride in the 3x3 convolution (v1.5). Residual branches are
-    zero-initialized, and GroupNorm is combined with weight standardization.
+    Source: K. He et al. (2016), section 4.1, with the stride in the 3x3 convolution (v1.5).
+    Residual branches are zero-initialized, and GroupNorm is combined with weight standardization.
     """
 
     def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
@@ -192,10 +245,16 @@ class ResNet50(nn.Module):
         in_channels = 64
         for width, count, stride in ((64, 3, 1), (128, 4, 2), (256, 6, 2), (512, 3, 2)):
             for number in range(count):
-                blocks.append(_Bottleneck(in_channels, width, stride if number == 0 else 1, norm=norm, conv=conv))
+                blocks.append(
+                    _Bottleneck(
+                        in_channels, width, stride if number == 0 else 1, norm=norm, conv=conv
+                    )
+                )
                 in_channels = 4 * width
         self.blocks = nn.Sequential(*blocks)
-        self.head = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_classes))
+        self.head = nn.Sequential(
+            nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_classes)
+        )
         _init_weights(self)
 
     def forward(self, images: Tensor) -> Tensor:
@@ -206,7 +265,9 @@ class ResNet50(nn.Module):
 class _Bottleneck(nn.Module):
     """A ResNet bottleneck block: 1x1, 3x3 and 1x1 convolutions, plus a shortcut."""
 
-    def __init__(self, in_channels: int, width: int, stride: int, norm: Norm, conv: type[nn.Conv2d]) -> None:
+    def __init__(
+        self, in_channels: int, width: int, stride: int, norm: Norm, conv: type[nn.Conv2d]
+    ) -> None:
         super().__init__()
         self.change = nn.Sequential(
             conv(in_channels, width, 1, bias=False),
@@ -221,7 +282,9 @@ class _Bottleneck(nn.Module):
         nn.init.zeros_(self.change[-1].get_parameter("weight"))
         self.shortcut: nn.Module = nn.Identity()
         if in_channels != 4 * width:
-            self.shortcut = nn.Sequential(conv(in_channels, 4 * width, 1, stride=stride, bias=False), norm(4 * width))
+            self.shortcut = nn.Sequential(
+                conv(in_channels, 4 * width, 1, stride=stride, bias=False), norm(4 * width)
+            )
 
     def forward(self, x: Tensor) -> Tensor:
         return functional.relu(self.change(x) + self.shortcut(x))
@@ -230,8 +293,9 @@ class _Bottleneck(nn.Module):
 class WeightStandardizedConv2d(nn.Conv2d):
     """A convolution that normalizes each filter to zero mean and unit norm in the forward pass.
 
-    With it, networks with GroupNorm learn from small batches about as quickly as with BatchNorm. Source: S. Qiao et
-    al., "Micro-Batch Training with Batch-Channel Normalization and Weight Standardization" (2019), arXiv 1903.10520.
+    With it, networks with GroupNorm learn from small batches about as quickly as with BatchNorm.
+    Source: S. Qiao et al., "Micro-Batch Training with Batch-Channel Normalization and Weight
+    Standardization" (2019), arXiv 1903.10520.
     """
 
     def forward(self, input: Tensor) -> Tensor:
@@ -241,7 +305,9 @@ class WeightStandardizedConv2d(nn.Conv2d):
         return self._conv_forward(input, (self.weight - mean) / length, self.bias)
 
 
-def _conv3x3(in_channels: int, width: int, stride: int = 1, conv: type[nn.Conv2d] = nn.Conv2d) -> nn.Conv2d:
+def _conv3x3(
+    in_channels: int, width: int, stride: int = 1, conv: type[nn.Conv2d] = nn.Conv2d
+) -> nn.Conv2d:
     return conv(in_channels, width, 3, stride=stride, padding=1, bias=False)
 
 
@@ -272,14 +338,17 @@ def _build_imported_model(name: str, num_classes: int) -> nn.Module:
     if not module_name or not attribute:
         raise ConfigurationError(f"model {name!r}: expected package.module:callable")
     if os.getcwd() not in sys.path:
-        sys.path.append(os.getcwd())  # last, so that a stray file such as numpy.py cannot shadow an installed package
+        # last, so that a stray file such as numpy.py cannot shadow an installed package
+        sys.path.append(os.getcwd())
     module = _import_module(name, module_name)
     if (factory := getattr(module, attribute, None)) is None:
         nearest = difflib.get_close_matches(attribute, dir(module), n=1, cutoff=0.5)
         hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
         raise ConfigurationError(f"model {name!r}: {module_name} has no {attribute!r}.{hint}")
     if not callable(factory):
-        raise ConfigurationError(f"model {name!r}: {attribute} is a {type(factory).__name__}, not callable")
+        raise ConfigurationError(
+            f"model {name!r}: {attribute} is a {type(factory).__name__}, not callable"
+        )
     _check_takes_num_classes(name, factory)
     try:
         model = factory(num_classes=num_classes)
@@ -288,7 +357,9 @@ def _build_imported_model(name: str, num_classes: int) -> nn.Module:
             f"model {name!r}: calling it with num_classes= failed: {format_error(error)}"
         ) from error
     if not isinstance(model, nn.Module):
-        raise ConfigurationError(f"model {name!r}: returns a {type(model).__name__}, expected a torch.nn.Module")
+        raise ConfigurationError(
+            f"model {name!r}: returns a {type(model).__name__}, expected a torch.nn.Module"
+        )
     return model
 
 
@@ -305,10 +376,13 @@ def _import_module(name: str, module_name: str) -> ModuleType:
     except Exception as error:  # user code can raise anything
         if "torchvision::" in str(error):
             raise ConfigurationError(
-                f"model {name!r}: the installed torchvision does not match torch {torch.__version__} "
-                f"({format_error(error)}). Install the torchvision build that matches this torch version."
+                f"model {name!r}: the installed torchvision does not match torch "
+                f"{torch.__version__} ({format_error(error)}). Install the torchvision build that "
+                "matches this torch version."
             ) from error
-        raise ConfigurationError(f"model {name!r}: importing {module_name} failed: {format_error(error)}") from error
+        raise ConfigurationError(
+            f"model {name!r}: importing {module_name} failed: {format_error(error)}"
+        ) from error
 
 
 def _check_takes_num_classes(name: str, factory: Callable[..., object]) -> None:
@@ -320,5 +394,6 @@ def _check_takes_num_classes(name: str, factory: Callable[..., object]) -> None:
         signature.bind(num_classes=10)
     except TypeError as error:
         raise ConfigurationError(
-            f"model {name!r}: is called with num_classes= and nothing else, but its signature is {signature} ({error})"
+            f"model {name!r}: is called with num_classes= and nothing else, but its signature is "
+            f"{signature} ({error})"
         ) from error

@@ -12,22 +12,30 @@ from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 
 class MovingAverage:
-    """An exponential moving average of a model's parameters and buffers. Only the training thread may use it.
+    """An exponential moving average of a model's parameters and buffers.
 
-    Every rank keeps one, because any rank may end up writing the results. After n steps the effective decay is
-    min(decay, (1 + n) / (10 + n)), so that the random initialization fades quickly, as in TensorFlow's
-    ExponentialMovingAverage.
+    Only the training thread may use it.
+
+    Every rank keeps one, because any rank may end up writing the results. After n steps the
+    effective decay is min(decay, (1 + n) / (10 + n)), so that the random initialization fades
+    quickly, as in TensorFlow's ExponentialMovingAverage.
     """
 
     def __init__(self, model: nn.Module, decay: float):
-        self._source, self._decay, self._steps = model, decay, 0
+        self._source = model
+        self._decay = decay
+        self._steps = 0
         self.model = copy.deepcopy(model)
         """A copy of the model that holds the averaged weights."""
 
     @torch.no_grad()
     def update(self) -> None:
-        """Blends the model's current weights into the moving average. Call it after every optimizer step."""
-        averages, values = [], []
+        """Blends the model's current weights into the moving average.
+
+        Call it after every optimizer step.
+        """
+        averages = []
+        values = []
         for average, value in zip(_tensors(self.model), _tensors(self._source), strict=True):
             if self._steps and average.is_floating_point():
                 averages.append(average)

@@ -23,12 +23,14 @@ IMAGENET: dict[str, Any] = {
     "precision": "bf16",
     "channels_last": True,
 }
-"""ResNet-50 on ImageNet. Sources: P. Goyal et al. (2017), arXiv 1706.02677, for epochs, warm-up, weight decay and the
-learning rate; T. He et al. (2018), arXiv 1812.01187, for the cosine, label smoothing and biases without decay."""
+"""ResNet-50 on ImageNet. Sources: P. Goyal et al. (2017), arXiv 1706.02677, for epochs, warm-up,
+weight decay and the learning rate; T. He et al. (2018), arXiv 1812.01187, for the cosine, label
+smoothing and biases without decay."""
 
 BASE_LR = 0.1
-"""The learning rate for a global batch of up to 256 samples; it scales linearly above that (Goyal et al.). It is not
-scaled down for smaller batches, which made short runs less accurate (docs/results/recipe.md)."""
+"""The learning rate for a global batch of up to 256 samples; it scales linearly above that (Goyal
+et al.). It is not scaled down for smaller batches, which made short runs less accurate
+(docs/results/recipe.md)."""
 
 PRESETS = {"imagenet": IMAGENET}
 
@@ -42,8 +44,9 @@ def resolve_preset(
 ) -> dict[str, Any]:
     """Returns the settings of a preset, with the learning rate and DataLoader workers scaled to the world size.
 
-    The number of ranks comes from torchrun's `environment` or the user's `overrides`. It is unknown if the command
-    `joins` an elastic run. Raises ConfigurationError for an unknown preset or a missing option.
+    The number of ranks comes from torchrun's `environment` or the user's `overrides`. It is unknown
+    if the command `joins` an elastic run. Raises ConfigurationError for an unknown preset or a
+    missing option.
     """
     if name not in PRESETS:
         raise unknown_name_error("preset", name, PRESETS)
@@ -51,11 +54,16 @@ def resolve_preset(
         raise ConfigurationError(f"--preset {name}: specify the dataset with --data DIR")
     if joins and "lr" not in overrides:
         raise ConfigurationError(
-            f"--preset {name}: the learning rate depends on the number of ranks, which is unknown with --join. Give "
-            "the same --lr on all machines"
+            f"--preset {name}: the learning rate depends on the number of ranks, which is unknown "
+            "with --join. Give the same --lr on all machines"
         )
     values = PRESETS[name]
     ranks = int(environment.get("WORLD_SIZE") or overrides.get("ranks") or DEFAULT_RANKS)
     global_batch_size = ranks * overrides.get("batch_size", values["batch_size"])
-    workers = usable_cores() // (ranks_sharing_cores(environment) if "WORLD_SIZE" in environment else ranks)
-    return values | {"lr": BASE_LR * max(1.0, global_batch_size / 256), "workers": max(1, min(MAX_WORKERS, workers))}
+    workers = usable_cores() // (
+        ranks_sharing_cores(environment) if "WORLD_SIZE" in environment else ranks
+    )
+    return values | {
+        "lr": BASE_LR * max(1.0, global_batch_size / 256),
+        "workers": max(1, min(MAX_WORKERS, workers)),
+    }

@@ -19,30 +19,38 @@ class ResumePoint:
     """How far the run had progressed when this rank started training."""
 
     wall_s: float = 0.0
-    samples: int | None = None  # of all ranks together; None unless the rank resumed from a checkpoint
+    # of all ranks together; None unless the rank resumed from a checkpoint
+    samples: int | None = None
 
 
 def describe_extension(stored: TrainSettings, settings: TrainSettings, is_finished: bool) -> str:
     """Returns the line that tells the user how a resumed run with the `stored` settings trains for its new budget."""
     (unit, old), (_, new) = stored.budget, settings.budget
     text = (
-        f"extending the run from {old:,.12g} to {new:,.12g} {unit}. The learning rate follows the schedule of the "
-        "longer run"
+        f"extending the run from {old:,.12g} to {new:,.12g} {unit}. The learning rate follows the "
+        "schedule of the longer run"
     )
     if not is_finished:
         return text
-    return f"{text}: it continues at {settings.lr * lr_factor(old / new, settings.warmup):.2g} and decays to zero"
+    return (
+        f"{text}: it continues at {settings.lr * lr_factor(old / new, settings.warmup):.2g} and "
+        "decays to zero"
+    )
 
 
 class RecipeCheckpointState:
     """The state that `lasgd train` checkpoints in addition to the model, the optimizer and the averaging."""
 
     def __init__(self, settings: TrainSettings, averaging: Averaging):
-        self._settings, self._averaging = settings, averaging
+        self._settings = settings
+        self._averaging = averaging
         self._previous_wall_s = averaging.run_state.elapsed_s  # above 0 on a joining rank
 
     def wait_restore(self, checkpointer: Checkpointer, run_folder: Path | None) -> ResumePoint:
-        """Resumes from the checkpoints of `run_folder`, if one is given. Collective. Raises ConfigurationError."""
+        """Resumes from the checkpoints of `run_folder`, if one is given.
+
+        Collective. Raises ConfigurationError.
+        """
         if run_folder is None or self._averaging.has_joined:
             return ResumePoint(self._previous_wall_s)
         try:
@@ -51,8 +59,8 @@ class RecipeCheckpointState:
             if "size mismatch" not in str(error):
                 raise
             raise ConfigurationError(
-                f"{error}. The images in {self._settings.data} have other classes or channels than those of the "
-                "resumed run; pass its dataset with --data"
+                f"{error}. The images in {self._settings.data} have other classes or channels than "
+                "those of the resumed run; pass its dataset with --data"
             ) from error
         return ResumePoint(self._previous_wall_s, self._averaging.run_state.samples)
 
@@ -63,9 +71,13 @@ class RecipeCheckpointState:
         return {"settings": self._settings.model_dump(mode="json"), "wall_s": wall_s}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores the elapsed time. Raises ConfigurationError if a setting other than the budget has changed."""
+        """Restores the elapsed time.
+
+        Raises ConfigurationError if a setting other than the budget has changed.
+        """
         current = self._settings.model_dump(mode="json")
-        saved = TrainSettings().model_dump(mode="json") | state["settings"]  # it may predate a setting
+        # it may predate a setting
+        saved = TrainSettings().model_dump(mode="json") | state["settings"]
         for name in sorted((saved.keys() | current.keys()) - MAY_DIFFER - set(BUDGETS)):
             if saved.get(name) != current.get(name):
                 raise ConfigurationError(

@@ -8,7 +8,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, PlainValidator, field_validator, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    PlainValidator,
+    field_validator,
+    model_validator,
+)
 
 from lasgd.emulation.cluster.faults import FaultPlan, parse_faults
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
@@ -17,19 +25,23 @@ from lasgd.library.core.outer_momentum import default_outer_settings, local_hype
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
-"""A timeout in seconds, from one millisecond to 30 days. Much larger values overflow system timers."""
+"""A timeout in seconds, from one millisecond to 30 days. Much larger values overflow system timers.
+"""
 
 DEFAULT_RANKS = 4
 PRETRAINED_LR = 0.01
-DIGITS_EPOCHS, DEFAULT_EPOCHS = 60.0, 10.0  # the default budget
+# the default budget
+DIGITS_EPOCHS = 60.0
+DEFAULT_EPOCHS = 10.0
 
 BUDGETS = ("samples", "epochs", "seconds")
-"""The settings of which at most one gives the length of a run. It may grow when the run is resumed."""
+"""The settings of which at most one gives the length of a run. It may grow when the run is resumed.
+"""
 
 _ALGORITHM = (
-    "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, lasgd, local_sgd, osgp, "
-    "overlap_local_sgd, parameter_server, plain_lasgd, post_local_sgd, sgp, sparseloco or sync_sgd "
-    "(docs/reference/baselines.md)."
+    "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, "
+    "lasgd, local_sgd, osgp, overlap_local_sgd, parameter_server, plain_lasgd, post_local_sgd, "
+    "sgp, sparseloco or sync_sgd (docs/reference/baselines.md)."
 )
 
 
@@ -45,42 +57,57 @@ def _spec_validator(spec_type: type, parse: Callable[[str], object]) -> PlainVal
 
 
 # Files and the command line hold these two as strings.
-ConditionField = Annotated[ClusterSpec, _spec_validator(ClusterSpec, parse_condition), PlainSerializer(str)]
-FaultPlanField = Annotated[FaultPlan, _spec_validator(FaultPlan, parse_faults), PlainSerializer(str)]
+ConditionField = Annotated[
+    ClusterSpec, _spec_validator(ClusterSpec, parse_condition), PlainSerializer(str)
+]
+FaultPlanField = Annotated[
+    FaultPlan, _spec_validator(FaultPlan, parse_faults), PlainSerializer(str)
+]
 
 
 class TrainSettings(BaseModel):
-    """All settings of a `lasgd train` run. The one-line docstring of each field is its text in `--help`."""
+    """All settings of a `lasgd train` run.
+
+    The one-line docstring of each field is its text in `--help`.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     data: str = "digits"
-    """Dataset: `digits` (built in), a folder or tar archive with train/<class>/* and val/<class>/*, or WebDataset.
-    Without val, or with only <class>/*, a fifth of each class is held out for validation."""
+    """Dataset: `digits` (built in), a folder or tar archive with train/<class>/* and val/<class>/*,
+    or WebDataset. Without val, or with only <class>/*, a fifth of each class is held out for
+    validation."""
     image_size: Annotated[int, Field(ge=4)] | None = None
-    """Input resolution in pixels. Default: 224, or the native size if all images are equal squares of up to 96."""
+    """Input resolution in pixels. Default: 224, or the native size if all images are equal squares
+    of up to 96."""
     augmentation: Literal["auto", "shift", "crop", "none"] = "auto"
-    """Data augmentation: random `shift` by up to 1/8, random resized `crop`, or `none`. `auto` crops large images."""
+    """Data augmentation: random `shift` by up to 1/8, random resized `crop`, or `none`. `auto`
+    crops large images."""
     mirror: bool = True
-    """Also mirror half of the training images. Disable with --mirror=false if left and right matter, as in text."""
+    """Also mirror half of the training images. Disable with --mirror=false if left and right
+    matter, as in text."""
     workers: Annotated[int, Field(ge=0)] = 1
     """Number of DataLoader worker processes per rank. 0 loads data in the training process."""
 
     model: str = "resnet20"
-    """Model: resnet8, resnet20, resnet50, resnet56, cnn4, timm:NAME, torchvision:NAME, a Hugging Face OWNER/NAME or
-    ./FOLDER, or a package.module:callable that accepts num_classes."""
+    """Model: resnet8, resnet20, resnet50, resnet56, cnn4, timm:NAME, torchvision:NAME, a Hugging
+    Face OWNER/NAME or ./FOLDER, or a package.module:callable that accepts num_classes."""
     pretrained: bool = False
-    """Start from the model's pretrained weights, with a new head and the model's own preprocessing."""
+    """Start from the model's pretrained weights, with a new head and the model's own preprocessing.
+    """
     norm: Literal["group", "batch"] = "group"
     """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
     wire: Literal["auto", "fp32", "bf16", "int8", "sparse"] = "auto"
-    """Wire format (compression) for lasgd's averaging. Error feedback carries what is not sent to later rounds."""
+    """Wire format (compression) for lasgd's averaging. Error feedback carries what is not sent to
+    later rounds."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
-    """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to 20 by timing."""
+    """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to
+    20 by timing."""
     steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0
-    """Local steps between averaging rounds. lasgd counts the steps of the median rank and waits at most 30 s."""
+    """Local steps between averaging rounds. lasgd counts the steps of the median rank and waits at
+    most 30 s."""
     outer_lr: Positive | None = None
     """Learning rate of the outer step. Default: 0.7 (diloco), 1 (sparseloco)."""
     top_k: Annotated[int, Field(ge=1, le=4096)] | None = None
@@ -88,27 +115,36 @@ class TrainSettings(BaseModel):
     error_decay: Annotated[float, Field(ge=0, le=1)] | None = None
     """Factor by which sparseloco multiplies its unsent updates in every round. Default: 0.95."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
-    """Outer momentum, applied to the averaged model. Default: derived from --momentum (lasgd), 0.9 (diloco)."""
+    """Outer momentum, applied to the averaged model. Default: derived from --momentum (lasgd), 0.9
+    (diloco)."""
     boost: Annotated[float, Field(ge=0, le=10)] | None = None
-    """Amplification of lasgd's outer update in directions with small updates. Default: 3 with 5 or more ranks."""
+    """Amplification of lasgd's outer update in directions with small updates. Default: 3 with 5 or
+    more ranks."""
     pull: Annotated[float, Field(gt=0, le=1)] | None = None
-    """Fraction by which replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's center (0.9 / ranks)."""
+    """Fraction by which replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's
+    center (0.9 / ranks)."""
     anchor_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Momentum of the anchor of overlap_local_sgd. Default: 0.7."""
     synchronous_fraction: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Fraction of the budget after which post_local_sgd switches from synchronous to local SGD. Default: 0.5."""
+    """Fraction of the budget after which post_local_sgd switches from synchronous to local SGD.
+    Default: 0.5."""
     staleness_aware: bool | None = None
     """Make parameter_server divide each update by its staleness. Default: no."""
     topology: Literal["ring", "complete", "exponential"] | None = None
-    """Communication graph for gossip. Default: ring (d_psgd), complete (ad_psgd), exponential (sgp, osgp)."""
+    """Communication graph for gossip. Default: ring (d_psgd), complete (ad_psgd), exponential (sgp,
+    osgp)."""
     ranks: Annotated[int, Field(ge=1, le=1024)] | None = None
-    """Number of ranks (training processes) to start on this machine. Default: 4, or torchrun's world size."""
+    """Number of ranks (training processes) to start on this machine. Default: 4, or torchrun's
+    world size."""
     nodes: Annotated[int, Field(ge=1, le=1024)] | None = None
-    """Group the ranks into this many nodes, each of which trains one replica with DDP (docs/how-to/multi-gpu.md)."""
+    """Group the ranks into this many nodes, each of which trains one replica with DDP
+    (docs/how-to/multi-gpu.md)."""
     within_node: Literal["auto", "sync", "async"] = "auto"
-    """`sync` uses DDP within each node. `auto` does so with --nodes, or under torchrun on multi-GPU nodes."""
+    """`sync` uses DDP within each node. `auto` does so with --nodes, or under torchrun on multi-GPU
+    nodes."""
     elastic: bool = False
-    """Fault tolerance: continue when ranks fail, and let new ranks join (docs/how-to/elastic-training.md)."""
+    """Fault tolerance: continue when ranks fail, and let new ranks join
+    (docs/how-to/elastic-training.md)."""
     max_restarts: Annotated[int, Field(ge=0)] | None = None
     """Maximum number of failed ranks that an elastic run replaces on this machine. Default: 10."""
     min_ranks: Annotated[int, Field(ge=1)] = 1
@@ -126,13 +162,15 @@ class TrainSettings(BaseModel):
     """Batch size per rank."""
 
     lr: Positive = 0.1
-    """Peak learning rate; 0.01 by default with --pretrained. A warmup is followed by cosine decay to zero."""
+    """Peak learning rate; 0.01 by default with --pretrained. A warmup is followed by cosine decay
+    to zero."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """SGD momentum. lasgd splits it into local and outer momentum: 0.9 becomes 0.5 and 0.8."""
     weight_decay: Annotated[float, Field(ge=0)] = 5e-4
     """Weight decay of SGD."""
     decay_biases: bool = True
-    """Apply weight decay to biases and normalization parameters too. Disable with --decay-biases=false."""
+    """Apply weight decay to biases and normalization parameters too. Disable with
+    --decay-biases=false."""
     label_smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Label smoothing of the cross-entropy loss, from 0 to 1."""
     precision: Literal["fp32", "bf16"] = "fp32"
@@ -140,32 +178,40 @@ class TrainSettings(BaseModel):
     channels_last: bool = False
     """Use the channels_last memory format, which speeds up convolutions on GPUs."""
     compile: bool = False
-    """Compile the model with torch.compile. Compilation can take minutes, which count toward --seconds."""
+    """Compile the model with torch.compile. Compilation can take minutes, which count toward
+    --seconds."""
     ema: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Also evaluate an exponential moving average (EMA) of the weights with this decay per step, such as 0.9999."""
+    """Also evaluate an exponential moving average (EMA) of the weights with this decay per step,
+    such as 0.9999."""
     warmup: Annotated[float, Field(ge=0, lt=1)] = 0.05
     """Learning rate warmup, as a fraction of the training budget."""
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
     """Random seed for weight initialization, data order, augmentation and emulated stalls."""
 
     condition: ConditionField = ClusterSpec()
-    """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x, stall=1s@1%, round=1s. A link
-    takes more options, as in link=20mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat+rank=3:up=200kbit."""
+    """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x,
+    stall=1s@1%, round=1s. A link takes more options, as in
+    link=20mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat+rank=3:up=200kbit."""
 
     faults: FaultPlanField = FaultPlan()
-    """Faults to inject, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s, nan=3@9s."""
+    """Faults to inject, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s,
+    nan=3@9s."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10
     """Number of snapshots of the averaged model to save during the run and evaluate afterwards."""
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 10
-    """Number of checkpoints, evenly spaced over the budget. 0 disables checkpointing. Ctrl-C saves an extra one."""
+    """Number of checkpoints, evenly spaced over the budget. 0 disables checkpointing. Ctrl-C saves
+    an extra one."""
     checkpoint_every_s: Annotated[float, Field(ge=0, le=1e7)] = 300.0
-    """Maximum time between checkpoints in seconds; shorter early in the run. 0 disables timed checkpoints."""
+    """Maximum time between checkpoints in seconds; shorter early in the run. 0 disables timed
+    checkpoints."""
 
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Training device. `cuda` uses one GPU per local rank; `auto` uses a GPU if one is available."""
+    """Training device. `cuda` uses one GPU per local rank; `auto` uses a GPU if one is available.
+    """
     averages_on: Literal["device", "host"] = "device"
-    """Where to keep the parameter copies for averaging. `host` offloads them to CPU memory to save GPU memory."""
+    """Where to keep the parameter copies for averaging. `host` offloads them to CPU memory to save
+    GPU memory."""
     timeout_s: Timeout = 60.0
     """Timeout for an averaging round, in seconds. The error names the unresponsive ranks."""
     start_timeout_s: Timeout = 120.0
@@ -173,7 +219,11 @@ class TrainSettings(BaseModel):
 
     def explicit_algorithm_settings(self) -> dict[str, Any]:
         """Returns the algorithm-specific settings that the user has set, by name."""
-        return {name: value for name in _ALGORITHM_SPECIFIC if (value := getattr(self, name)) is not None}
+        return {
+            name: value
+            for name in _ALGORITHM_SPECIFIC
+            if (value := getattr(self, name)) is not None
+        }
 
     def algorithm_settings(self) -> dict[str, Any]:
         """Returns the algorithm-specific settings, including the outer momentum and boost that `attach` chooses."""
@@ -181,7 +231,10 @@ class TrainSettings(BaseModel):
             return self.explicit_algorithm_settings()
         world_size = self.policy.planned_world_size(self.replicas)
         return default_outer_settings(
-            [self._param_group], world_size, self.fragments, given=self.explicit_algorithm_settings()
+            [self._param_group],
+            world_size,
+            self.fragments,
+            given=self.explicit_algorithm_settings(),
         )
 
     @property
@@ -196,7 +249,11 @@ class TrainSettings(BaseModel):
             return self.momentum
         outer = self.algorithm_settings()
         overrides = local_hyperparameters(
-            self._param_group, self.replicas, outer["outer_momentum"], is_decoupled=False, boost=outer["boost"]
+            self._param_group,
+            self.replicas,
+            outer["outer_momentum"],
+            is_decoupled=False,
+            boost=outer["boost"],
         )
         return overrides.get("momentum", self.momentum)
 
@@ -224,7 +281,10 @@ class TrainSettings(BaseModel):
 
     @property
     def elastic_node_size(self) -> int:
-        """The ranks per member of an elastic run, which have a process group of their own. It is 1 in a static run."""
+        """The ranks per member of an elastic run, which have a process group of their own.
+
+        It is 1 in a static run.
+        """
         return self.world_size // self.replicas if self.elastic else 1
 
     @property
@@ -250,13 +310,16 @@ class SimulationSettings(TrainSettings):
     ranks: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
     """Number of virtual ranks. Default: 4."""
     network: str | None = None
-    """Links: `20mbit`, `100mbit,latency=20ms`, `nodes=8x4,inside=10gbit,between=1gbit`. Default: as in --condition."""
+    """Links: `20mbit`, `100mbit,latency=20ms`, `nodes=8x4,inside=10gbit,between=1gbit`. Default: as
+    in --condition."""
     compute: str | None = None
-    """Step time: `50ms`, `lognormal=50ms,sigma=0.2`, `trace=FILE`, `measured`. Default: as in --condition, or 100ms."""
+    """Step time: `50ms`, `lognormal=50ms,sigma=0.2`, `trace=FILE`, `measured`. Default: as in
+    --condition, or 100ms."""
     all_reduce: Literal["ring", "halving_doubling", "tree", "hierarchical"] = "ring"
     """All-reduce algorithm. `hierarchical` requires a --network with nodes."""
     no_gradients: bool = False
-    """Compute no gradients and simulate only speed and staleness, which takes seconds for thousands of ranks."""
+    """Compute no gradients and simulate only speed and staleness, which takes seconds for thousands
+    of ranks."""
     model_bytes: str | None = None
     """With --no-gradients: size of the model, such as 102MB, instead of --data and --model."""
 
@@ -295,7 +358,8 @@ MAY_DIFFER = frozenset(
         "faults",
     }
 )
-"""Settings that may differ between ranks, and may change on resume. Of `data`, only the path may differ."""
+"""Settings that may differ between ranks, and may change on resume. Of `data`, only the path may
+differ."""
 
 
 def is_import_path(model: str) -> bool:
@@ -314,8 +378,17 @@ def option(name: str) -> str:
 
 
 def resume_options(settings: TrainSettings, out: Path) -> str:
-    """Returns the command-line options that resume the run in `out`. A model's import path has to be repeated."""
-    return shlex.join(["--resume", str(out), *(["--model", settings.model] if is_import_path(settings.model) else [])])
+    """Returns the command-line options that resume the run in `out`.
+
+    A model's import path has to be repeated.
+    """
+    return shlex.join(
+        [
+            "--resume",
+            str(out),
+            *(["--model", settings.model] if is_import_path(settings.model) else []),
+        ]
+    )
 
 
 def run_name(settings: TrainSettings) -> str:

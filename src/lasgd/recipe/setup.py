@@ -31,27 +31,45 @@ from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, is_library_model
 
 
 def check_device(name: str) -> None:
-    """Raises ConfigurationError if `--device` asks for a GPU and there is none. Creates no CUDA context."""
+    """Raises ConfigurationError if `--device` asks for a GPU and there is none.
+
+    Creates no CUDA context.
+    """
     if name == "cuda" and not torch.cuda.is_available():
-        raise ConfigurationError("--device cuda: PyTorch finds no usable GPU here. Use --device cpu")
+        raise ConfigurationError(
+            "--device cuda: PyTorch finds no usable GPU here. Use --device cpu"
+        )
 
 
 def pick_device(name: str) -> torch.device:
-    """Returns the device for `--device`, and makes a GPU the current CUDA device. Raises ConfigurationError."""
+    """Returns the device for `--device`, and makes a GPU the current CUDA device.
+
+    Raises ConfigurationError.
+    """
     check_device(name)
     if name == "cpu" or not torch.cuda.is_available():
         return torch.device("cpu")
-    device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
-    torch.cuda.set_device(device)  # otherwise every rank creates events and pinned memory in a context on GPU 0
+    device = torch.device(
+        "cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count()
+    )
+    # otherwise every rank creates events and pinned memory in a context on GPU 0
+    torch.cuda.set_device(device)
     return device
 
 
 def make_model(settings: TrainSettings, data: ImageSplits) -> nn.Module:
-    """Returns the seeded model that the settings name, after a trial forward pass. Raises ConfigurationError."""
+    """Returns the seeded model that the settings name, after a trial forward pass.
+
+    Raises ConfigurationError.
+    """
     torch.manual_seed(settings.seed)
     options = settings.model_dump(include={"norm", "pretrained"})
-    model = build_model(settings.model, num_classes=len(data.classes), channels=data.channels, **options)
-    check_model(model, channels=data.channels, image_size=data.image_size, num_classes=len(data.classes))
+    model = build_model(
+        settings.model, num_classes=len(data.classes), channels=data.channels, **options
+    )
+    check_model(
+        model, channels=data.channels, image_size=data.image_size, num_classes=len(data.classes)
+    )
     if settings.batch_size == 1:
         check_single_images(model, channels=data.channels, image_size=data.image_size)
     if settings.channels_last:
@@ -60,7 +78,10 @@ def make_model(settings: TrainSettings, data: ImageSplits) -> nn.Module:
 
 
 def make_optimizer(settings: TrainSettings, model: nn.Module) -> torch.optim.Optimizer:
-    """Returns the SGD optimizer. Biases and normalization scales get weight decay only with `decay_biases`."""
+    """Returns the SGD optimizer.
+
+    Biases and normalization scales get weight decay only with `decay_biases`.
+    """
     decayed = [p for p in model.parameters() if settings.decay_biases or p.dim() > 1]
     undecayed = [p for p in model.parameters() if not settings.decay_biases and p.dim() <= 1]
     return torch.optim.SGD(
@@ -73,12 +94,18 @@ def make_optimizer(settings: TrainSettings, model: nn.Module) -> torch.optim.Opt
 
 
 def rank_seed(settings: TrainSettings, rank: int) -> int:
-    """Returns the seed of torch's generator on a rank. Seeds differ so that ranks draw different dropout masks."""
+    """Returns the seed of torch's generator on a rank.
+
+    Seeds differ so that ranks draw different dropout masks.
+    """
     return settings.seed * 1_000_003 + rank
 
 
 def make_algorithm(settings: TrainSettings) -> Algorithm:
-    """Returns the configured training algorithm. Raises ConfigurationError for settings that it does not support."""
+    """Returns the configured training algorithm.
+
+    Raises ConfigurationError for settings that it does not support.
+    """
     algorithm = registry.find(settings.algorithm, settings.algorithm_settings())
     algorithm.wire(settings.wire)
     algorithm.check_momentum(settings.local_momentum)
@@ -87,7 +114,8 @@ def make_algorithm(settings: TrainSettings) -> Algorithm:
 
 def open_images(settings: TrainSettings) -> ImageSplits:
     """Returns the dataset, preprocessed for the model. Raises ConfigurationError or DataError."""
-    name, is_library = settings.model, is_library_model(settings.model)
+    name = settings.model
+    is_library = is_library_model(settings.model)
     return open_data(
         *(settings.data, settings.image_size, settings.augmentation),
         mirror=settings.mirror,
@@ -98,7 +126,10 @@ def open_images(settings: TrainSettings) -> ImageSplits:
 
 
 def open_dataset(settings: TrainSettings) -> ImageSplits:
-    """Returns the dataset with the augmentation that suits the budget. Raises ConfigurationError or DataError."""
+    """Returns the dataset with the augmentation that suits the budget.
+
+    Raises ConfigurationError or DataError.
+    """
     data = open_images(settings)
     samples = budget(settings, data)
     return data if samples is None else data.for_run(samples / len(data.train))
@@ -107,14 +138,18 @@ def open_dataset(settings: TrainSettings) -> ImageSplits:
 def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
     """Returns how many samples all ranks train on in total, from --samples or --epochs, or None for --seconds.
 
-    Raises ConfigurationError if that is less than one batch per rank, or if epochs are given without `data`.
+    Raises ConfigurationError if that is less than one batch per rank, or if epochs are given
+    without `data`.
     """
     if settings.seconds is not None:
         return None
     if settings.samples is not None:
-        samples, subject = settings.samples, f"--samples: {settings.samples:,}"
+        samples = settings.samples
+        subject = f"--samples: {settings.samples:,}"
     elif data is None:
-        raise ConfigurationError("--model-bytes: without data there are no epochs; give --samples or --seconds.")
+        raise ConfigurationError(
+            "--model-bytes: without data there are no epochs; give --samples or --seconds."
+        )
     else:
         _, epochs = settings.budget
         samples = math.ceil(epochs * len(data.train))
@@ -123,9 +158,12 @@ def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
     return samples
 
 
-def transport_factory(settings: TrainSettings, link_emulation: LinkEmulation, model: nn.Module) -> TransportFactory:
+def transport_factory(
+    settings: TrainSettings, link_emulation: LinkEmulation, model: nn.Module
+) -> TransportFactory:
     """Returns the factory for transports, with added delays if slow links are emulated in user space."""
-    condition, in_user_space = settings.condition, link_emulation == "user space"
+    condition = settings.condition
+    in_user_space = link_emulation == "user space"
     factory = AveragingConfig(ddp=make_algorithm(settings).averages_gradients).transport_factory
     if condition.round_s is None and not in_user_space:
         return factory
@@ -140,7 +178,8 @@ def wait_connected(
 ) -> tuple[RankGroup, TrainSettings]:
     """Connects to the other ranks and checks that all have the same dataset and node layout.
 
-    Returns the group, and the settings with the agreed number of nodes. Raises ConfigurationError or PeerError.
+    Returns the group, and the settings with the agreed number of nodes. Raises ConfigurationError
+    or PeerError.
     """
     timeout_s = settings.start_timeout_s
     lighthouse = settings.policy.lighthouse(os.environ.get("LASGD_LIGHTHOUSE", ""))
@@ -148,7 +187,9 @@ def wait_connected(
     group = connect(config, resumes=resumes)
     try:
         nodes = settings.nodes if settings.elastic else wait_agreed_nodes(group, settings)
-        group.wait_retrying(lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s)
+        group.wait_retrying(
+            lambda: wait_same_data(group, settings.data, data, timeout_s), timeout_s
+        )
     except BaseException as error:
         group.leave(f"{type(error).__name__}: {error}")
         raise
@@ -165,14 +206,18 @@ def wait_attached(
     trackers: Sequence[str] = (),
     node_group: RankGroup | None = None,
 ) -> Averaging:
-    """Calls `lasgd.attach` with the run's settings. With --nodes, first wraps the model in DDP within its node.
+    """Calls `lasgd.attach` with the run's settings.
 
-    The averaging takes ownership of `group`, except in a static run with --nodes. An elastic node has a `node_group`,
-    which its followers also pass as `group`. Raises ConfigurationError or PeerError.
+    With --nodes, first wraps the model in DDP within its node.
+
+    The averaging takes ownership of `group`, except in a static run with --nodes. An elastic node
+    has a `node_group`, which its followers also pass as `group`. Raises ConfigurationError or
+    PeerError.
     """
     timeout_s = settings.start_timeout_s
     if node_group is not None:
-        node_group.wait_exchange("connected", b"", MAX_TIMEOUT_S)  # the leader may be waiting for other machines
+        # the leader may be waiting for other machines
+        node_group.wait_exchange("connected", b"", MAX_TIMEOUT_S)
         model = wait_node_ddp(model, 1, node_group, timeout_s)
     elif settings.nodes is not None:
         model = wait_node_ddp(model, settings.nodes, group, timeout_s)
@@ -186,7 +231,9 @@ def wait_attached(
         checkpoints=settings.checkpoints,
         checkpoint_every_s=settings.checkpoint_every_s if settings.checkpoints else 0.0,
         start_timeout_s=timeout_s,
-        must_match={k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER},
+        must_match={
+            k: v for k, v in settings.model_dump(mode="json").items() if k not in MAY_DIFFER
+        },
         ddp=make_algorithm(settings).averages_gradients,
         lighthouse=settings.policy.lighthouse(os.environ.get("LASGD_LIGHTHOUSE", "")),
         min_ranks=settings.min_ranks,

@@ -19,7 +19,11 @@ def test_each_thing_that_is_wrong_comes_with_one_sentence_of_what_to_do(monkeypa
     monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10**9, 10**9, 0))  # type: ignore[attr-defined]
     monkeypatch.setattr(host_checks.time, "time", lambda: 0.0)
     monkeypatch.setattr(socket, "getfqdn", lambda: "no-such-host.invalid")
-    failure = {finding.topic: finding for finding in host_checks.check_host(tmp_path / "runs") if finding.is_error}
+    failure = {
+        finding.topic: finding
+        for finding in host_checks.check_host(tmp_path / "runs")
+        if finding.is_error
+    }
     assert set(failure) >= {"network", "host name", "open files", "disk", "clock"}
     for finding in failure.values():
         assert finding.remedy.endswith(".") and finding.remedy.count(". ") == 0, finding
@@ -32,9 +36,13 @@ def test_a_name_that_is_localhost_matters_only_on_several_hosts(monkeypatch):
     assert "--local-addr" in finding.remedy and not finding.is_error
 
 
-def test_a_host_without_a_default_route_is_reached_at_its_first_address_that_is_no_loopback(monkeypatch):
+def test_a_host_without_a_default_route_is_reached_at_its_first_address_that_is_no_loopback(
+    monkeypatch,
+):
     monkeypatch.setattr(host_checks, "local_address", lambda towards, interface: "127.0.0.1")
-    monkeypatch.setattr(host_checks, "interfaces", lambda: {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1"]})
+    monkeypatch.setattr(
+        host_checks, "interfaces", lambda: {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1"]}
+    )
     assert host_checks.external_address() == "10.0.0.1"
 
 

@@ -24,16 +24,25 @@ def names(monkeypatch) -> None:
     monkeypatch.setattr(network_checks, "resolve_hostname", lambda name: ["127.0.0.1"])
 
 
-def run_checks(change=lambda listener: None) -> tuple[dict[str, DiagnosticResult], dict[str, DiagnosticResult]]:
-    """What a visitor has found, and what the host that listens has found of it, by what it is about."""
+def run_checks(
+    change=lambda listener: None,
+) -> tuple[dict[str, DiagnosticResult], dict[str, DiagnosticResult]]:
+    """What a visitor has found, and what the host that listens has found of it, by what it is
+    about.
+    """
     secret = Secret.generate()
     with closing(NetworkCheckServer(secret, 0)) as listener:
         change(listener)
-        visited = [lambda: list(check_network(listener.address, secret)), lambda: listener.wait_client(LIMIT_S)]
+        visited = [
+            lambda: list(check_network(listener.address, secret)),
+            lambda: listener.wait_client(LIMIT_S),
+        ]
         there, seen = raise_any(wait_all(visited))
     name, back = seen
     assert name == "here"
-    return {finding.topic: finding for finding in there}, {finding.topic: finding for finding in back}
+    return {finding.topic: finding for finding in there}, {
+        finding.topic: finding for finding in back
+    }
 
 
 def test_hosts_that_reach_each_other_find_nothing_wrong_within_seconds():
@@ -46,9 +55,13 @@ def test_hosts_that_reach_each_other_find_nothing_wrong_within_seconds():
 
 
 def test_versions_and_clocks_that_differ_are_named(monkeypatch):
-    others = HostInfo("there", "127.0.0.1:1", {"Python": "3.13", "lasgd": "0.0.1", "torch": "2.13.0+cu130"})
+    others = HostInfo(
+        "there", "127.0.0.1:1", {"Python": "3.13", "lasgd": "0.0.1", "torch": "2.13.0+cu130"}
+    )
     monkeypatch.setattr(
-        network_checks, "package_versions", lambda: {"Python": "3.11", "lasgd": "0.1.0", "torch": "2.13.0+cpu"}
+        network_checks,
+        "package_versions",
+        lambda: {"Python": "3.11", "lasgd": "0.1.0", "torch": "2.13.0+cpu"},
     )
     finding = network_checks._check_versions(others)
     assert finding.is_error and finding.detail == "lasgd 0.1.0 here and 0.0.1 on there"
@@ -62,14 +75,20 @@ def test_versions_and_clocks_that_differ_are_named(monkeypatch):
             late = json.dumps({"results": [], "time_s": time.time() - 10}).encode()
             return [late if verb == "get" else b"1"]
 
-    found = list(network_checks._check_reverse_connection(FakeClient(), "127.0.0.1:1", others, Secret.generate()))  # type: ignore[arg-type]
+    found = list(
+        network_checks._check_reverse_connection(
+            FakeClient(), "127.0.0.1:1", others, Secret.generate()
+        )
+    )  # type: ignore[arg-type]
     assert [(finding.topic, finding.detail) for finding in found] == [("clocks", "10 s apart")]
 
 
 def test_a_port_that_cannot_be_reached_is_named_with_what_to_open(monkeypatch):
     monkeypatch.setattr(network_checks, "REQUEST_TIMEOUT_S", 0.3)
     closed = HostInfo("there", "127.0.0.1:9", {})
-    [finding] = [f for f in network_checks._check_peer(closed, Secret.generate()) if f.topic == "ports"]
+    [finding] = [
+        f for f in network_checks._check_peer(closed, Secret.generate()) if f.topic == "ports"
+    ]
     assert not finding.is_error and "127.0.0.1:9" in finding.detail and "relay" in finding.remedy
     assert network_checks.ephemeral_ports() in finding.remedy
 

@@ -1,4 +1,6 @@
-"""The links of an elastic run on loopback, as `lasgd doctor --join` and `averaging.stats()` see them."""
+"""The links of an elastic run on loopback, as `lasgd doctor --join` and `averaging.stats()` see
+them.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkey
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         config = lasgd.AveragingConfig(lighthouse=server.address, transport="zeromq")
-        with lasgd.attach(model, optimizer, samples=10**9, batch_size=8, config=config) as averaging:
+        with lasgd.attach(
+            model, optimizer, samples=10**9, batch_size=8, config=config
+        ) as averaging:
             runs[averaging.rank] = averaging
             while not averaging.finished:
                 train_step(model, optimizer, averaging.rank)
@@ -50,14 +54,20 @@ def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkey
             wait_until(lambda: len(runs) == 2 and runs[0].stats().ranks[1].samples, "a round")
             assert main(["doctor", Invitation(server.address, SECRET).encode()]) == 0
             stats = runs[0].stats()
-            assert [row.route for row in stats.ranks] == [None, route] and stats.ranks[1].round_trip_s > 0
+            assert [row.route for row in stats.ranks] == [None, route] and stats.ranks[
+                1
+            ].round_trip_s > 0
             assert stats.lost == [] and runs[0].run_state.changes == []
             inbox = runs[0].group.rendezvous.messenger._inbox.copy()
             assert all(channel != run_checks.DISCARDED_CHANNEL for channel, _ in inbox)
             has_failed.set()
             wait_until(lambda: runs[0].stats().lost, "the loss of rank 1")
             [lost] = runs[0].stats().lost
-            assert lost.rank == 1 and lost.round >= stats.rounds and lost.samples >= stats.ranks[1].samples
+            assert (
+                lost.rank == 1
+                and lost.round >= stats.rounds
+                and lost.samples >= stats.ranks[1].samples
+            )
         finally:
             runs[0].stop()
 

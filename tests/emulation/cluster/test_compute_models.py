@@ -39,7 +39,10 @@ MODELS = {
 @pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)
 def test_each_call_begins_afresh_whatever_other_ranks_have_drawn(model):
     before = first(model, 2)
-    interleaved = [list(pair) for pair in zip(*(islice(model.durations(rank), STEPS) for rank in (2, 1)), strict=True)]
+    interleaved = [
+        list(pair)
+        for pair in zip(*(islice(model.durations(rank), STEPS) for rank in (2, 1)), strict=True)
+    ]
     assert [pair[0] for pair in interleaved] == before
     assert [pair[1] for pair in interleaved] == first(model, 1)
 
@@ -55,16 +58,23 @@ def test_constant_steps_are_all_alike():
 
 def test_log_normal_steps_have_the_median_and_spread_that_were_asked_for():
     logs = [
-        math.log(step_s / 0.1) for rank in range(4) for step_s in first(LogNormalStepTime(0.1, 0.2, seed=0), rank, 2500)
+        math.log(step_s / 0.1)
+        for rank in range(4)
+        for step_s in first(LogNormalStepTime(0.1, 0.2, seed=0), rank, 2500)
     ]
-    # 10,000 draws: the standard error of the mean is 0.002, of the deviation 0.0014; five of them allowed
+    # 10,000 draws: the standard error of the mean is 0.002, of the deviation 0.0014; five of them
+    # allowed
     mean = sum(logs) / len(logs)
     assert mean == pytest.approx(0, abs=0.01)
-    assert math.sqrt(sum((log - mean) ** 2 for log in logs) / len(logs)) == pytest.approx(0.2, abs=0.007)
+    assert math.sqrt(sum((log - mean) ** 2 for log in logs) / len(logs)) == pytest.approx(
+        0.2, abs=0.007
+    )
 
 
 def test_log_normal_ranks_and_seeds_have_different_streams():
-    drawn = [first(LogNormalStepTime(0.1, 0.2, seed), rank, 5) for seed in (0, 1) for rank in (0, 1)]
+    drawn = [
+        first(LogNormalStepTime(0.1, 0.2, seed), rank, 5) for seed in (0, 1) for rank in (0, 1)
+    ]
     assert len({step_s for row in drawn for step_s in row}) == 20
 
 
@@ -89,7 +99,10 @@ def test_a_stragglers_steps_are_longer_by_its_factor_and_others_are_unchanged():
 @pytest.mark.parametrize("seed, rank", [(0, 0), (0, 3), (7, 1), (2**40, 9999)])
 def test_steps_stall_exactly_where_real_runs_stall(seed, rank):
     condition = ClusterSpec(stall_s=1.0, stall_probability=0.05)
-    stalls = [step_s - 0.5 for step_s in first(StepTimesWithStalls(ConstantStepTime(0.5), 1.0, 0.05, seed), rank)]
+    stalls = [
+        step_s - 0.5
+        for step_s in first(StepTimesWithStalls(ConstantStepTime(0.5), 1.0, 0.05, seed), rank)
+    ]
     clock = VirtualClock()
     padding = SlowStepEmulator(condition, rank, rank + 1, seed, clock=clock, sleep=clock.sleep)
     for stall_s in stalls:
@@ -102,7 +115,11 @@ def test_steps_stall_exactly_where_real_runs_stall(seed, rank):
 
 def test_a_stall_is_not_multiplied_by_the_stragglers_factor():
     assert first(
-        StepTimesWithStalls(StepTimesWithStragglers(ConstantStepTime(0.1), {0: 4.0}), 1.0, 1.0, seed=0), 0, 2
+        StepTimesWithStalls(
+            StepTimesWithStragglers(ConstantStepTime(0.1), {0: 4.0}), 1.0, 1.0, seed=0
+        ),
+        0,
+        2,
     ) == [1.4, 1.4]
 
 
@@ -118,7 +135,11 @@ def test_a_rank_that_was_not_traced_takes_the_times_of_one_that_was_from_another
     trace = RecordedStepTimes([[0.1, 0.2, 0.3, 0.4], [0.5]])
     assert first(trace, 1, 3) == first(trace, 3, 3) == [0.5, 0.5, 0.5]
     begins = [first(trace, rank, 5) for rank in (0, 2, 4)]
-    assert begins == [[0.1, 0.2, 0.3, 0.4, 0.1], [0.3, 0.4, 0.1, 0.2, 0.3], [0.1, 0.2, 0.3, 0.4, 0.1]]
+    assert begins == [
+        [0.1, 0.2, 0.3, 0.4, 0.1],
+        [0.3, 0.4, 0.1, 0.2, 0.3],
+        [0.1, 0.2, 0.3, 0.4, 0.1],
+    ]
 
 
 @pytest.mark.parametrize(
@@ -130,8 +151,14 @@ def test_a_rank_that_was_not_traced_takes_the_times_of_one_that_was_from_another
         (lambda: LogNormalStepTime(-1.0, 0.2, 0), "median_s is -1.0"),
         (lambda: LogNormalStepTime(0.1, -0.2, 0), "sigma is -0.2; expected 0 to 10"),
         (lambda: LogNormalStepTime(0.1, 0.2, -1), "seed is -1; expected 0 or more"),
-        (lambda: StepTimesWithStragglers(ConstantStepTime(0.1), {3: 0.0}), "factor of straggler 3 is 0.0"),
-        (lambda: StepTimesWithStalls(ConstantStepTime(0.1), 1.0, 1.5, 0), "stall probability is 1.5; expected 0 to 1"),
+        (
+            lambda: StepTimesWithStragglers(ConstantStepTime(0.1), {3: 0.0}),
+            "factor of straggler 3 is 0.0",
+        ),
+        (
+            lambda: StepTimesWithStalls(ConstantStepTime(0.1), 1.0, 1.5, 0),
+            "stall probability is 1.5; expected 0 to 1",
+        ),
         (lambda: StepTimesWithStalls(ConstantStepTime(0.1), -1.0, 0.5, 0), "stall_s is -1.0"),
         (lambda: RecordedStepTimes([]), "the trace is empty"),
         (lambda: RecordedStepTimes([[0.1], []]), "no step times of rank 1"),

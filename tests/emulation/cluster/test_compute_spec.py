@@ -31,7 +31,9 @@ from lasgd.library.common.errors import ConfigurationError, DataError
         ("100ms+stall=1s@1%", StepTimesWithStalls(ConstantStepTime(0.1), 1.0, 0.01, 7)),
         (
             "lognormal=100ms,sigma=0.2+stall=1s@1%+straggler=0:2x",
-            StepTimesWithStalls(StepTimesWithStragglers(LogNormalStepTime(0.1, 0.2, 7), {0: 2.0}), 1.0, 0.01, 7),
+            StepTimesWithStalls(
+                StepTimesWithStragglers(LogNormalStepTime(0.1, 0.2, 7), {0: 2.0}), 1.0, 0.01, 7
+            ),
         ),
     ],
 )
@@ -51,12 +53,19 @@ def test_a_trace_is_read_from_a_file_of_any_name(tmp_path, name):
 @pytest.mark.parametrize(
     "text, shown",
     [
-        ("", "'' is not a duration (a positive decimal number and s or ms or us). Expected 100ms, lognormal="),
+        (
+            "",
+            "'' is not a duration (a positive decimal number and s or ms or us). Expected 100ms, "
+            "lognormal=",
+        ),
         ("100", "compute term '100': '100' is not a duration"),
         ("0ms", "Expected 1us to 3600s"),
         ("lognorml=100ms,sigma=0.2", "Did you mean 'lognormal'?"),
         ("lognormal", "`lognormal` needs a value. Expected lognormal=100ms,sigma=0.2"),
-        ("lognormal=100ms", "sigma is '', not a positive decimal number. Expected lognormal=100ms,sigma=0.2"),
+        (
+            "lognormal=100ms",
+            "sigma is '', not a positive decimal number. Expected lognormal=100ms,sigma=0.2",
+        ),
         ("lognormal=100ms,sigma=-1", "sigma is '-1'"),
         ("lognormal=100ms,sigma=99", "sigma is 99.0; expected 0 to 10"),
         ("lognormal=100ms,sgma=0.2", "Did you mean 'sigma'?"),

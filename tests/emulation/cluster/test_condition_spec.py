@@ -83,7 +83,9 @@ def test_presets_are_their_terms(name):
 
 
 def test_presets_join_with_terms():
-    assert parse_condition("straggler+round=1s") == parse_condition("straggler=last:4x+step=100ms+round=1s")
+    assert parse_condition("straggler+round=1s") == parse_condition(
+        "straggler=last:4x+step=100ms+round=1s"
+    )
 
 
 @pytest.mark.parametrize(
@@ -204,7 +206,9 @@ def test_a_rank_inherits_the_options_of_the_link_that_it_does_not_name():
     assert parse_condition(condition.canonical) == condition
 
 
-@pytest.mark.parametrize("ranks", ["rank=2:nat", "rank=1:nat+rank=last:nat", "rank=0:nat+rank=0:2mbit"])
+@pytest.mark.parametrize(
+    "ranks", ["rank=2:nat", "rank=1:nat+rank=last:nat", "rank=0:nat+rank=0:2mbit"]
+)
 def test_a_link_for_a_rank_that_is_missing_or_has_one_is_refused(ranks):
     with pytest.raises(ConfigurationError, match="Expected 0 to 1 or `last`, each at most once"):
         parse_condition(f"link=1mbit+{ranks}").links(2)

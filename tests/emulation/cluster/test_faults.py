@@ -2,7 +2,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.faults import KINDS, Fault, FaultPlan, FaultTrigger, draw_fault_plan, parse_faults
+from lasgd.emulation.cluster.faults import (
+    KINDS,
+    Fault,
+    FaultPlan,
+    FaultTrigger,
+    draw_fault_plan,
+    parse_faults,
+)
 from lasgd.library.common.errors import ConfigurationError
 
 on_a_busy_machine = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -14,7 +21,10 @@ RANKS = st.integers(0, 10**6)
 def plans(draw):
     planned = []
     for kind in draw(st.lists(st.sampled_from(KINDS), max_size=5)):
-        at = draw(st.builds(FaultTrigger, round=st.integers(1, 10**8)) | st.builds(FaultTrigger, seconds=SECONDS))
+        at = draw(
+            st.builds(FaultTrigger, round=st.integers(1, 10**8))
+            | st.builds(FaultTrigger, seconds=SECONDS)
+        )
         named = draw(st.lists(RANKS, min_size=3, max_size=3, unique=True))
         planned.append(
             Fault(
@@ -40,7 +50,10 @@ def test_text_parses_to_the_same_faults(faults):
     [
         ("kill=2@round5", Fault("kill", FaultTrigger(round=5), 2)),
         ("hang=1@20s:8s", Fault("hang", FaultTrigger(seconds=20.0), 1, duration_s=8.0)),
-        ("cut=1,0|2,3@30s:10s", Fault("cut", FaultTrigger(seconds=30.0), duration_s=10.0, sides=((0, 1), (2, 3)))),
+        (
+            "cut=1,0|2,3@30s:10s",
+            Fault("cut", FaultTrigger(seconds=30.0), duration_s=10.0, sides=((0, 1), (2, 3))),
+        ),
         ("join=@40s", Fault("join", FaultTrigger(seconds=40.0))),
         (" NaN = 3 @ Round7 ", Fault("nan", FaultTrigger(round=7), 3)),
     ],
@@ -119,7 +132,9 @@ def test_a_trigger_is_due_at_its_round_or_its_second():
 @given(st.integers(0, 10**6), st.integers(3, 12), st.integers(1, 60))
 def test_drawn_plans_name_only_ranks_that_live_and_leave_a_majority(seed, ranks, number):
     seconds = 20.0 + 12.0 * number
-    faults = draw_fault_plan(seed, ranks, number, seconds, kinds=KINDS, duration_s=(1.0, 4.0), settle_s=2.0)
+    faults = draw_fault_plan(
+        seed, ranks, number, seconds, kinds=KINDS, duration_s=(1.0, 4.0), settle_s=2.0
+    )
     assert len(faults.planned) == number
     assert parse_faults(faults.canonical) == faults
     faults.check(ranks)

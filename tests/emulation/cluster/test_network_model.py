@@ -32,7 +32,9 @@ STEPS = {
 
 
 def in_steps_s(network: NetworkModel, steps, n_bytes: float) -> float:
-    """Every message of every step through `NetworkFlowSimulator`; a step begins when the one before has arrived."""
+    """Every message of every step through `NetworkFlowSimulator`; a step begins when the one before
+    has arrived.
+    """
     now_s = 0.0
     for step in steps:
         for _ in range(step.repeats):
@@ -46,7 +48,9 @@ def in_steps_s(network: NetworkModel, steps, n_bytes: float) -> float:
 
 
 def ring_s(network: NetworkModel, members: list[int], n_bytes: float) -> float:
-    """The ring's 2(n-1) messages of each member, each sent as soon as the one before has been received and sent."""
+    """The ring's 2(n-1) messages of each member, each sent as soon as the one before has been
+    received and sent.
+    """
     n = len(members)
     flows, sent, received, sending = NetworkFlowSimulator(network), [0] * n, [0] * n, [False] * n
     position: dict[int, int] = {}
@@ -87,7 +91,9 @@ def test_the_steps_of_a_method_add_up_to_its_closed_form(method, n):
 @pytest.mark.parametrize("k", range(1, 5))
 def test_halving_and_doubling_moves_as_much_as_the_ring_in_fewer_messages(k):
     n = 2**k
-    assert halving_doubling_all_reduce_s(N_BYTES, n, 0.0, BANDWIDTH) == ring_all_reduce_s(N_BYTES, n, 0.0, BANDWIDTH)
+    assert halving_doubling_all_reduce_s(N_BYTES, n, 0.0, BANDWIDTH) == ring_all_reduce_s(
+        N_BYTES, n, 0.0, BANDWIDTH
+    )
     assert halving_doubling_all_reduce_s(0.0, n, 1.0, BANDWIDTH) == 2 * k
 
 
@@ -95,7 +101,9 @@ def test_ranks_beyond_a_power_of_two_cost_two_messages_of_everything():
     for n, below in ((3, 2), (5, 4), (7, 4), (12, 8)):
         extra_s = 2 * (LATENCY_S + N_BYTES / BANDWIDTH)
         expected_s = halving_doubling_all_reduce_s(N_BYTES, below, LATENCY_S, BANDWIDTH) + extra_s
-        assert halving_doubling_all_reduce_s(N_BYTES, n, LATENCY_S, BANDWIDTH) == pytest.approx(expected_s)
+        assert halving_doubling_all_reduce_s(N_BYTES, n, LATENCY_S, BANDWIDTH) == pytest.approx(
+            expected_s
+        )
 
 
 @pytest.mark.parametrize("cost", COSTS.values(), ids=COSTS)
@@ -123,7 +131,10 @@ def test_after_a_tree_or_halving_every_rank_has_all_contributions(n):
 @pytest.mark.parametrize("n", [2, 3, 5, 8, 13])
 def test_no_rank_sends_or_receives_two_messages_at_once(n):
     nodes = [list(range(first, min(first + 3, n))) for first in range(0, n, 3)]
-    for steps in (*(steps(range(n)) for steps in STEPS.values()), all_reduce_schedules.hierarchical(nodes)):
+    for steps in (
+        *(steps(range(n)) for steps in STEPS.values()),
+        all_reduce_schedules.hierarchical(nodes),
+    ):
         for step in steps:
             for ends in zip(*step.pairs, strict=True):
                 assert len(set(ends)) == len(ends)
@@ -154,7 +165,8 @@ def test_the_rings_slowest_link_decides_message_by_message(up, down, members):
 
 
 def test_with_unequal_links_a_latency_may_hide_behind_a_slow_neighbour():
-    # Rank 1's messages are early, so rank 0 sends its second one at once: one latency in all, where steps count two.
+    # Rank 1's messages are early, so rank 0 sends its second one at once: one latency in all, where
+    # steps count two.
     network = NetworkModel(2, [10.0, 20.0], 100.0, latency_s=LATENCY_S)
     assert network.all_reduce_s(N_BYTES, [0, 1]) == 100 + 2 * LATENCY_S
     assert ring_s(network, [0, 1], N_BYTES) == 100 + LATENCY_S
@@ -169,31 +181,43 @@ def test_with_unequal_links_a_latency_may_hide_behind_a_slow_neighbour():
     method=st.sampled_from(METHODS),
 )
 @settings(max_examples=40)
-def test_costs_are_what_sharing_the_links_takes_step_by_step(up, node_up, node_down, backbone, members, method):
+def test_costs_are_what_sharing_the_links_takes_step_by_step(
+    up, node_up, node_down, backbone, members, method
+):
     nodes = NodeTopology(3, node_up, node_down, inside_latency_s=LATENCY_S)
     network = NetworkModel(7, up, latency_s=LATENCY_S, nodes=nodes, backbone_bytes_per_s=backbone)
     groups = [[m for m in members if m // 3 == node] for node in range(3)]
-    steps = STEPS[method](members) if method in STEPS else all_reduce_schedules.hierarchical([g for g in groups if g])
+    steps = (
+        STEPS[method](members)
+        if method in STEPS
+        else all_reduce_schedules.hierarchical([g for g in groups if g])
+    )
     brute_s = in_steps_s(network, steps, N_BYTES)
     assert network.all_reduce_s(N_BYTES, members, method) == pytest.approx(brute_s)
 
 
 def test_a_slow_rank_slows_only_the_messages_of_the_tree_that_are_its_own():
     network = NetworkModel(8, [100.0] * 7 + [10.0])
-    # rank 7 sends once and receives once, in a round each; the other four rounds are as fast as ever
+    # rank 7 sends once and receives once, in a round each; the other four rounds are as fast as
+    # ever
     assert network.all_reduce_s(1000, range(8), "tree") == pytest.approx(2 * 100 + 4 * 10)
 
 
 def test_members_only_count():
     network = NetworkModel(4, [100.0, 100.0, 100.0, 1.0])
-    assert network.all_reduce_s(1000, [0, 1, 2]) == pytest.approx(ring_all_reduce_s(1000, 3, 0.0, 100.0))
+    assert network.all_reduce_s(1000, [0, 1, 2]) == pytest.approx(
+        ring_all_reduce_s(1000, 3, 0.0, 100.0)
+    )
     assert network.all_reduce_s(1000, [2, 0, 1]) == network.all_reduce_s(1000, [0, 1, 2])
 
 
 @pytest.mark.parametrize("method", METHODS)
 def test_one_member_alone_waits_for_no_rank(method):
     assert (
-        NetworkModel(4, [100.0] * 4, latency_s=1.0, nodes=NodeTopology(2, 10.0)).all_reduce_s(1000, [2], method) == 0.0
+        NetworkModel(4, [100.0] * 4, latency_s=1.0, nodes=NodeTopology(2, 10.0)).all_reduce_s(
+            1000, [2], method
+        )
+        == 0.0
     )
 
 
@@ -201,27 +225,40 @@ def test_one_member_alone_waits_for_no_rank(method):
 
 
 def test_between_nodes_the_hierarchical_ring_is_shorter_than_the_plain_one():
-    # 8 nodes of 4: inside 10 Gbit/s, between 1 Gbit/s; 44.8 MB. By hand: each way two messages inside of everything,
-    # and a ring of 8; the plain ring has 62 messages, each as slow as the slow links.
+    # 8 nodes of 4: inside 10 Gbit/s, between 1 Gbit/s; 44.8 MB. By hand: each way two messages
+    # inside of everything, and a ring of 8; the plain ring has 62 messages, each as slow as the
+    # slow links.
     inside, between, n_bytes, latency_s = 1.25e9, 1.25e8, 44.8e6, 50e-6
     network = NetworkModel(32, inside, latency_s=latency_s, nodes=NodeTopology(4, between))
     by_hand_s = 4 * n_bytes / inside + ring_all_reduce_s(n_bytes, 8, latency_s, between)
     assert network.all_reduce_s(n_bytes, range(32), "hierarchical") == pytest.approx(by_hand_s)
     plain_s = ring_all_reduce_s(n_bytes, 32, latency_s, between)
     assert network.all_reduce_s(n_bytes, range(32), "ring") == pytest.approx(plain_s)
-    assert network.all_reduce_s(0, range(32), "hierarchical") < network.all_reduce_s(0, range(32), "ring") / 4
+    assert (
+        network.all_reduce_s(0, range(32), "hierarchical")
+        < network.all_reduce_s(0, range(32), "ring") / 4
+    )
 
 
 def test_ranks_of_a_node_that_exchange_with_another_node_share_its_link():
     network = NetworkModel(4, 1000.0, nodes=NodeTopology(2, 100.0))
-    # nearest partners exchange half inside at 1000, then both ranks of each node a quarter at 50; and back
-    assert network.all_reduce_s(1000, range(4), "halving_doubling") == pytest.approx(2 * (0.5 + 5.0))
+    # nearest partners exchange half inside at 1000, then both ranks of each node a quarter at 50;
+    # and back
+    assert network.all_reduce_s(1000, range(4), "halving_doubling") == pytest.approx(
+        2 * (0.5 + 5.0)
+    )
 
 
 def test_the_last_node_may_have_fewer_ranks():
     network = NetworkModel(5, 100.0, nodes=NodeTopology(2, [10.0, 20.0, 30.0]))
     assert network.capacity(("node up", 2)) == 30.0
-    assert network.path(3, 4) == (("up", 3), ("node up", 1), ("backbone", 0), ("node down", 2), ("down", 4))
+    assert network.path(3, 4) == (
+        ("up", 3),
+        ("node up", 1),
+        ("backbone", 0),
+        ("node down", 2),
+        ("down", 4),
+    )
 
 
 def test_a_rounds_length_is_a_minimum_and_a_fragment_takes_its_fraction():
@@ -245,7 +282,10 @@ def test_unlimited_links_cost_nothing():
         (lambda: NetworkModel(4, [1.0, 1.0, 1.0, 0.0]), "up_bytes_per_s of rank 3 is 0.0"),
         (lambda: NetworkModel(4, 1.0, [1.0, -1.0, 1.0, 1.0]), "down_bytes_per_s of rank 1 is -1.0"),
         (lambda: NetworkModel(4, [1.0, 1.0, math.nan, 1.0]), "up_bytes_per_s of rank 2 is nan"),
-        (lambda: NetworkModel(4, [1.0, 1.0, 1.0]), "up_bytes_per_s is 3; expected 4, one for each rank"),
+        (
+            lambda: NetworkModel(4, [1.0, 1.0, 1.0]),
+            "up_bytes_per_s is 3; expected 4, one for each rank",
+        ),
         (lambda: NetworkModel(2, [1.0, None]), "up_bytes_per_s of rank 1 is None"),  # pyright: ignore
         (lambda: NetworkModel(2, 0.0), "up_bytes_per_s is 0.0; expected more than 0"),
         (lambda: NetworkModel(2, [1.0] * 3), "up_bytes_per_s is 3; expected 2"),
@@ -253,12 +293,24 @@ def test_unlimited_links_cost_nothing():
             lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, [1.0, 0.0])),
             "up_bytes_per_s of node 1 is 0.0",
         ),
-        (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, [1.0])), "is 1; expected 2, one for each node"),
+        (
+            lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, [1.0])),
+            "is 1; expected 2, one for each node",
+        ),
         (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(0, 1.0)), "ranks_per_node is 0"),
-        (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, 1.0, inside_latency_s=-1.0)), "inside_latency_s is -1.0"),
+        (
+            lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, 1.0, inside_latency_s=-1.0)),
+            "inside_latency_s is -1.0",
+        ),
         (lambda: NetworkModel(4, 1.0, backbone_bytes_per_s=0.0), "backbone_bytes_per_s is 0.0"),
-        (lambda: NetworkModel(4, 1.0, latency_s=[0.0] * 3), "the length of latency_s is 3; expected 4"),
-        (lambda: NetworkModel(4, 1.0, latency_s=[0.0, 0.0, -1.0, 0.0]), "latency_s of rank 2 is -1.0"),
+        (
+            lambda: NetworkModel(4, 1.0, latency_s=[0.0] * 3),
+            "the length of latency_s is 3; expected 4",
+        ),
+        (
+            lambda: NetworkModel(4, 1.0, latency_s=[0.0, 0.0, -1.0, 0.0]),
+            "latency_s of rank 2 is -1.0",
+        ),
         (lambda: NetworkModel(4, 1.0, latency_s=math.inf), "latency_s is inf"),
         (lambda: NetworkModel(4, 1.0, round_s=-1.0), "round_s is -1.0"),
         (lambda: NetworkModel(0, 1.0), "world_size is 0; expected at least 1"),

@@ -28,12 +28,19 @@ from lasgd.library.common.errors import ConfigurationError
         ),
         (
             "nodes=4x2,inside=10gbit,between=1gbit,inside-latency=5us,backbone=2gbit",
-            NetworkModel(8, 1.25e9, nodes=NodeTopology(2, 1.25e8, inside_latency_s=5e-6), backbone_bytes_per_s=2.5e8),
+            NetworkModel(
+                8,
+                1.25e9,
+                nodes=NodeTopology(2, 1.25e8, inside_latency_s=5e-6),
+                backbone_bytes_per_s=2.5e8,
+            ),
         ),
         ("20mbit+rank=last:1mbit", NetworkModel(8, [2.5e6] * 7 + [1.25e5], latency_s=[0.0] * 8)),
         (
             "20mbit,latency=1ms+rank=0:up=1mbit,down=8mbit,latency=9ms",
-            NetworkModel(8, [1.25e5] + [2.5e6] * 7, [1e6] + [2.5e6] * 7, latency_s=[0.009] + [0.001] * 7),
+            NetworkModel(
+                8, [1.25e5] + [2.5e6] * 7, [1e6] + [2.5e6] * 7, latency_s=[0.009] + [0.001] * 7
+            ),
         ),
         ("fast+rank=0:1mbit", NetworkModel(8, [1.25e5] + [math.inf] * 7, latency_s=[0.0] * 8)),
     ],
@@ -50,8 +57,16 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
 @pytest.mark.parametrize(
     "text, shown",
     [
-        ("", "'' is not an option. Expected 20mbit or 100mbit,latency=20ms or up=10mbit,down=100mbit"),
-        ("20", "network term '20': '20' is not a bandwidth (a positive decimal number and gbit or mbit or kbit)"),
+        (
+            "",
+            "'' is not an option. Expected 20mbit or 100mbit,latency=20ms or "
+            "up=10mbit,down=100mbit",
+        ),
+        (
+            "20",
+            "network term '20': '20' is not a bandwidth (a positive decimal number and gbit or "
+            "mbit or kbit)",
+        ),
         ("20mbit,20mbit", "'20mbit' is not an option"),
         ("5000gbit", "Expected 1kbit to 1000gbit"),
         ("0mbit", "'0mbit' is out of range"),
@@ -62,13 +77,25 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
         ("20mbit,latency=20ms,latency=20ms", "`latency=` is given twice"),
         ("20mbit,latency=20", "'20' is not a duration"),
         ("20mbit,inside=1gbit", "needs `nodes=`. Expected nodes=8x4,inside=10gbit"),
-        ("nodes=2x4", "nodes needs `inside=`. Expected nodes=8x4,inside=10gbit,between=1gbit,latency=50us"),
+        (
+            "nodes=2x4",
+            "nodes needs `inside=`. Expected nodes=8x4,inside=10gbit,between=1gbit,latency=50us",
+        ),
         ("nodes=2x4,inside=10gbit", "nodes needs `between=`"),
-        ("nodes=8,inside=10gbit,between=1gbit", "'8' is not a number of nodes and of ranks in each"),
+        (
+            "nodes=8,inside=10gbit,between=1gbit",
+            "'8' is not a number of nodes and of ranks in each",
+        ),
         ("nodes=8x4,inside=10gbit,between=1gbit", "8 nodes of 4 are 32 ranks, and the run has 8"),
         ("nodes=2x4,inside=10gbit,between=0gbit", "'0gbit' is out of range"),
-        ("nodes=2x4,up=1mbit,inside=10gbit,between=1gbit", "`inside=` gives the bandwidth of a rank's link"),
-        ("20mbit,nodes=2x4,inside=10gbit,between=1gbit", "`inside=` gives the bandwidth of a rank's link"),
+        (
+            "nodes=2x4,up=1mbit,inside=10gbit,between=1gbit",
+            "`inside=` gives the bandwidth of a rank's link",
+        ),
+        (
+            "20mbit,nodes=2x4,inside=10gbit,between=1gbit",
+            "`inside=` gives the bandwidth of a rank's link",
+        ),
         ("20mbit+", "only the link of a single rank may follow `+`. Expected rank=3:1mbit or"),
         ("20mbit+latency=20ms", "only the link of a single rank may follow `+`"),
         ("20mbit+rnk=3:1mbit", "Expected rank=3:1mbit"),
@@ -76,7 +103,10 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
         ("20mbit+rank=first:1mbit", "'first' is not a rank"),
         ("20mbit+rank=8:1mbit", "there is no rank 8 among 8 ranks. Expected 0 to 7, or `last`"),
         ("20mbit+rank=3:0mbit", "network term 'rank=3:0mbit': '0mbit' is out of range"),
-        ("20mbit+rank=3:1mbit,backbone=1gbit", "option 'backbone' is not known. Known: down, latency, up."),
+        (
+            "20mbit+rank=3:1mbit,backbone=1gbit",
+            "option 'backbone' is not known. Known: down, latency, up.",
+        ),
         ("20mbit+rank=7:1mbit+rank=last:1mbit", "rank 7 is given twice"),
     ],
 )

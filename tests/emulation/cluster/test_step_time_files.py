@@ -52,10 +52,15 @@ def test_the_compute_intervals_of_a_runs_timeline_are_read_rank_by_rank(tmp_path
 
 
 def test_a_table_keeps_the_order_of_each_ranks_lines(tmp_path):
-    assert read_step_times(csv(tmp_path, "rank,step_s\n1,0.3\n0,0.1\n1,4e-1\n0,0.2\n")) == ((0.1, 0.2), (0.3, 0.4))
+    assert read_step_times(csv(tmp_path, "rank,step_s\n1,0.3\n0,0.1\n1,4e-1\n0,0.2\n")) == (
+        (0.1, 0.2),
+        (0.3, 0.4),
+    )
 
 
-@pytest.mark.parametrize("text", [b"\xef\xbb\xbfrank,step_s\r\n0,0.1\r\n", b' rank , step_s\n"0", 0.1 \n\n'])
+@pytest.mark.parametrize(
+    "text", [b"\xef\xbb\xbfrank,step_s\r\n0,0.1\r\n", b' rank , step_s\n"0", 0.1 \n\n']
+)
 def test_what_spreadsheets_write_is_read_too(tmp_path, text):
     assert read_step_times(csv(tmp_path, text)) == ((0.1,),)
 
@@ -74,7 +79,10 @@ def test_what_spreadsheets_write_is_read_too(tmp_path, text):
         ("rank,step_s\n0,0.1,7\n", "line 2: '0,0.1,7' is not a rank and a time"),
         ("rank,step_s\n-1,0.1\n", "line 2: '-1' is not a rank"),
         ("rank,step_s\n1.5,0.1\n", "line 2: '1.5' is not a rank"),
-        ("rank,step_s\n0,-0.1\n", "line 2: '-0.1' is not a step time; expected a finite number above 0"),
+        (
+            "rank,step_s\n0,-0.1\n",
+            "line 2: '-0.1' is not a step time; expected a finite number above 0",
+        ),
         ("rank,step_s\n0,0\n", "line 2: '0' is not a step time"),
         ("rank,step_s\n0,0.1\n0,fast\n", "line 3: 'fast' is not a step time"),
         ("rank,step_s\n0,nan\n", "line 2: 'nan' is not a step time"),
@@ -115,9 +123,13 @@ def test_bad_timelines_are_refused_with_the_rank(tmp_path, events, shown):
 
 def test_a_timeline_that_is_cut_off_or_not_compressed_is_refused(tmp_path):
     whole = [step(0, 1e5 + k) for k in range(100)]
-    assert "is not a timeline" in refused(timeline(tmp_path, whole, lambda data: gzip.compress(data)[:-20]))
+    assert "is not a timeline" in refused(
+        timeline(tmp_path, whole, lambda data: gzip.compress(data)[:-20])
+    )
     assert "is not a timeline" in refused(timeline(tmp_path, whole, lambda data: data))
-    assert "is not a timeline" in refused(timeline(tmp_path, whole, lambda data: gzip.compress(data[:-20])))
+    assert "is not a timeline" in refused(
+        timeline(tmp_path, whole, lambda data: gzip.compress(data[:-20]))
+    )
 
 
 def test_a_file_that_does_not_exist_is_named(tmp_path):

@@ -47,13 +47,23 @@ THREE = ("lasgd", "local_sgd", "sync_sgd")
 
 
 def run_advisor(
-    compute=STEP, bytes_per_s=SLOW_LINK, ranks=8, vector=MODEL, network=None, algorithms=THREE, **more
+    compute=STEP,
+    bytes_per_s=SLOW_LINK,
+    ranks=8,
+    vector=MODEL,
+    network=None,
+    algorithms=THREE,
+    **more,
 ) -> list[ThroughputEstimate]:
-    cluster = ClusterProfile(ranks, compute, network or NetworkModel(ranks, bytes_per_s), vector, batch_size=32)
+    cluster = ClusterProfile(
+        ranks, compute, network or NetworkModel(ranks, bytes_per_s), vector, batch_size=32
+    )
     return advise(cluster, algorithms=algorithms, **more)
 
 
-def select(estimates: list[ThroughputEstimate], algorithm: str, setting: str = "") -> ThroughputEstimate:
+def select(
+    estimates: list[ThroughputEstimate], algorithm: str, setting: str = ""
+) -> ThroughputEstimate:
     [advice] = [a for a in estimates if a.algorithm == algorithm and a.setting == setting]
     return advice
 
@@ -113,11 +123,17 @@ def test_the_smallest_number_of_steps_that_hides_the_network_is_found():
     [enough] = [advice for advice in estimates if "fewer steps than" in advice.reason]
     steps = int(enough.setting.split("=")[-1])
     network_s = 2 * 7 / 8 * (MODEL.nbytes + HEADER_BYTES) / 1.25e8
-    assert network_s / (steps * 0.2 + network_s) <= THROUGHPUT_TOLERANCE < network_s / ((steps - 1) * 0.2 + network_s)
+    assert (
+        network_s / (steps * 0.2 + network_s)
+        <= THROUGHPUT_TOLERANCE
+        < network_s / ((steps - 1) * 0.2 + network_s)
+    )
 
 
 def test_a_number_of_steps_that_is_impractical_is_not_proposed():
-    assert not [advice for advice in run_advisor(bytes_per_s=1e6) if "fewer steps than" in advice.reason]
+    assert not [
+        advice for advice in run_advisor(bytes_per_s=1e6) if "fewer steps than" in advice.reason
+    ]
 
 
 def test_a_straggler_holds_up_only_blocking_algorithms_and_is_named():
@@ -138,10 +154,14 @@ def test_stalls_hold_up_blocking_algorithms_the_less_the_more_steps_are_in_a_rou
     )
     assert estimates[0].algorithm == "lasgd" and estimates[0].retention == 1
     sync = select(estimates, "sync_sgd")
-    # A step takes 1.055 s where any of 8 ranks stalls: 55 ms + (1 - 0.99^8) s, of which a rank's own are 65 ms.
+    # A step takes 1.055 s where any of 8 ranks stalls: 55 ms + (1 - 0.99^8) s, of which a rank's
+    # own are 65 ms.
     assert sync.retention == pytest.approx(0.065 / (0.055 + 1 - 0.99**8), rel=0.1)
     assert "for whichever rank is last" in sync.reason
-    shares = [select(estimates, "local_sgd", f"steps-per-round={steps}").retention for steps in (1, 4, 16, 64)]
+    shares = [
+        select(estimates, "local_sgd", f"steps-per-round={steps}").retention
+        for steps in (1, 4, 16, 64)
+    ]
     assert shares == sorted(shares)
 
 
@@ -150,10 +170,13 @@ def test_averages_are_as_stale_as_a_compressed_round_takes():
     assert "the whole vector takes 31.5 steps in fp32; compressed about 3 to 1" in lasgd.reason
     part_steps = throughput_estimator.PASS_STEPS / MIN_FRAGMENTS
     assert part_steps < lasgd.staleness_steps <= part_steps + 1  # shown at the next step boundary
-    assert lasgd.bytes_per_s == pytest.approx(SLOW_LINK, rel=0.02)  # back to back, the link is always busy
+    # back to back, the link is always busy
+    assert lasgd.bytes_per_s == pytest.approx(SLOW_LINK, rel=0.02)
 
 
-def advice_at(delay_steps: float, compute=STEP, ranks: int = 4) -> tuple[list[ThroughputEstimate], str]:
+def advice_at(
+    delay_steps: float, compute=STEP, ranks: int = 4
+) -> tuple[list[ThroughputEstimate], str]:
     bytes_per_s = 2 * (ranks - 1) / ranks * MODEL.nbytes / (0.2 * delay_steps)
     estimates = run_advisor(compute, bytes_per_s, ranks, algorithms=("lasgd", "sync_sgd", "alone"))
     return estimates, " ".join(printed(estimates, ranks=ranks).split())
@@ -168,14 +191,21 @@ def test_lasgd_is_advised_over_one_machine_when_the_model_takes_hundreds_of_step
 def test_one_machine_is_advised_when_the_others_would_add_too_little():
     assert "Try first: one machine alone." in advice_at(10_000)[1]
     estimates, text = advice_at(400, StepTimesWithStragglers(STEP, {0: 20.0}), ranks=2)
-    assert select(estimates, "alone").samples_per_s == pytest.approx(32 / 0.2), "the faster of the two"
+    assert select(estimates, "alone").samples_per_s == pytest.approx(32 / 0.2), (
+        "the faster of the two"
+    )
     assert "Try first: one machine alone." in text
 
 
 def test_the_sample_efficiency_falls_with_the_delay_and_is_known_up_to_ten_thousand_steps():
     for ranks in (2, 4, 64):
-        efficiencies = [sample_efficiency(ranks, delay) or 0.0 for delay in (30, 100, 400, 1600, 10_000)]
-        assert efficiencies == sorted(efficiencies, reverse=True) and 0 < efficiencies[-1] < efficiencies[0] <= 1
+        efficiencies = [
+            sample_efficiency(ranks, delay) or 0.0 for delay in (30, 100, 400, 1600, 10_000)
+        ]
+        assert (
+            efficiencies == sorted(efficiencies, reverse=True)
+            and 0 < efficiencies[-1] < efficiencies[0] <= 1
+        )
     assert sample_efficiency(4, 400, latency_steps=300) is None
 
 
@@ -187,7 +217,9 @@ def test_one_rank_never_waits():
 
 def test_a_thousand_ranks_are_simulated_in_seconds():
     estimates = run_advisor(
-        StepTimesWithStragglers(STEP, {999: 4.0}), ranks=1000, network=NetworkModel(1000, SLOW_LINK, latency_s=1e-4)
+        StepTimesWithStragglers(STEP, {999: 4.0}),
+        ranks=1000,
+        network=NetworkModel(1000, SLOW_LINK, latency_s=1e-4),
     )
     assert estimates[0].algorithm == "lasgd"
     assert "rank 999" in select(estimates, "sync_sgd").reason
@@ -201,14 +233,16 @@ def test_few_headers_pass_while_the_first_local_step_waits_for_messages(monkeypa
         return clusters[-1]
 
     monkeypatch.setattr(throughput_estimator, "build_cluster", noted)
-    run_advisor(bytes_per_s=2.5e5, vector=ModelSize(2 * 10**7), algorithms=["d_psgd"])  # each message takes 320 s
+    # each message takes 320 s
+    run_advisor(bytes_per_s=2.5e5, vector=ModelSize(2 * 10**7), algorithms=["d_psgd"])
     assert sum(cluster.rounds for cluster, _ in clusters) < 2000
 
 
 def test_nodes_and_other_all_reduces_are_taken_into_account():
     network = NetworkModel(8, 1.25e9, latency_s=1e-4, nodes=NodeTopology(4, 1.25e7))
     ring, hierarchical = (
-        select(run_advisor(network=network, all_reduce=method), "sync_sgd") for method in ("ring", "hierarchical")
+        select(run_advisor(network=network, all_reduce=method), "sync_sgd")
+        for method in ("ring", "hierarchical")
     )
     assert ring.retention != hierarchical.retention
     with pytest.raises(ConfigurationError, match="needs a network with nodes"):
@@ -227,22 +261,33 @@ def test_a_narrow_terminal_wraps_lines_and_cuts_no_value():
 def test_every_algorithm_that_communicates_is_advised_on_and_progress_reports_so():
     lines: list[str] = []
     estimates = run_advisor(bytes_per_s=FAST_LAN, algorithms=None, progress=lines.append)
-    tried = {name for name in registry.names() if registry.find(name).shares_run_state} - set(SAME_THROUGHPUT)
+    tried = {name for name in registry.names() if registry.find(name).shares_run_state} - set(
+        SAME_THROUGHPUT
+    )
     assert {advice.algorithm for advice in estimates} == tried | {"alone"}
-    assert [line for line in lines if "," not in line] == [f"simulating {n}" for n in registry.names() if n in tried]
+    assert [line for line in lines if "," not in line] == [
+        f"simulating {n}" for n in registry.names() if n in tried
+    ]
     assert (
         "diloco takes the same time as local_sgd. post_local_sgd takes the same time as local_sgd:steps-per-round=1, "
         "then as local_sgd." in " ".join(printed(estimates).split())
     )
 
 
-@pytest.mark.parametrize(("name", "other"), [("diloco", "local_sgd"), ("post_local_sgd", "local_sgd")])
+@pytest.mark.parametrize(
+    ("name", "other"), [("diloco", "local_sgd"), ("post_local_sgd", "local_sgd")]
+)
 def test_what_is_not_tried_takes_the_time_of_what_is(name, other):
     settings = {"synchronous_fraction": 1.0} if name == "post_local_sgd" else {}
     runs = [
         simulate(
             SimulationConfig(
-                algorithm, 4, StepTimesWithStragglers(STEP, {3: 2.0}), NetworkModel(4, 1e7), MODEL, 4 * 32 * 30
+                algorithm,
+                4,
+                StepTimesWithStragglers(STEP, {3: 2.0}),
+                NetworkModel(4, 1e7),
+                MODEL,
+                4 * 32 * 30,
             )
         )
         for algorithm in (registry.find(name, settings), registry.find(other))
@@ -255,13 +300,17 @@ def test_where_too_many_ranks_would_exchange_messages_those_algorithms_are_left_
     names = {a.algorithm for a in estimates}
     assert names == {"lasgd", "local_sgd", "sync_sgd", "overlap_local_sgd", "cocod_sgd", "alone"}
     text = " ".join(printed(estimates, ranks=MAX_P2P_RANKS + 1).split())
-    assert "Not simulated, because messages between 129 ranks take too long: sparseloco, d_psgd, sgp, osgp," in text
+    assert (
+        "Not simulated, because messages between 129 ranks take too long: sparseloco, d_psgd, sgp, "
+        "osgp," in text
+    )
 
 
 def test_a_server_is_as_slow_as_its_link_that_all_share():
     estimates = run_advisor(ranks=16, bytes_per_s=1.25e8, algorithms=("parameter_server", "osgp"))
     server = select(estimates, "parameter_server", "steps-per-round=64")
-    # Fifteen workers' vectors cross the server's link both ways, at once: 5.4 s for 64 steps of 0.2 s.
+    # Fifteen workers' vectors cross the server's link both ways, at once: 5.4 s for 64 steps of 0.2
+    # s.
     assert server.samples_per_s < 16 * 32 * 64 / (64 * 0.2 + 15 * MODEL.nbytes / 1.25e8) * 1.15
     assert "for messages" in server.reason
     assert select(estimates, "osgp").retention == pytest.approx(1)
@@ -269,9 +318,17 @@ def test_a_server_is_as_slow_as_its_link_that_all_share():
 
 @pytest.mark.parametrize(
     ("name", "settings", "rounds"),
-    [("d_psgd", {}, 4), ("sgp", {}, 3), ("ad_psgd", {}, 3), ("d_psgd", {"topology": "complete"}, 1), ("lasgd", {}, 1)],
+    [
+        ("d_psgd", {}, 4),
+        ("sgp", {}, 3),
+        ("ad_psgd", {}, 3),
+        ("d_psgd", {"topology": "complete"}, 1),
+        ("lasgd", {}, 1),
+    ],
 )
-def test_an_update_reaches_all_ranks_after_as_many_exchanges_as_the_topology_takes(name, settings, rounds):
+def test_an_update_reaches_all_ranks_after_as_many_exchanges_as_the_topology_takes(
+    name, settings, rounds
+):
     assert mixing_rounds(registry.find(name, settings), 8) == rounds
     assert mixing_rounds(registry.find(name, settings), 1) == 1
 
@@ -282,23 +339,33 @@ def test_the_limit_is_what_independent_reaches():
         registry.find("independent"), 8, compute, NetworkModel(8, 1e6), MODEL, samples=8 * 32 * 50
     )
     first = run_advisor(compute)[0]
-    assert first.samples_per_s / first.retention == pytest.approx(simulate(simulation).samples_per_s)
+    assert first.samples_per_s / first.retention == pytest.approx(
+        simulate(simulation).samples_per_s
+    )
 
 
 def test_steps_grouped_into_one_change_little_of_what_a_long_round_shows():
-    cluster = ClusterProfile(8, STEP, NetworkModel(8, 1.25e5), MODEL, batch_size=32)  # a fragment takes 160 steps
+    # a fragment takes 160 steps
+    cluster = ClusterProfile(8, STEP, NetworkModel(8, 1.25e5), MODEL, batch_size=32)
     estimator = ThroughputEstimator(cluster, "ring")
     algorithm = registry.find("lasgd")
     alone, grouped = (
-        estimator._simulate(algorithm, 1, steps=6000 // grouped, group_size=grouped, fragments=20) for grouped in (1, 6)
+        estimator._simulate(algorithm, 1, steps=6000 // grouped, group_size=grouped, fragments=20)
+        for grouped in (1, 6)
     )
-    assert grouped.staleness_steps == pytest.approx(alone.staleness_steps, abs=6)  # one simulated step
+    # one simulated step
+    assert grouped.staleness_steps == pytest.approx(alone.staleness_steps, abs=6)
     assert grouped.steps_per_round == pytest.approx(alone.steps_per_round, rel=0.03)
     local = registry.find("local_sgd")
-    alone, grouped = (estimator._simulate(local, 16, steps=160 // grouped, group_size=grouped) for grouped in (1, 16))
+    alone, grouped = (
+        estimator._simulate(local, 16, steps=160 // grouped, group_size=grouped)
+        for grouped in (1, 16)
+    )
     assert grouped.retention == pytest.approx(alone.retention)
     assert grouped.steps_per_round == alone.steps_per_round
-    assert (grouped.round_s, grouped.network_wait_s) == pytest.approx((alone.round_s, alone.network_wait_s))
+    assert (grouped.round_s, grouped.network_wait_s) == pytest.approx(
+        (alone.round_s, alone.network_wait_s)
+    )
 
 
 def test_step_times_that_are_kept_are_those_of_the_model():
@@ -312,15 +379,36 @@ def test_step_times_that_are_kept_are_those_of_the_model():
 # Ranking and words
 
 
-def advice(name: str, s_per_sample: float, staleness: float = 0.0, apart: float = 0.0) -> ThroughputEstimate:
+def advice(
+    name: str, s_per_sample: float, staleness: float = 0.0, apart: float = 0.0
+) -> ThroughputEstimate:
     return ThroughputEstimate(
-        name, 1 / s_per_sample, 1.0, staleness, 0.0, 0.0, 1, 1.0, 1.0, 1.0, 0.0, [], "", "because", apart
+        name,
+        1 / s_per_sample,
+        1.0,
+        staleness,
+        0.0,
+        0.0,
+        1,
+        1.0,
+        1.0,
+        1.0,
+        0.0,
+        [],
+        "",
+        "because",
+        apart,
     )
 
 
 def test_about_equal_times_are_ordered_by_age_and_others_by_time():
     estimates = rank_estimates(
-        [advice("slow", 1.2), advice("stale", 1.0, 3.0), advice("fresh", 1.04), advice("rare", 1.01, 0, 9)]
+        [
+            advice("slow", 1.2),
+            advice("stale", 1.0, 3.0),
+            advice("fresh", 1.04),
+            advice("rare", 1.01, 0, 9),
+        ]
     )
     assert [a.algorithm for a in estimates] == ["fresh", "stale", "rare", "slow"]
 
@@ -342,9 +430,16 @@ def test_where_the_first_is_fresh_no_second_is_named():
 
 def test_what_is_hardly_faster_and_learns_less_is_not_what_to_try_first():
     synchronous = replace(advice("sync_sgd", 1.1), sample_efficiency=1.0)
-    text = " ".join(printed([replace(advice("lasgd", 1.0, 2.0), sample_efficiency=0.7), synchronous]).split())
-    assert "Try first: sync_sgd. lasgd takes less time per sample, but needs about 1.4 times the samples" in text
-    text = " ".join(printed([replace(advice("lasgd", 0.1, 2.0), sample_efficiency=0.7), synchronous]).split())
+    text = " ".join(
+        printed([replace(advice("lasgd", 1.0, 2.0), sample_efficiency=0.7), synchronous]).split()
+    )
+    assert (
+        "Try first: sync_sgd. lasgd takes less time per sample, but needs about 1.4 times the "
+        "samples" in text
+    )
+    text = " ".join(
+        printed([replace(advice("lasgd", 0.1, 2.0), sample_efficiency=0.7), synchronous]).split()
+    )
     assert "Try first: lasgd. lasgd needs about 1.4 times the samples of sync_sgd" in text
     assert "It should reach it about 7.7 times sooner." in text
 

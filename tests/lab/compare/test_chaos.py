@@ -23,7 +23,9 @@ def step_logs(tmp_path, monkeypatch):
     for number in range(1, 21):
         for rank in range(2):
             step(rank, 0.1 * number, 32 * number, number)
-    (tmp_path / "progress.jsonl").write_text(json.dumps({"samples": 1, "elapsed_s": 2.0, "at": 1002.0}) + "\n")
+    (tmp_path / "progress.jsonl").write_text(
+        json.dumps({"samples": 1, "elapsed_s": 2.0, "at": 1002.0}) + "\n"
+    )
     return tmp_path, step
 
 
@@ -51,7 +53,9 @@ def test_samples_that_no_rank_has_processed_are_found(step_logs):
     for counted in ({"0": 640, "1": 641}, {"0": 640, "1": 320}, {"0": 1280, "1": 0}):
         wrong = run(counted=counted, samples=sum(counted.values()))
         assert failed(run_checks(wrong, folder, run())) == ["samples by the ranks' own logs"]
-    assert failed(run_checks(run(samples=1281), folder, run())) == ["samples by the ranks' own logs"]
+    assert failed(run_checks(run(samples=1281), folder, run())) == [
+        "samples by the ranks' own logs"
+    ]
 
 
 def test_steps_that_a_dead_rank_took_after_its_last_round_are_its_only_loss(step_logs):
@@ -98,7 +102,10 @@ def test_a_log_reports_how_long_its_threads_had_no_core(tmp_path):
         log.add(32, round_)
     earlier, later = read_steps(tmp_path)[0]
     assert 0 <= earlier.cpu_wait_s <= later.cpu_wait_s
-    assert later.cpu_wait_s - earlier.cpu_wait_s <= threading.active_count() * (later.at - earlier.at) + 0.01
+    assert (
+        later.cpu_wait_s - earlier.cpu_wait_s
+        <= threading.active_count() * (later.at - earlier.at) + 0.01
+    )
 
 
 def test_a_rank_that_was_not_killed_must_be_there_at_the_end(step_logs):
@@ -106,7 +113,9 @@ def test_a_rank_that_was_not_killed_must_be_there_at_the_end(step_logs):
 
     def claims(*events, counted=("0", "1"), faults=()):
         members = [{"rank": rank, "round": 9, "what": what} for rank, what in events]
-        found = run(faults, members=members, counted=dict.fromkeys(counted, 640), samples=640 * len(counted))
+        found = run(
+            faults, members=members, counted=dict.fromkeys(counted, 640), samples=640 * len(counted)
+        )
         return failed(run_checks(found, folder, run()))
 
     assert claims((1, "gone"), (1, "returned")) == []

@@ -12,16 +12,23 @@ from lasgd.library.common.errors import LasgdError
 from lasgd.recipe.settings import TrainSettings
 
 
-def test_a_run_in_which_a_fault_did_not_happen_is_judged_and_one_without_results_is_not(tmp_path, monkeypatch):
+def test_a_run_in_which_a_fault_did_not_happen_is_judged_and_one_without_results_is_not(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(chaos, "run_child", lambda *_, **__: 1)
 
     def train_with(name, **run):
         (tmp_path / name).mkdir()
-        (tmp_path / name / "run.json").write_text(json.dumps({"status": "failed", "error": "lost"} | run))
+        (tmp_path / name / "run.json").write_text(
+            json.dumps({"status": "failed", "error": "lost"} | run)
+        )
         return chaos._train(TrainSettings(), tmp_path / name, InterruptCounter(), 1.0)
 
     late = [{"fault": "kill=1@9s", "happened_s": None}]
     assert train_with("late", final={"top1": 0.9}, faults=late)["faults"] == late
-    for name, run in (("lost", {"final": None, "faults": late}), ("wrong", {"final": {"top1": 0.9}, "faults": []})):
+    for name, run in (
+        ("lost", {"final": None, "faults": late}),
+        ("wrong", {"final": {"top1": 0.9}, "faults": []}),
+    ):
         with pytest.raises(LasgdError, match="has failed"):
             train_with(name, **run)

@@ -64,12 +64,18 @@ class RunFolderBuilder:
             arrived_s = 0.0
             for number, seconds in enumerate(rounds):
                 arrived_s += 1 + seconds
-                waited_s = 0.3 * ((rank + number) % len(step_s))  # for the rank that joins last, each time another one
+                # for the rank that joins last, each time another one
+                waited_s = 0.3 * ((rank + number) % len(step_s))
                 timeline.add("round", arrived_s - seconds - waited_s, arrived_s)
         write_chrome_trace(self.path / "timeline.json.gz", timelines)
         if with_model:
-            state = {"weight": torch.zeros(ELEMENTS // 2, 2), "batches": torch.zeros(7, dtype=torch.int64)}
-            (self.path / "model.safetensors").write_bytes(safetensors.torch.save(state, metadata={"format": "pt"}))
+            state = {
+                "weight": torch.zeros(ELEMENTS // 2, 2),
+                "batches": torch.zeros(7, dtype=torch.int64),
+            }
+            (self.path / "model.safetensors").write_bytes(
+                safetensors.torch.save(state, metadata={"format": "pt"})
+            )
         sent = len(rounds) * ring_bytes_sent(4 * ELEMENTS // fragments + HEADER_BYTES, RANKS)
         none = StalenessSummary(mean=None, max=None)
         ranks = [
@@ -134,7 +140,8 @@ def test_without_a_model_the_bytes_of_uncut_rounds_give_its_length(folder):
     assert read_cluster_profile(path).vector.elements == pytest.approx(ELEMENTS, abs=1)
     path = folder.write(with_model=False)
     with pytest.raises(
-        ConfigurationError, match=r"model\.safetensors does not exist.*fragmented, quantized or never sent"
+        ConfigurationError,
+        match=r"model\.safetensors does not exist.*fragmented, quantized or never sent",
     ):
         read_cluster_profile(path)
 
@@ -196,9 +203,12 @@ def test_a_run_that_has_not_finished_is_refused(folder):
     cut.mkdir(parents=True)
     for rank in range(RANKS):
         (cut / f"rank-{rank}-of-{RANKS}.pt").touch()
-    with pytest.raises(ConfigurationError, match=r"interrupted.*Finish it first: lasgd train --resume"):
+    with pytest.raises(
+        ConfigurationError, match=r"interrupted.*Finish it first: lasgd train --resume"
+    ):
         read_cluster_profile(folder.write(status="interrupted"))
-    with pytest.raises(ConfigurationError, match=r"interrupted.*Simulate it once more"):  # it cannot be resumed
+    # it cannot be resumed
+    with pytest.raises(ConfigurationError, match=r"interrupted.*Simulate it once more"):
         read_cluster_profile(folder.write(status="interrupted", link_emulation="virtual"))
 
 
@@ -210,15 +220,21 @@ def test_a_folder_that_is_no_run_is_refused(tmp_path):
 def test_a_run_without_rounds_reports_nothing_of_the_network_but_its_condition_may(folder):
     with pytest.raises(ConfigurationError, match=r"had no rounds.*Give the network yourself"):
         read_cluster_profile(folder.write(rounds=[], algorithm="independent"))
-    path = folder.write(rounds=[], algorithm="independent", condition="link=20mbit", link_emulation="user space")
+    path = folder.write(
+        rounds=[], algorithm="independent", condition="link=20mbit", link_emulation="user space"
+    )
     assert read_cluster_profile(path).network == NetworkModel(RANKS, 2.5e6)
 
 
-@pytest.mark.parametrize(("algorithm", "why"), [("sync_sgd", "in several buckets"), ("sgp", "as messages")])
+@pytest.mark.parametrize(
+    ("algorithm", "why"), [("sync_sgd", "in several buckets"), ("sgp", "as messages")]
+)
 def test_rounds_that_do_not_carry_the_vector_report_nothing_of_the_network(folder, algorithm, why):
     with pytest.raises(ConfigurationError, match=rf"{why}.*Give the network yourself"):
         read_cluster_profile(folder.write(algorithm=algorithm, fragments=1))
-    path = folder.write(algorithm=algorithm, fragments=1, condition="link=20mbit", link_emulation="user space")
+    path = folder.write(
+        algorithm=algorithm, fragments=1, condition="link=20mbit", link_emulation="user space"
+    )
     assert read_cluster_profile(path).network == NetworkModel(RANKS, 2.5e6)
 
 
@@ -237,7 +253,9 @@ def test_a_missing_or_broken_timeline_is_named(folder):
         read_cluster_profile(path)
 
 
-@pytest.mark.parametrize("content", [b"", b"\x05\0\0\0\0\0\0\0hello", b"\x02\0\0\0\0\0\0\0[]", b"\xff" * 8])
+@pytest.mark.parametrize(
+    "content", [b"", b"\x05\0\0\0\0\0\0\0hello", b"\x02\0\0\0\0\0\0\0[]", b"\xff" * 8]
+)
 def test_a_broken_model_is_named(folder, content):
     path = folder.write()
     (path / "model.safetensors").write_bytes(content)

@@ -64,7 +64,9 @@ def test_the_grid_is_tried_value_by_value_and_entries_take_turns():
 
 
 def test_an_entry_that_fixes_its_learning_rate_is_not_tuned():
-    comparison = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(ComparisonEntry("a:lr=0.3", "a", {"lr": 0.3}),))
+    comparison = replace(
+        plan("a", lr_grid=(0.1, 0.2)), entries=(ComparisonEntry("a:lr=0.3", "a", {"lr": 0.3}),)
+    )
     assert [(run.entry.label, run.lr) for run in comparison.tuning_runs("fast")] == [
         ("a:lr=0.3", None),
         ("independent", None),
@@ -97,9 +99,14 @@ def test_what_cannot_be_simulated_is_tuned_in_real_runs():
 
 def test_folders_report_condition_entry_seed_and_rate():
     run = PlannedRun(
-        ComparisonEntry("local_sgd:steps-per-round=5 (2)", "local_sgd"), "straggler=last:4x+stall=1s@1%", 3, 0.05
+        ComparisonEntry("local_sgd:steps-per-round=5 (2)", "local_sgd"),
+        "straggler=last:4x+stall=1s@1%",
+        3,
+        0.05,
     )
-    assert run.folder.as_posix() == ("runs/straggler=last-4x+stall=1s-1-/local_sgd-steps-per-round=5-2/seed-3-lr-0.05")
+    assert run.folder.as_posix() == (
+        "runs/straggler=last-4x+stall=1s-1-/local_sgd-steps-per-round=5-2/seed-3-lr-0.05"
+    )
 
 
 def test_entries_that_would_share_a_folder_are_refused():
@@ -126,13 +133,20 @@ def test_settings_that_do_not_go_together_are_refused():
 
 
 def test_options_report_what_was_given_and_nothing_else():
-    assert to_cli_options(TrainSettings(lr=0.2, samples=10, image_size=None)) == ["--samples", "10", "--lr", "0.2"]
+    assert to_cli_options(TrainSettings(lr=0.2, samples=10, image_size=None)) == [
+        "--samples",
+        "10",
+        "--lr",
+        "0.2",
+    ]
 
 
 def test_a_switch_that_is_off_is_reported_too():
     settings = TrainSettings(staleness_aware=False)
     assert to_cli_options(settings) == ["--staleness-aware=false"]
-    _, bound, _ = app.parse_args(["train", *to_cli_options(settings)], exit_on_error=False, print_error=False)
+    _, bound, _ = app.parse_args(
+        ["train", *to_cli_options(settings)], exit_on_error=False, print_error=False
+    )
     assert bound.kwargs["settings"] == settings
     assert to_cli_options(TrainSettings(staleness_aware=True)) == ["--staleness-aware"]
 
@@ -163,7 +177,9 @@ def test_a_new_folder_changes_nothing(tmp_path):
 
 def test_other_shared_settings_are_refused_and_named(tmp_path):
     save_plan(plan(lr_grid=(0.1,)), tmp_path)
-    other = plan(shared=SHARED.model_copy(update={"samples": 2000, "image_size": 16}), lr_grid=(0.1, 0.2))
+    other = plan(
+        shared=SHARED.model_copy(update={"samples": 2000, "image_size": 16}), lr_grid=(0.1, 0.2)
+    )
     with pytest.raises(ConfigurationError) as refused:
         resume_plan(other, tmp_path)
     message = str(refused.value)
@@ -191,7 +207,9 @@ def test_a_setting_that_the_stored_plan_did_not_know_counts_as_its_default(tmp_p
 def test_an_entry_of_the_same_name_with_other_settings_is_refused(tmp_path):
     save_plan(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.1}),)), tmp_path)
     with pytest.raises(ConfigurationError, match="'peer' has other settings"):
-        resume_plan(replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.2}),)), tmp_path)
+        resume_plan(
+            replace(plan("a"), entries=(ComparisonEntry("peer", "peer", {"lr": 0.2}),)), tmp_path
+        )
 
 
 def test_choices_and_the_tuning_seed_are_kept_and_earlier_calls_remembered(tmp_path):
@@ -216,7 +234,9 @@ def tuned(name: str, **changes) -> ComparisonEntry:
 
 
 def test_what_does_not_depend_on_the_condition_is_tuned_under_the_first():
-    comparison = replace(plan("b", lr_grid=(0.1, 0.2)), entries=(tuned("a", is_tuned_once=True), tuned("b")))
+    comparison = replace(
+        plan("b", lr_grid=(0.1, 0.2)), entries=(tuned("a", is_tuned_once=True), tuned("b"))
+    )
     comparison = comparison.with_chosen_lr("fast", "a", 0.2).with_chosen_lr("fast", "b", 0.1)
     assert {run.entry.label for run in comparison.tuning_runs("slow") if run.lr} == {"b"}
     assert comparison.inherited_lr(comparison.entries[0], "slow") == 0.2
@@ -232,11 +252,17 @@ def test_an_entry_takes_the_rate_of_the_one_that_computes_the_same_and_waits_for
 
 def test_it_tries_the_grid_itself_where_the_other_is_not_compared():
     comparison = replace(plan("a", lr_grid=(0.1, 0.2)), entries=(tuned("same", tuned_as="own"),))
-    assert [run.lr for run in comparison.tuning_runs("fast") if run.entry.label == "same"] == [0.1, 0.2]
+    assert [run.lr for run in comparison.tuning_runs("fast") if run.entry.label == "same"] == [
+        0.1,
+        0.2,
+    ]
 
 
 @pytest.mark.parametrize(("budget", "once"), [({"samples": 100}, True), ({"seconds": 5.0}, False)])
 def test_synchronous_algorithms_are_tuned_once_where_the_budget_is_in_samples(budget, once):
     shared = TrainSettings(data="digits", **budget)
-    found = {entry.label: entry.is_tuned_once for entry in parse_entries(["sync_sgd,d_psgd,lasgd,ad_psgd"], shared)}
+    found = {
+        entry.label: entry.is_tuned_once
+        for entry in parse_entries(["sync_sgd,d_psgd,lasgd,ad_psgd"], shared)
+    }
     assert found == {"sync_sgd": once, "d_psgd": once, "lasgd": False, "ad_psgd": False}

@@ -14,7 +14,12 @@ from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
 from lasgd.lab.compare.results import RunOutput
 
 A, B = ComparisonEntry("a", "a"), ComparisonEntry("b", "b")
-RUNS = [PlannedRun(A, "fast", 0, 0.1), PlannedRun(B, "fast", 0), PlannedRun(A, "slow", 0), PlannedRun(B, "slow", 0)]
+RUNS = [
+    PlannedRun(A, "fast", 0, 0.1),
+    PlannedRun(B, "fast", 0),
+    PlannedRun(A, "slow", 0),
+    PlannedRun(B, "slow", 0),
+]
 
 
 def done(took_s: float = 10.0) -> RunOutput:
@@ -37,7 +42,13 @@ def clock(monkeypatch):
 
 
 def make_console(terminal: bool = False, width: int = 100) -> Console:
-    return Console(file=io.StringIO(), force_terminal=terminal, width=width, color_system=None, legacy_windows=False)
+    return Console(
+        file=io.StringIO(),
+        force_terminal=terminal,
+        width=width,
+        color_system=None,
+        legacy_windows=False,
+    )
 
 
 def written(console: Console) -> str:
@@ -111,12 +122,27 @@ def test_the_table_shows_finished_runs_and_how_the_others_ended(tmp_path):
     comparison = plan("a,b", target=0.6)
     runs = list(comparison.runs(0, "fast"))
     results = write_comparison(
-        tmp_path, comparison, {runs[0]: {}, runs[1]: {"status": "failed", "error": "x"}, runs[2]: {}}
+        tmp_path,
+        comparison,
+        {runs[0]: {}, runs[1]: {"status": "failed", "error": "x"}, runs[2]: {}},
     )
     console = make_console()
     console.print(build_runs_table(results["runs"]))
     first, second = written(console).splitlines()[1:]
-    assert first.split() == ["a", "fast", "0", "0.1", "6.25", "s", "80.0", "%", "100.0", "%", "0.00", "s"]
+    assert first.split() == [
+        "a",
+        "fast",
+        "0",
+        "0.1",
+        "6.25",
+        "s",
+        "80.0",
+        "%",
+        "100.0",
+        "%",
+        "0.00",
+        "s",
+    ]
     assert second.split() == ["b", "fast", "0", "0.1", "failed"]
 
 

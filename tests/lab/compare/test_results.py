@@ -41,8 +41,12 @@ A, B = ComparisonEntry("a", "a"), ComparisonEntry("b", "b")
     ],
 )
 def test_the_target_is_reached_between_two_evaluations(target, seconds, samples):
-    assert first_crossing(RISING, target, "wall_s") == (None if seconds is None else pytest.approx(seconds))
-    assert first_crossing(RISING, target, "samples") == (None if samples is None else pytest.approx(samples))
+    assert first_crossing(RISING, target, "wall_s") == (
+        None if seconds is None else pytest.approx(seconds)
+    )
+    assert first_crossing(RISING, target, "samples") == (
+        None if samples is None else pytest.approx(samples)
+    )
 
 
 def test_an_evaluation_without_a_value_is_passed_over():
@@ -64,7 +68,9 @@ def test_metrics_are_read_in_the_order_of_samples(tmp_path):
 
 def test_a_simulated_run_is_judged_by_its_virtual_clock(tmp_path):
     write_run_folder(tmp_path, PlannedRun(A, "fast", 0), virtual_s=99.0)
-    (tmp_path / "metrics.jsonl").write_text('{"wall_s": 1, "virtual_s": 50, "samples": 5, "top1": 0.5}\n')
+    (tmp_path / "metrics.jsonl").write_text(
+        '{"wall_s": 1, "virtual_s": 50, "samples": 5, "top1": 0.5}\n'
+    )
     result = read_run_output(tmp_path)
     assert result.summarize()["wall_s"] == 99.0
     assert first_crossing(result.metrics, 0.5, "wall_s") == 50
@@ -88,7 +94,9 @@ def test_independent_ranks_are_judged_by_their_own_time(tmp_path):
         {"rank": 1, "local_steps": 50, "compute_s": 20.0},
     ]
     more = {"waited_s": 0.0, "staleness_steps": {"mean": 0.0, "max": 0.0}, "bytes_sent": 0}
-    write_run_folder(tmp_path, PlannedRun(BASELINE, "fast", 0), wall_s=5.0, ranks=[rank | more for rank in ranks])
+    write_run_folder(
+        tmp_path, PlannedRun(BASELINE, "fast", 0), wall_s=5.0, ranks=[rank | more for rank in ranks]
+    )
     assert read_run_output(tmp_path).summarize()["steps_per_s"] == pytest.approx(50 / 5 + 50 / 20)
 
 
@@ -104,7 +112,10 @@ def test_a_run_that_left_nothing_failed_with_the_last_line_it_printed(tmp_path):
     (tmp_path / LOG_FILE).write_text("Traceback ...\nImportError: no module named peers\n\n")
     (tmp_path / EXIT_FILE).write_text('{"code": 1, "took_s": 2.5, "reason": null}')
     result = read_run_output(tmp_path)
-    assert (result.status, result.error) == ("failed", "exit code 1: ImportError: no module named peers")
+    assert (result.status, result.error) == (
+        "failed",
+        "exit code 1: ImportError: no module named peers",
+    )
     assert result.took_s == 2.5
 
 
@@ -115,7 +126,9 @@ def test_a_run_without_an_exit_record_was_interrupted(tmp_path):
 
 def test_a_run_ended_by_its_limit_failed_with_that_reason(tmp_path):
     write_run_folder(tmp_path, PlannedRun(A, "fast", 0), status="interrupted")
-    (tmp_path / EXIT_FILE).write_text('{"code": 130, "took_s": 9, "reason": "not over within --run-limit-s 5"}')
+    (tmp_path / EXIT_FILE).write_text(
+        '{"code": 130, "took_s": 9, "reason": "not over within --run-limit-s 5"}'
+    )
     result = read_run_output(tmp_path)
     assert (result.status, result.error) == ("failed", "not over within --run-limit-s 5")
 
@@ -132,7 +145,9 @@ def test_a_failed_run_has_no_statistics_that_could_be_compared(tmp_path):
     write_run_folder(tmp_path, PlannedRun(A, "fast", 0), status="failed", error="rank 1 was killed")
     stats = read_run_output(tmp_path).summarize()
     assert stats["error"] == "rank 1 was killed"
-    assert [stats[name] for name in ("steps_per_s", "final_top1", "wall_s", "waited_s")] == [None] * 4
+    assert [stats[name] for name in ("steps_per_s", "final_top1", "wall_s", "waited_s")] == [
+        None
+    ] * 4
 
 
 # The target
@@ -168,7 +183,9 @@ def test_a_given_target_is_the_same_everywhere(tmp_path):
 
 def test_without_a_finished_reference_there_is_no_target(tmp_path):
     comparison = plan("a,b", reference="b")
-    result = write_comparison(tmp_path, comparison, runs_of(comparison, b={"status": "failed", "error": "x"}))
+    result = write_comparison(
+        tmp_path, comparison, runs_of(comparison, b={"status": "failed", "error": "x"})
+    )
     assert result["target"]["top1"] == {"fast": None}
     assert result["runs"][0]["seconds_to_target"] is None
 
@@ -178,34 +195,55 @@ def test_without_a_finished_reference_there_is_no_target(tmp_path):
 
 def test_every_run_that_was_asked_for_has_an_entry(tmp_path):
     comparison = plan("a,b", conditions=("fast", "slow"), seeds=(0, 1))
-    result = write_comparison(tmp_path, comparison, {PlannedRun(comparison.entries[0], "fast", 0): {}})
+    result = write_comparison(
+        tmp_path, comparison, {PlannedRun(comparison.entries[0], "fast", 0): {}}
+    )
     assert len(result["runs"]) == 8
     assert [run["status"] for run in result["runs"]].count("missing") == 7
-    needed = {"algorithm", "condition", "seed", "status", "steps_per_s", "retention", "seconds_to_target"}
-    assert needed | {"samples_to_target", "final_top1", "waited_s", "lr", "folder"} <= result["runs"][0].keys()
+    needed = {
+        "algorithm",
+        "condition",
+        "seed",
+        "status",
+        "steps_per_s",
+        "retention",
+        "seconds_to_target",
+    }
+    assert (
+        needed | {"samples_to_target", "final_top1", "waited_s", "lr", "folder"}
+        <= result["runs"][0].keys()
+    )
 
 
 def test_retention_is_against_the_baseline_of_the_same_condition_and_seed(tmp_path):
     comparison = plan("a", seeds=(0, 1))
     outcomes = runs_of(comparison)
     for planned in outcomes:
-        outcomes[planned] = {"wall_s": 5.0 if planned.entry.is_baseline and planned.seed == 1 else 10.0}
+        outcomes[planned] = {
+            "wall_s": 5.0 if planned.entry.is_baseline and planned.seed == 1 else 10.0
+        }
     result = write_comparison(tmp_path, comparison, outcomes)
     assert [run["retention"] for run in result["runs"]] == [pytest.approx(1.0), pytest.approx(0.5)]
 
 
 def test_a_failed_baseline_takes_only_the_retention_away(tmp_path):
     comparison = plan("a")
-    result = write_comparison(tmp_path, comparison, runs_of(comparison, independent={"status": "failed", "error": "x"}))
+    result = write_comparison(
+        tmp_path, comparison, runs_of(comparison, independent={"status": "failed", "error": "x"})
+    )
     [run] = result["runs"]
     assert run["retention"] is None and run["steps_per_s"] and run["status"] == "finished"
 
 
 def test_nan_is_null_so_that_anybody_can_read_it(tmp_path):
     comparison = plan("a")
-    result = write_comparison(tmp_path, comparison, runs_of(comparison, a={"loss": None, "top1": (0.1, math.nan)}))
+    result = write_comparison(
+        tmp_path, comparison, runs_of(comparison, a={"loss": None, "top1": (0.1, math.nan)})
+    )
     assert result["runs"][0]["final_loss"] is None
-    json.loads((tmp_path / "results.json").read_text(), parse_constant=lambda name: pytest.fail(name))
+    json.loads(
+        (tmp_path / "results.json").read_text(), parse_constant=lambda name: pytest.fail(name)
+    )
 
 
 # The grid
@@ -213,7 +251,9 @@ def test_nan_is_null_so_that_anybody_can_read_it(tmp_path):
 
 def tuned(tmp_path, **losses):
     """A comparison of entry `a` with a trial for each `lr_<value>`; None: the run failed."""
-    rates = {float(name.removeprefix("lr_").replace("_", ".")): loss for name, loss in losses.items()}
+    rates = {
+        float(name.removeprefix("lr_").replace("_", ".")): loss for name, loss in losses.items()
+    }
     comparison = plan("a", lr_grid=tuple(sorted(rates)))
     outcomes = {
         PlannedRun(comparison.entries[0], "fast", 0, lr): {"status": "failed", "error": "NaN"}
@@ -222,7 +262,9 @@ def tuned(tmp_path, **losses):
         for lr, loss in rates.items()
     }
     write_comparison(tmp_path, comparison, outcomes)
-    return comparison, best_lr(comparison.lr_trials(comparison.entries[0], "fast"), RunOutputCache(tmp_path))
+    return comparison, best_lr(
+        comparison.lr_trials(comparison.entries[0], "fast"), RunOutputCache(tmp_path)
+    )
 
 
 def test_the_lowest_final_loss_wins(tmp_path):
@@ -249,8 +291,12 @@ def test_the_edges_of_a_grid_are_reported(tmp_path):
 
 def test_results_give_what_was_tried_and_what_was_chosen(tmp_path):
     comparison, chosen = tuned(tmp_path, lr_0_1=0.5, lr_0_2=0.3)
-    result = compute_results(comparison.with_chosen_lr("fast", "a", chosen), RunOutputCache(tmp_path))
-    assert [(t["lr"], t["final_loss"], t["chosen"], t["at_edge"]) for t in result["grid"]["tried"]] == [
+    result = compute_results(
+        comparison.with_chosen_lr("fast", "a", chosen), RunOutputCache(tmp_path)
+    )
+    assert [
+        (t["lr"], t["final_loss"], t["chosen"], t["at_edge"]) for t in result["grid"]["tried"]
+    ] == [
         (0.1, 0.5, False, False),
         (0.2, 0.3, True, True),
     ]

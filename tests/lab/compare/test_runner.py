@@ -22,7 +22,9 @@ from lasgd.library.run_folder.lock import lock_folder
 
 
 class FakeProcesses:
-    """Stands in for child processes: each writes the run folder that `how` says, by entry, condition, seed and lr."""
+    """Stands in for child processes: each writes the run folder that `how` says, by entry,
+    condition, seed and lr.
+    """
 
     def __init__(self) -> None:
         self.started: list[str] = []
@@ -41,7 +43,9 @@ class FakeProcesses:
             return how
         write_run_folder(
             Path(folder),
-            PlannedRun(ComparisonEntry("x", settings.algorithm), str(settings.condition), settings.seed),
+            PlannedRun(
+                ComparisonEntry("x", settings.algorithm), str(settings.condition), settings.seed
+            ),
             **how,
         )
         return 0 if how.get("status", "finished") == "finished" else 1
@@ -67,11 +71,16 @@ class SilentProgress(ComparisonProgress):
 def runs(monkeypatch):
     runs = FakeProcesses()
     monkeypatch.setattr(runner, "run_child", runs.run_child)
-    monkeypatch.setattr("lasgd.lab.compare.runner.simulate_command", lambda s, f: [f"virtual lr {s.lr:g}", s, str(f)])
+    monkeypatch.setattr(
+        "lasgd.lab.compare.runner.simulate_command",
+        lambda s, f: [f"virtual lr {s.lr:g}", s, str(f)],
+    )
     return runs
 
 
-def run_comparison(runs: FakeProcesses, out: Path, labels: str = "a,independent", **changes: Any) -> ComparisonResult:
+def run_comparison(
+    runs: FakeProcesses, out: Path, labels: str = "a,independent", **changes: Any
+) -> ComparisonResult:
     return ComparisonRunner(make_plan(runs, labels, **changes), out, SilentProgress()).run()
 
 
@@ -97,7 +106,9 @@ def test_called_again_it_repeats_no_finished_run(runs, tmp_path):
 
 
 def test_a_failed_run_does_not_end_the_others_and_reports_why(runs, tmp_path):
-    runs.how = lambda name, settings: {"status": "failed", "error": "it broke"} if name == "a fast 0" else {}
+    runs.how = lambda name, settings: (
+        {"status": "failed", "error": "it broke"} if name == "a fast 0" else {}
+    )
     outcome = run_comparison(runs, tmp_path, seeds=(0, 1))
     assert len(runs.started) == 4
     [failed] = outcome.failed
@@ -124,7 +135,9 @@ def test_a_command_that_cannot_be_started_is_a_failed_run(runs, tmp_path, monkey
 
 
 def test_a_failed_run_is_tried_again_in_a_new_folder(runs, tmp_path):
-    runs.how = lambda name, settings: {"status": "failed", "error": "it broke"} if name == "a fast 0" else {}
+    runs.how = lambda name, settings: (
+        {"status": "failed", "error": "it broke"} if name == "a fast 0" else {}
+    )
     run_comparison(runs, tmp_path)
     (tmp_path / "runs/fast/a/seed-0/left-over").write_text("of the first attempt")
     runs.how = lambda name, settings: {}
@@ -143,7 +156,9 @@ def test_an_interrupt_starts_no_further_run_and_results_are_written(runs, tmp_pa
     runs.interrupt_at = 2
     outcome = run_comparison(runs, tmp_path, seeds=(0, 1))
     assert outcome.interrupted and len(runs.started) == 2
-    statuses = [run["status"] for run in json.loads((tmp_path / "results.json").read_text())["runs"]]
+    statuses = [
+        run["status"] for run in json.loads((tmp_path / "results.json").read_text())["runs"]
+    ]
     assert statuses == ["finished", "missing", "interrupted", "missing"]
 
 
@@ -152,12 +167,18 @@ def test_an_interrupted_comparison_resumes_where_it_was(runs, tmp_path):
     run_comparison(runs, tmp_path, seeds=(0, 1))
     outcome = run_comparison(runs, tmp_path, seeds=(0, 1))
     assert not outcome.interrupted and not outcome.failed
-    assert runs.started == ["a fast 0", "independent fast 0", *["independent fast 0", "independent fast 1", "a fast 1"]]
+    assert runs.started == [
+        "a fast 0",
+        "independent fast 0",
+        *["independent fast 0", "independent fast 1", "a fast 1"],
+    ]
 
 
 def test_seeds_conditions_and_entries_may_be_added(runs, tmp_path):
     run_comparison(runs, tmp_path)
-    outcome = run_comparison(runs, tmp_path, "a,b,independent", conditions=("slow",), seeds=(3,), tuning_seed=3)
+    outcome = run_comparison(
+        runs, tmp_path, "a,b,independent", conditions=("slow",), seeds=(3,), tuning_seed=3
+    )
     cells = {(run["algorithm"], run["condition"], run["seed"]) for run in outcome.results["runs"]}
     first = {("a", "fast", 0), ("independent", "fast", 0)}
     assert cells == first | {(label, "slow", 3) for label in ("a", "b", "independent")}
@@ -171,15 +192,19 @@ def test_the_best_rate_of_the_grid_is_used_for_all_seeds(runs, tmp_path):
         *("a fast 0 lr 0.1", "independent fast 0", "a fast 0 lr 0.2", "a fast 0 lr 0.4"),
         *("independent fast 1", "a fast 1 lr 0.2"),
     ]
-    assert {(run["seed"], run["lr"]) for run in outcome.results["runs"] if run["algorithm"] == "a"} == {
-        *((0, 0.2), (1, 0.2))
-    }
+    assert {
+        (run["seed"], run["lr"]) for run in outcome.results["runs"] if run["algorithm"] == "a"
+    } == {*((0, 0.2), (1, 0.2))}
 
 
 def test_each_condition_chooses_for_itself(runs, tmp_path):
-    runs.how = lambda name, settings: {"loss": settings.lr if str(settings.condition) == "fast" else 1 - settings.lr}
+    runs.how = lambda name, settings: {
+        "loss": settings.lr if str(settings.condition) == "fast" else 1 - settings.lr
+    }
     outcome = run_comparison(runs, tmp_path, conditions=("fast", "slow"), lr_grid=(0.1, 0.2))
-    chosen = {run["condition"]: run["lr"] for run in outcome.results["runs"] if run["algorithm"] == "a"}
+    chosen = {
+        run["condition"]: run["lr"] for run in outcome.results["runs"] if run["algorithm"] == "a"
+    }
     assert chosen == {"fast": 0.1, "slow": 0.2}
 
 
@@ -195,11 +220,15 @@ def test_a_rate_from_elsewhere_is_used_without_trying(runs, tmp_path):
         *("once slow 0 lr 0.2", "same fast 0 lr 0.2", "same slow 0 lr 0.2"),
     ]
     assert not outcome.failed
-    assert {run["lr"] for run in outcome.results["runs"] if run["algorithm"] != "independent"} == {0.2}
+    assert {run["lr"] for run in outcome.results["runs"] if run["algorithm"] != "independent"} == {
+        0.2
+    }
 
 
 def test_a_trial_that_failed_is_not_tried_again_once_the_choice_is_made(runs, tmp_path):
-    runs.how = lambda name, settings: {"status": "failed", "error": "NaN"} if name.endswith("lr 0.4") else {}
+    runs.how = lambda name, settings: (
+        {"status": "failed", "error": "NaN"} if name.endswith("lr 0.4") else {}
+    )
     run_comparison(runs, tmp_path, lr_grid=(0.1, 0.4))
     before = list(runs.started)
     assert not run_comparison(runs, tmp_path, lr_grid=(0.1, 0.4)).failed
@@ -207,7 +236,9 @@ def test_a_trial_that_failed_is_not_tried_again_once_the_choice_is_made(runs, tm
 
 
 def test_a_grid_that_failed_altogether_fails_the_entry_and_is_tried_again(runs, tmp_path):
-    runs.how = lambda name, settings: {"status": "failed", "error": "NaN"} if name.startswith("a ") else {}
+    runs.how = lambda name, settings: (
+        {"status": "failed", "error": "NaN"} if name.startswith("a ") else {}
+    )
     outcome = run_comparison(runs, tmp_path, seeds=(0, 1), lr_grid=(0.1, 0.4))
     assert [run["algorithm"] for run in outcome.failed] == ["a", "a"]
     assert "independent fast 1" in runs.started
@@ -224,8 +255,15 @@ def test_tuned_in_virtual_time_the_first_seed_still_runs(runs, tmp_path):
 
     runs.how = how
     run_comparison(runs, tmp_path, lr_grid=(0.1, 0.2), tune="virtual")
-    assert (evaluations["virtual lr 0.1"], evaluations["a fast 0 lr 0.1"]) == (1, 4), "a trial is for its final loss"
-    assert runs.started == ["virtual lr 0.1", "virtual lr 0.2", "a fast 0 lr 0.1", "independent fast 0"]
+    assert (evaluations["virtual lr 0.1"], evaluations["a fast 0 lr 0.1"]) == (1, 4), (
+        "a trial is for its final loss"
+    )
+    assert runs.started == [
+        "virtual lr 0.1",
+        "virtual lr 0.2",
+        "a fast 0 lr 0.1",
+        "independent fast 0",
+    ]
 
 
 @pytest.mark.parametrize("trial", [3, 4])  # of four, the yardstick among them
@@ -237,11 +275,20 @@ def test_an_interrupt_in_the_grid_chooses_nothing(runs, tmp_path, trial):
 
 def test_what_is_left_counts_each_run_once(runs, tmp_path):
     comparison = ComparisonRunner(
-        make_plan(runs, "a,independent", seeds=(0, 1), lr_grid=(0.1, 0.2)), tmp_path, SilentProgress()
+        make_plan(runs, "a,independent", seeds=(0, 1), lr_grid=(0.1, 0.2)),
+        tmp_path,
+        SilentProgress(),
     )
     left = [(run.entry.label, run.seed, run.lr) for run in comparison._remaining_runs()]
     assert sorted(left, key=str) == sorted(
-        [("a", 0, 0.1), ("a", 0, 0.2), ("a", 1, None), ("independent", 0, None), ("independent", 1, None)], key=str
+        [
+            ("a", 0, 0.1),
+            ("a", 0, 0.2),
+            ("a", 1, None),
+            ("independent", 0, None),
+            ("independent", 1, None),
+        ],
+        key=str,
     )
 
 

@@ -22,7 +22,9 @@ def test_the_measured_statistics_are_the_stored_ones():
 
 @pytest.mark.parametrize("ranks, delay", [(16, 10), (4, 1), (64, 30)])
 def test_a_cluster_that_was_measured_gets_what_was_measured(ranks, delay):
-    assert sample_efficiency(ranks, delay) == pytest.approx(min(1.0, SAMPLE_EFFICIENCY[ranks][delay]))
+    assert sample_efficiency(ranks, delay) == pytest.approx(
+        min(1.0, SAMPLE_EFFICIENCY[ranks][delay])
+    )
 
 
 def test_one_in_between_lies_in_between():

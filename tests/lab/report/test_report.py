@@ -39,7 +39,9 @@ def folder(out: Path, comparison: ComparisonPlan, **of_label: Mapping[str, Any])
     return out
 
 
-def load_data(out: Path, comparison: ComparisonPlan, **of_label: Mapping[str, Any]) -> ComparisonData:
+def load_data(
+    out: Path, comparison: ComparisonPlan, **of_label: Mapping[str, Any]
+) -> ComparisonData:
     return ComparisonData([folder(out, comparison, **of_label)])
 
 
@@ -57,7 +59,9 @@ def cells(table: ReportTable, label: str) -> dict[str, str]:
 
 
 def test_the_fastest_comes_first_with_its_ratio_to_the_reference(tmp_path):
-    report_data = load_data(tmp_path, plan("a,b", reference="b", target=0.7), a={"wall_s": 10.0}, b={"wall_s": 42.0})
+    report_data = load_data(
+        tmp_path, plan("a,b", reference="b", target=0.7), a={"wall_s": 10.0}, b={"wall_s": 42.0}
+    )
     table = tables.time_to_target_table(report_data, "fast")
     assert [row["algorithm"] for row in table.rows] == ["a", "b"]
     assert cells(table, "a")["time to target"] == "7.50 s"
@@ -70,12 +74,18 @@ def test_the_fastest_comes_first_with_its_ratio_to_the_reference(tmp_path):
 
 
 def test_an_entry_that_never_reaches_the_target_comes_last_and_has_no_ratio(tmp_path):
-    report_data = load_data(tmp_path, plan("a,b", reference="b", target=0.75), a={"top1": (0.1, 0.2), "wall_s": 1.0})
+    report_data = load_data(
+        tmp_path, plan("a,b", reference="b", target=0.75), a={"top1": (0.1, 0.2), "wall_s": 1.0}
+    )
     table = tables.time_to_target_table(report_data, "fast")
     assert [row["algorithm"] for row in table.rows] == ["b", "a"]
-    assert (cells(table, "a")["time to target"], cells(table, "a")["speedup over b"]) == ("not reached", "-")
+    assert (cells(table, "a")["time to target"], cells(table, "a")["speedup over b"]) == (
+        "not reached",
+        "-",
+    )
     assert (
-        summary.describe_ranking(report_data, "fast") == "b reached the target first, after 8.75 s; never reached by a."
+        summary.describe_ranking(report_data, "fast")
+        == "b reached the target first, after 8.75 s; never reached by a."
     )
 
 
@@ -92,36 +102,53 @@ def test_the_mean_is_over_the_seeds_that_reached_it_and_the_table_reports_how_ma
 
 
 def test_there_is_no_ratio_to_a_reference_that_never_got_there(tmp_path):
-    report_data = load_data(tmp_path, plan("a,b", reference="b", target=0.7), b={"top1": (0.1, 0.2)})
+    report_data = load_data(
+        tmp_path, plan("a,b", reference="b", target=0.7), b={"top1": (0.1, 0.2)}
+    )
     assert cells(tables.time_to_target_table(report_data, "fast"), "a")["speedup over b"] == "-"
     assert (
-        summary.describe_ranking(report_data, "fast") == "a reached the target first, after 7.50 s; never reached by b."
+        summary.describe_ranking(report_data, "fast")
+        == "a reached the target first, after 7.50 s; never reached by b."
     )
 
 
 def test_the_spread_over_seeds_is_shown(tmp_path):
     comparison = plan("a", reference="a", target=0.7, seeds=(0, 1))
-    runs = {cell: {"wall_s": 10.0 * (1 + cell.seed)} for seed in (0, 1) for cell in comparison.runs(seed, "fast")}
+    runs = {
+        cell: {"wall_s": 10.0 * (1 + cell.seed)}
+        for seed in (0, 1)
+        for cell in comparison.runs(seed, "fast")
+    }
     write_comparison(tmp_path, comparison, runs)
     row = cells(tables.time_to_target_table(ComparisonData([tmp_path]), "fast"), "a")
     assert row["time to target"] == "11.2 s (7.50 s to 15.0 s)"
 
 
 def test_near_equals_are_a_tie(tmp_path):
-    report_data = load_data(tmp_path, plan("a,b,c", reference="c", target=0.7), b={"wall_s": 10.3}, c={"wall_s": 20.0})
-    assert "a reached the target first, after 7.50 s, and b within 5 % of that time" in summary.describe_ranking(
-        report_data, "fast"
+    report_data = load_data(
+        tmp_path, plan("a,b,c", reference="c", target=0.7), b={"wall_s": 10.3}, c={"wall_s": 20.0}
+    )
+    assert (
+        "a reached the target first, after 7.50 s, and b within 5 % of that time"
+        in summary.describe_ranking(report_data, "fast")
     )
 
 
 def test_without_a_target_the_report_reports_why(tmp_path):
-    report_data = load_data(tmp_path, plan("a,b", reference="b"), b={"status": "failed", "error": "broke"})
-    assert summary.describe_ranking(report_data, "fast") == "there is no target, because no run of b has finished."
+    report_data = load_data(
+        tmp_path, plan("a,b", reference="b"), b={"status": "failed", "error": "broke"}
+    )
+    assert (
+        summary.describe_ranking(report_data, "fast")
+        == "there is no target, because no run of b has finished."
+    )
     html(report_data)
 
 
 def test_a_failed_run_is_a_warning_with_its_reason_and_in_the_table_of_runs(tmp_path):
-    report_data = load_data(tmp_path, plan("a,b"), a={"status": "failed", "error": "rank 1 | killed"})
+    report_data = load_data(
+        tmp_path, plan("a,b"), a={"status": "failed", "error": "rank 1 | killed"}
+    )
     assert "a, fast, seed 0: failed: rank 1 | killed" in summary.find_warnings(report_data)
     table = tables.runs_table(report_data)
     assert table.rows[0]["status"] == "failed: rank 1 | killed" and table.highlighted == [0]
@@ -136,13 +163,16 @@ def test_a_failed_run_is_a_warning_with_its_reason_and_in_the_table_of_runs(tmp_
             "a, fast: in 1 of 1 run up to 3.4 % of the steps took longer than",
         ),
         ({"replicas_identical": False}, "a, fast: in 1 of 1 run the replicas differ at the end."),
-        ({"health": [{"rank": 0, "round": 3}]}, "a, fast: in 1 case a rank held NaN or Inf or diverged"),
+        (
+            {"health": [{"rank": 0, "round": 3}]},
+            "a, fast: in 1 case a rank held NaN or Inf or diverged",
+        ),
     ],
 )
 def test_a_problem_with_a_run_is_reported(tmp_path, how, said):
     report_data = load_data(tmp_path, plan("a,b"), a=how)
-    assert any(warning.startswith(said) for warning in summary.find_warnings(report_data)), summary.find_warnings(
-        report_data
+    assert any(warning.startswith(said) for warning in summary.find_warnings(report_data)), (
+        summary.find_warnings(report_data)
     )
 
 
@@ -152,16 +182,25 @@ def test_an_overrun_within_the_limit_is_not_worth_a_warning(tmp_path):
 
 
 def test_independent_replicas_may_differ(tmp_path):
-    report_data = load_data(tmp_path, plan("independent,b", seeds=(0, 1)), independent={"replicas_identical": False})
+    report_data = load_data(
+        tmp_path, plan("independent,b", seeds=(0, 1)), independent={"replicas_identical": False}
+    )
     assert summary.find_warnings(report_data) == []
 
 
 def test_a_rate_at_the_edge_of_the_grid_is_a_warning(tmp_path):
     comparison = plan("a", lr_grid=(0.1, 0.2), reference="a")
-    write_comparison(tmp_path, comparison, {cell: {"loss": cell.lr or 1.0} for cell in comparison.tuning_runs("fast")})
+    write_comparison(
+        tmp_path,
+        comparison,
+        {cell: {"loss": cell.lr or 1.0} for cell in comparison.tuning_runs("fast")},
+    )
     write_comparison(tmp_path, comparison.with_chosen_lr("fast", "a", 0.1), {})
     report_data = ComparisonData([tmp_path])
-    assert any("at the edge of the grid (0.1 in fast)" in warning for warning in summary.find_warnings(report_data))
+    assert any(
+        "at the edge of the grid (0.1 in fast)" in warning
+        for warning in summary.find_warnings(report_data)
+    )
     assert cells(tables.lr_grid_table(report_data), "a")["lr 0.1"] == "[0.100]"
     assert "[0.100]" in write_report([tmp_path], tmp_path)[1].read_text()
 
@@ -180,8 +219,17 @@ def test_one_seed_only_is_reported(tmp_path):
 
 
 def test_retention_and_waiting_are_in_the_table(tmp_path):
-    row = cells(tables.throughput_table(load_data(tmp_path, plan("a"), a={"wall_s": 20.0, "waited_s": 5.0})), "a")
-    assert (row["retention"], row["waited per rank"], row["fraction of time"]) == ("50.0 %", "5.00 s", "25.0 %")
+    row = cells(
+        tables.throughput_table(
+            load_data(tmp_path, plan("a"), a={"wall_s": 20.0, "waited_s": 5.0})
+        ),
+        "a",
+    )
+    assert (row["retention"], row["waited per rank"], row["fraction of time"]) == (
+        "50.0 %",
+        "5.00 s",
+        "25.0 %",
+    )
 
 
 def test_bytes_are_per_rank_and_per_thousand_samples_of_all(tmp_path):
@@ -202,7 +250,9 @@ def test_runs_of_the_same_name_are_distinguished_by_folder(tmp_path):
     two = folder(tmp_path / "two", plan("a,c", reference="a"), a={"wall_s": 20.0})
     report_data = ComparisonData([one, two])
     assert list(report_data.entries) == ["a", "b", "a [two]", "c"]
-    assert [run.path.parents[3].name for run in report_data.planned_runs("fast", "a [two]")] == ["two"]
+    assert [run.path.parents[3].name for run in report_data.planned_runs("fast", "a [two]")] == [
+        "two"
+    ]
 
 
 def test_entries_of_other_conditions_keep_their_name(tmp_path):
@@ -256,12 +306,19 @@ class Page(HTMLParser):
         assert self.open and self.open.pop() == tag, tag
 
 
-FULL: dict[str, Any] = {"timeline": True, "consensus": True, "histogram": {"1": 3, "2": 1}, "waited_s": 2.0}
+FULL: dict[str, Any] = {
+    "timeline": True,
+    "consensus": True,
+    "histogram": {"1": 3, "2": 1},
+    "waited_s": 2.0,
+}
 
 
 @pytest.fixture(scope="module")
 def full(tmp_path_factory) -> str:
-    comparison = plan("a,b,c:steps-per-round=5", conditions=("fast", "slow"), seeds=(0, 1), reference="b")
+    comparison = plan(
+        "a,b,c:steps-per-round=5", conditions=("fast", "slow"), seeds=(0, 1), reference="b"
+    )
     return html(load_data(tmp_path_factory.mktemp("full"), comparison, all=FULL))
 
 
@@ -279,7 +336,11 @@ def test_every_element_of_the_page_is_closed(full):
 
 
 def test_the_page_shows_all_that_runs_have_measured(full):
-    for heading in ("Staleness and consensus distance", "Ten seconds from the middle of a run", "All runs"):
+    for heading in (
+        "Staleness and consensus distance",
+        "Ten seconds from the middle of a run",
+        "All runs",
+    ):
         assert heading in full
     charts = re.findall(r'<svg class="chart"[^>]*aria-label="([^"]*)"', full)
     assert sum("Top-1 against" in description for description in charts) == 4
@@ -295,7 +356,9 @@ def test_the_page_shows_all_that_runs_have_measured(full):
 
 
 def test_points_are_rounded_and_what_is_written_is_not():
-    drawn = '<svg viewBox="0 0 1 1"><path d="M 1.23456 2.98765"/><text x="3.14159">0.0001</text></svg>'
+    drawn = (
+        '<svg viewBox="0 0 1 1"><path d="M 1.23456 2.98765"/><text x="3.14159">0.0001</text></svg>'
+    )
     small = inline_svg(drawn, "says")
     assert 'd="M 1.23 2.98"' in small and 'x="3.14"' in small
     assert ">0.0001<" in small
@@ -303,7 +366,9 @@ def test_points_are_rounded_and_what_is_written_is_not():
 
 def test_charts_take_their_colours_from_the_page(full):
     for picture in re.findall(r"<svg class=\"chart\".*?</svg>", full, re.DOTALL):
-        assert not re.search(r"#[0-9a-f]{6}\b(?!\")", re.sub(r'(url\(|href=")#\w+', "", picture)), picture[:200]
+        assert not re.search(r"#[0-9a-f]{6}\b(?!\")", re.sub(r'(url\(|href=")#\w+', "", picture)), (
+            picture[:200]
+        )
         assert "var(--text)" in picture
     assert "prefers-color-scheme: dark" in full
     used = set(re.findall(r"var\((--[\w-]+)\)", full))
@@ -320,12 +385,20 @@ def test_charts_are_well_formed(full):
 
 def test_what_was_not_measured_is_not_shown(tmp_path):
     page = html(load_data(tmp_path, plan("a,b")))
-    assert "Consensus distance" not in page and "Histogram" not in page and "Learning rates" not in page
+    assert (
+        "Consensus distance" not in page
+        and "Histogram" not in page
+        and "Learning rates" not in page
+    )
     assert "no timeline" in page
 
 
 def test_text_from_runs_is_not_taken_for_html(tmp_path):
-    page = html(load_data(tmp_path, plan("a,b"), a={"status": "failed", "error": "<script>alert(1)</script>"}))
+    page = html(
+        load_data(
+            tmp_path, plan("a,b"), a={"status": "failed", "error": "<script>alert(1)</script>"}
+        )
+    )
     assert "<script" not in page and "&lt;script&gt;" in page
 
 
@@ -390,7 +463,13 @@ def luminance(colour: str) -> float:
 
 
 def event(name: str, begin_s: float, end_s: float, rank: int = 0) -> dict[str, Any]:
-    return {"ph": "X", "pid": rank, "name": name, "ts": begin_s * 1e6, "dur": (end_s - begin_s) * 1e6}
+    return {
+        "ph": "X",
+        "pid": rank,
+        "name": name,
+        "ts": begin_s * 1e6,
+        "dur": (end_s - begin_s) * 1e6,
+    }
 
 
 @pytest.mark.parametrize(
@@ -416,7 +495,9 @@ def test_a_timeline_adds_up_to_the_time_that_was_waited():
 
 
 def test_what_lies_outside_of_the_window_is_cut():
-    [row] = build_rows([event("compute", 0, 100), event("round", 4, 6), event("round", 200, 300)], 5.0, 15.0)
+    [row] = build_rows(
+        [event("compute", 0, 100), event("round", 4, 6), event("round", 200, 300)], 5.0, 15.0
+    )
     assert row.compute.min() == 1.0
     assert row.rounds == [(0.0, pytest.approx(COLUMNS / 10))]
 
@@ -433,7 +514,9 @@ def test_the_window_is_ten_seconds_from_the_middle(tmp_path):
 
 
 def test_a_long_timeline_makes_no_large_picture():
-    events = [event(kind, t, t + 0.0005) for t in np.arange(0, 10, 0.001) for kind in ("compute", "round")]
+    events = [
+        event(kind, t, t + 0.0005) for t in np.arange(0, 10, 0.001) for kind in ("compute", "round")
+    ]
     assert sum(len(row.rounds) for row in build_rows(events, 0.0, 10.0)) <= COLUMNS
 
 

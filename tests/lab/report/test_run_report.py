@@ -43,7 +43,9 @@ def test_a_resumed_runs_speed_is_that_of_the_whole_run(folder, tmp_path):
     resumed = tmp_path / "resumed"
     shutil.copytree(folder, resumed)
     run = json.loads((resumed / "run.json").read_text())
-    (resumed / "run.json").write_text(json.dumps(run | {"wall_s": 10.0, "resumed_from_samples": 150}))
+    (resumed / "run.json").write_text(
+        json.dumps(run | {"wall_s": 10.0, "resumed_from_samples": 150})
+    )
     (resumed / "progress.jsonl").write_text(json.dumps({"samples": 200, "elapsed_s": 100.0}) + "\n")
     _, text = (path.read_text() for path in write_report([resumed], tmp_path))
     assert "| samples/s | 2 |" in text
@@ -53,10 +55,14 @@ def test_a_failed_run_is_reported_as_far_as_it_had_come(folder, tmp_path):
     failed = tmp_path / "failed"
     shutil.copytree(folder, failed)
     run = json.loads((failed / "run.json").read_text())
-    (failed / "run.json").write_text(json.dumps(run | {"status": "failed", "samples": 0, "wall_s": 0.0, "ranks": []}))
+    (failed / "run.json").write_text(
+        json.dumps(run | {"status": "failed", "samples": 0, "wall_s": 0.0, "ranks": []})
+    )
     (failed / "progress.jsonl").write_text(json.dumps({"samples": 5000, "elapsed_s": 100.0}) + "\n")
     _, text = (path.read_text() for path in write_report([failed], tmp_path))
-    assert "after 100.0 s" in text and "| samples | 5,000 |" in text and "| samples/s | 50 |" in text
+    assert (
+        "after 100.0 s" in text and "| samples | 5,000 |" in text and "| samples/s | 50 |" in text
+    )
 
 
 def test_the_command_writes_it_into_the_run_folder(folder, capsys):

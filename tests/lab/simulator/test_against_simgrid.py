@@ -1,4 +1,6 @@
-"""The same messages in SimGrid (its CM02 model: flows, max-min fair), where its Python module is installed."""
+"""The same messages in SimGrid (its CM02 model: flows, max-min fair), where its Python module is
+installed.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,8 @@ pytestmark = [
 
 LATENCY_S = 0.002
 
-# A process of its own: SimGrid allows one engine in each. CM02 without what it adds to max-min fairness by default:
-# TCP's window, and acknowledgements that take a share of the way back.
+# A process of its own: SimGrid allows one engine in each. CM02 without what it adds to max-min
+# fairness by default: TCP's window, and acknowledgements that take a share of the way back.
 SIMGRID = """
 import json, sys
 from simgrid import Actor, Engine, LinkInRoute, Mailbox, NetZone, this_actor
@@ -64,7 +66,9 @@ print("ENDS", json.dumps([ends[k] for k in range(len(plan["messages"]))]))
 
 def simgrid_ends_s(up, down, messages) -> list[float]:
     plan = json.dumps({"up": up, "down": down, "latency_s": LATENCY_S, "messages": messages})
-    done = subprocess.run([sys.executable, "-c", SIMGRID, plan], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", SIMGRID, plan], capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 0, done.stderr
     [line] = [line for line in done.stdout.splitlines() if line.startswith("ENDS ")]
     return json.loads(line.removeprefix("ENDS "))
@@ -72,7 +76,10 @@ def simgrid_ends_s(up, down, messages) -> list[float]:
 
 def ends_s(up, down, messages) -> list[float]:
     flows = NetworkFlowSimulator(NetworkModel(len(up), up, down, latency_s=LATENCY_S))
-    numbers = {flows.start(*messages[k]): k for k in sorted(range(len(messages)), key=lambda k: messages[k][0])}
+    numbers = {
+        flows.start(*messages[k]): k
+        for k in sorted(range(len(messages)), key=lambda k: messages[k][0])
+    }
     ends = [0.0] * len(messages)
     while (turn := flows.next_event()) is not None:
         for at_s, flow in flows.advance(turn[0]):
@@ -86,8 +93,12 @@ PLANS = {
     "one message": [(0.0, 0, 1, 1_570_000)],
     "both directions": [(0.0, 0, 1, 1_000_000), (0.0, 1, 0, 1_000_000)],
     "to a server": [(0.0, rank, 0, 1_570_000) for rank in (1, 2, 3)],
-    "to and from a server": [(0.1 * k, *pair, 500_000) for k, pair in enumerate([(1, 0), (2, 0), (0, 3), (0, 1)])],
-    "a step of the ring": [(0.0, *pair, 392_500) for pair in all_reduce_schedules.ring(range(4))[0].pairs],
+    "to and from a server": [
+        (0.1 * k, *pair, 500_000) for k, pair in enumerate([(1, 0), (2, 0), (0, 3), (0, 1)])
+    ],
+    "a step of the ring": [
+        (0.0, *pair, 392_500) for pair in all_reduce_schedules.ring(range(4))[0].pairs
+    ],
     "everybody to everybody": [
         (0.05 * s, s, t, 100_000 * (1 + s + 2 * t)) for s in range(4) for t in range(4) if s != t
     ],

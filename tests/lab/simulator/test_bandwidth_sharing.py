@@ -10,7 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lasgd.emulation.cluster.network_model import NetworkModel, NodeTopology
-from lasgd.lab.simulator.bandwidth_sharing import MessageArrival, NetworkFlowSimulator, max_min_rates
+from lasgd.lab.simulator.bandwidth_sharing import (
+    MessageArrival,
+    NetworkFlowSimulator,
+    max_min_rates,
+)
 from lasgd.library.common.errors import ConfigurationError, InternalError
 
 CAPACITY = st.floats(1e-3, 1e12)
@@ -18,19 +22,24 @@ CAPACITY = st.floats(1e-3, 1e12)
 
 @st.composite
 def sharings(draw):
-    capacities = draw(st.dictionaries(st.integers(0, 7), CAPACITY | st.just(math.inf), min_size=1, max_size=8))
+    capacities = draw(
+        st.dictionaries(st.integers(0, 7), CAPACITY | st.just(math.inf), min_size=1, max_size=8)
+    )
     paths = st.lists(st.sampled_from(sorted(capacities)), unique=True, max_size=4)
     return draw(st.lists(paths, max_size=12)), capacities
 
 
 def loads(flows, rates, capacities):
     return {
-        resource: math.fsum(rate for path, rate in zip(flows, rates, strict=True) if resource in path)
+        resource: math.fsum(
+            rate for path, rate in zip(flows, rates, strict=True) if resource in path
+        )
         for resource in capacities
     }
 
 
-# Rates come from a handful of subtractions of numbers no larger than a capacity: a billionth of it is ample.
+# Rates come from a handful of subtractions of numbers no larger than a capacity: a billionth of it
+# is ample.
 NEARLY = 1e-9
 
 few = settings(max_examples=40)
@@ -41,7 +50,9 @@ few = settings(max_examples=40)
 def test_no_resource_carries_more_than_its_capacity(sharing):
     flows, capacities = sharing
     load = loads(flows, max_min_rates(flows, capacities), capacities)
-    assert all(load[resource] <= capacity * (1 + NEARLY) for resource, capacity in capacities.items())
+    assert all(
+        load[resource] <= capacity * (1 + NEARLY) for resource, capacity in capacities.items()
+    )
 
 
 @given(sharings())
@@ -56,11 +67,19 @@ def test_every_flow_is_among_the_fastest_on_some_resource_that_is_full(sharing):
             assert rate == math.inf
             continue
         assert rate > 0
-        bottlenecks = [resource for resource in limited if load[resource] >= capacities[resource] * (1 - NEARLY)]
+        bottlenecks = [
+            resource
+            for resource in limited
+            if load[resource] >= capacities[resource] * (1 - NEARLY)
+        ]
         fastest = [
             resource
             for resource in bottlenecks
-            if all(other <= rate * (1 + 1e-6) for p, other in zip(flows, rates, strict=True) if resource in p)
+            if all(
+                other <= rate * (1 + 1e-6)
+                for p, other in zip(flows, rates, strict=True)
+                if resource in p
+            )
         ]
         assert fastest
 
@@ -95,7 +114,9 @@ def drained(flows: NetworkFlowSimulator) -> list[MessageArrival]:
 
 
 def test_a_message_alone_takes_its_latency_once_and_its_bytes_at_the_slowest_link():
-    network = NetworkModel(2, up_bytes_per_s=[100.0, 100.0], down_bytes_per_s=[100.0, 20.0], latency_s=0.5)
+    network = NetworkModel(
+        2, up_bytes_per_s=[100.0, 100.0], down_bytes_per_s=[100.0, 20.0], latency_s=0.5
+    )
     flows = NetworkFlowSimulator(network)
     flow = flows.start(3.0, 0, 1, 40)
     assert flows.next_event() == (5.0, flow)
@@ -143,7 +164,9 @@ def test_the_two_directions_of_a_link_do_not_share():
 
 
 def test_ranks_of_a_node_share_its_link_but_not_what_stays_inside():
-    network = NetworkModel(4, 1000.0, latency_s=0.5, nodes=NodeTopology(2, 100.0, inside_latency_s=0.125))
+    network = NetworkModel(
+        4, 1000.0, latency_s=0.5, nodes=NodeTopology(2, 100.0, inside_latency_s=0.125)
+    )
     flows = NetworkFlowSimulator(network)
     flows.start(0.0, 0, 2, 100)
     flows.start(0.0, 1, 3, 100)
@@ -213,7 +236,9 @@ messages = st.tuples(st.floats(0, 2), st.integers(0, 3), st.integers(0, 3), st.i
 @given(st.lists(messages, max_size=12))
 @few
 def test_the_same_starts_give_the_same_arrivals_however_often_one_looks(starts):
-    network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], latency_s=[0.0, 0.5, 0.0, 0.125], nodes=NodeTopology(2, 60.0))
+    network = NetworkModel(
+        4, [100.0, 50.0, 70.0, 10.0], latency_s=[0.0, 0.5, 0.0, 0.125], nodes=NodeTopology(2, 60.0)
+    )
     traces = []
     for looks in (0, 3):
         flows = NetworkFlowSimulator(network)
@@ -250,13 +275,18 @@ def test_messages_end_neither_before_nor_after_their_bytes_can_have_left(starts)
     for at_s, flow in drained(flows):
         begin_s, source, target, n_bytes = began[flow]
         assert at_s >= begin_s + network.message_s(source, target, n_bytes) * (1 - NEARLY)
-        assert at_s <= 2.0 + all_bytes / 10.0 * (1 + NEARLY)  # even one after another over the slowest link
+        # even one after another over the slowest link
+        assert at_s <= 2.0 + all_bytes / 10.0 * (1 + NEARLY)
 
 
 def test_shares_go_by_weight_and_what_a_heavy_flow_cannot_use_the_others_have():
-    # Weights 1 and 3 on a link of 8; the heavy one is held to 4 by another link, so the light one has 4 too.
+    # Weights 1 and 3 on a link of 8; the heavy one is held to 4 by another link, so the light one
+    # has 4 too.
     assert max_min_rates([["link"], ["link"]], {"link": 8.0}, [1.0, 3.0]) == [2.0, 6.0]
-    assert max_min_rates([["link"], ["link", "thin"]], {"link": 8.0, "thin": 4.0}, [1.0, 3.0]) == [4.0, 4.0]
+    assert max_min_rates([["link"], ["link", "thin"]], {"link": 8.0, "thin": 4.0}, [1.0, 3.0]) == [
+        4.0,
+        4.0,
+    ]
 
 
 def test_a_heavier_message_leaves_sooner_and_both_when_the_bytes_are_through():
@@ -268,14 +298,20 @@ def test_a_heavier_message_leaves_sooner_and_both_when_the_bytes_are_through():
 
 
 def test_an_older_message_keeps_most_of_the_link_until_the_others_window_has_grown():
-    # Windows of 10, 20, 40 bytes, and no more: 0.4 s of the link. The first one's is full when the second begins.
-    flows = NetworkFlowSimulator(NetworkModel(3, 100.0, initial_window_bytes=10.0, full_window_s=0.4))
+    # Windows of 10, 20, 40 bytes, and no more: 0.4 s of the link. The first one's is full when the
+    # second begins.
+    flows = NetworkFlowSimulator(
+        NetworkModel(3, 100.0, initial_window_bytes=10.0, full_window_s=0.4)
+    )
     first = flows.start(0.0, 0, 2, 1000)
     assert flows.advance(1.0) == []
     second = flows.start(1.0, 1, 2, 50)
     # 10 bytes at 20/s, 20 at 33.3/s, the last 20 at 50/s
     arrivals = drained(flows)
-    assert arrivals == [MessageArrival(pytest.approx(2.5), second), MessageArrival(pytest.approx(10.5), first)]
+    assert arrivals == [
+        MessageArrival(pytest.approx(2.5), second),
+        MessageArrival(pytest.approx(10.5), first),
+    ]
 
 
 def test_a_windows_growth_costs_a_message_that_is_alone_nothing():
@@ -292,12 +328,19 @@ def test_messages_that_begin_together_share_evenly_whatever_their_windows():
     assert drained(flows) == [MessageArrival(pytest.approx(3.0), flow) for flow in range(3)]
 
 
-@given(st.lists(messages, max_size=12), st.sampled_from([1.0, 30.0, 1e9]), st.sampled_from([1e-9, 0.5, 1e9]))
+@given(
+    st.lists(messages, max_size=12),
+    st.sampled_from([1.0, 30.0, 1e9]),
+    st.sampled_from([1e-9, 0.5, 1e9]),
+)
 @few
 def test_windows_neither_lose_nor_add_bytes(starts, initial_window_bytes, full_window_s):
     plain = NetworkModel(4, [100.0, 50.0, 70.0, 10.0])
-    network = dataclasses.replace(plain, initial_window_bytes=initial_window_bytes, full_window_s=full_window_s)
-    server, began = 3, [(at_s, source, n_bytes) for at_s, source, _, n_bytes in sorted(starts) if source != 3]
+    network = dataclasses.replace(
+        plain, initial_window_bytes=initial_window_bytes, full_window_s=full_window_s
+    )
+    server = 3
+    began = [(at_s, source, n_bytes) for at_s, source, _, n_bytes in sorted(starts) if source != 3]
     last_s = []
     for links in (plain, network):
         flows = NetworkFlowSimulator(links)

@@ -1,28 +1,32 @@
-"""LASGD on quadratics in virtual time is what can be worked out on paper, to 1e-6 in float64 and over 200 steps.
+"""LASGD on quadratics in virtual time is what can be worked out on paper, to 1e-6 in float64 and
+over 200 steps.
 
-f_i(x) = a/2 (x - c_i)^2 on rank i, steps of 1 s, rate l. With q = 1 - l a a local step alone is x <- q x + (1 - q) c_i.
-Written for one element; x(k) is x at boundary k, u_i = x_i - mean_j x_j, e_i = c_i - mean_j c_j. Corrections of a
-round sum to zero over the ranks, so in all cases
+f_i(x) = a/2 (x - c_i)^2 on rank i, steps of 1 s, rate l. With q = 1 - l a a local step alone is x
+<- q x + (1 - q) c_i. Written for one element; x(k) is x at boundary k, u_i = x_i - mean_j x_j, e_i
+= c_i - mean_j c_j. Corrections of a round sum to zero over the ranks, so in all cases
 
     mean(k) - mean c = q^k (mean(0) - mean c)                                                              (mean)
 
-**A network that answers within the step.** The snapshot is x_i(k), its correction is shown at boundary k + 1:
-x_i(k+1) = q x_i(k) + (1 - q) c_i + mean(k) - x_i(k). Of that the deviation is u(k+1) = -l a u(k) + l a e, hence
+**A network that answers within the step.** The snapshot is x_i(k), its correction is shown at
+boundary k + 1: x_i(k+1) = q x_i(k) + (1 - q) c_i + mean(k) - x_i(k). Of that the deviation is
+u(k+1) = -l a u(k) + l a e, hence
 
     u(k) = u* + (-l a)^(k - k0) (u(k0) - u*),   u* = l a e / (1 + l a)                                     (fast)
 
-**F fragments in turn, each within a step.** Each element's correction is shown once in F steps, others are plain:
+**F fragments in turn, each within a step.** Each element's correction is shown once in F steps,
+others are plain:
 over the F steps u' = q^(F-1) (-l a u + l a e) + (1 - q^(F-1)) e.                                          (turns)
 
-**Rounds of d steps, back to back.** Round k begins in the step after boundary b = k d + b0, when the last one's mean
-has just come: the snapshot is s = X + R with X = x(b) and R = r(b), not shown yet. It is shown at boundary b + 1, with
-the gradient of x(b); d - 1 plain steps follow; then r(b + d) = mean s - s. With Q = q^d, of the deviations
+**Rounds of d steps, back to back.** Round k begins in the step after boundary b = k d + b0, when
+the last one's mean has just come: the snapshot is s = X + R with X = x(b) and R = r(b), not shown
+yet. It is shown at boundary b + 1, with the gradient of x(b); d - 1 plain steps follow; then r(b +
+d) = mean s - s. With Q = q^d, of the deviations
 
     X' = Q X + q^(d-1) R + (1 - Q) e                 A = | Q   q^(d-1) |
     R' = -X - R                                          | -1    -1    |                                   (slow)
 
-so (X, R)(k) = v + A^k ((X, R)(0) - v) with v = A v + ((1 - Q) e, 0). For d = 1 that is the delayed recursion
-u(k+1) = -l a (u(k) + u(k-1)) + 2 l a e, whose roots are those of z^2 + l a z + l a.
+so (X, R)(k) = v + A^k ((X, R)(0) - v) with v = A v + ((1 - Q) e, 0). For d = 1 that is the delayed
+recursion u(k+1) = -l a (u(k) + u(k-1)) + 2 l a e, whose roots are those of z^2 + l a z + l a.
 """
 
 from __future__ import annotations
@@ -114,13 +118,15 @@ def test_each_fragment_drifts_until_its_turn_and_keeps_one_gradient_then(fragmen
 
 @pytest.mark.parametrize("delay", [1, 2, 5, 12])
 def test_rounds_of_d_steps_follow_the_recursion_with_their_delay(delay):
-    begins = iter([delay + 0.25])  # so that rounds begin a quarter into a step, and nothing is at the same moment
+    # so that rounds begin a quarter into a step, and nothing is at the same moment
+    begins = iter([delay + 0.25])
     run, x = trajectories(lambda n_bytes, fraction: next(begins, float(delay)))
     assert_mean_is_that_of_sgd(x)
     u = deviations(x)[:, :, 0]
     assert {rank.counters.staleness.max_steps for rank in run.ranks} == {delay + 1}
 
-    # The first round is of x(1), and there is a second one only a step after it, because its duration is unknown.
+    # The first round is of x(1), and there is a second one only a step after it, because its
+    # duration is unknown.
     first = int(run.of(0, "round")[1][0])
     assert first == delay + 2
     alone = Q ** (first - 1) * (STARTS - STARTS.mean()) + (1 - Q ** (first - 1)) * E
@@ -139,7 +145,9 @@ def test_rounds_of_d_steps_follow_the_recursion_with_their_delay(delay):
         for j in range(delay):
             if boundary + j < STEPS:
                 plain = Q**j * position + (1 - Q**j) * E
-                assert u[boundary + j] == pytest.approx(plain + (Q ** (j - 1) * residual if j else 0), abs=1e-6)
+                assert u[boundary + j] == pytest.approx(
+                    plain + (Q ** (j - 1) * residual if j else 0), abs=1e-6
+                )
 
 
 def test_one_rank_is_torch_sgd_with_momentum_and_weight_decay_bit_for_bit():
@@ -148,7 +156,9 @@ def test_one_rank_is_torch_sgd_with_momentum_and_weight_decay_bit_for_bit():
     class Momentum(Descent):
         def __init__(self, model):
             super().__init__(model, target, 0.07)
-            self.optimizer = torch.optim.SGD(model.parameters(), lr=0.07, momentum=0.9, weight_decay=5e-3)
+            self.optimizer = torch.optim.SGD(
+                model.parameters(), lr=0.07, momentum=0.9, weight_decay=5e-3
+            )
             self.seen = []
 
         def gradient(self):
@@ -156,7 +166,15 @@ def test_one_rank_is_torch_sgd_with_momentum_and_weight_decay_bit_for_bit():
             super().gradient()
 
     averaged, plain = Momentum(Point(begin)), Momentum(Point(begin))
-    Run("lasgd", [Replica(averaged.model, RankCounters(1), 3)], 1.0, 0.3, [averaged], samples=STEPS, fragments=3)
+    Run(
+        "lasgd",
+        [Replica(averaged.model, RankCounters(1), 3)],
+        1.0,
+        0.3,
+        [averaged],
+        samples=STEPS,
+        fragments=3,
+    )
     for _ in range(STEPS):
         plain.gradient()
         plain.update(0.0)

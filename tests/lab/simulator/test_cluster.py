@@ -60,11 +60,16 @@ class Run:
     ):
         text = registry.find(algorithm, settings)
         n = len(replicas)
-        self.run_states = [SharedRunState(n, samples, **pace_options) for _ in range(1 if text.shares_run_state else n)]
+        self.run_states = [
+            SharedRunState(n, samples, **pace_options)
+            for _ in range(1 if text.shares_run_state else n)
+        ]
         self.trace: list[tuple] = []
         self.ranks = [
             SimulatedRank(
-                replica, repeat(step_s[i] if isinstance(step_s, list) else step_s), works[i] if works else None
+                replica,
+                repeat(step_s[i] if isinstance(step_s, list) else step_s),
+                works[i] if works else None,
             )
             for i, replica in enumerate(replicas)
         ]
@@ -93,7 +98,8 @@ def timed(n: int, elements: int = 10, fragments: int = 1) -> list[SizeOnlyReplic
 
 def points(values, fragments: int = 1, dtype=torch.float64, **options) -> list[Replica]:
     return [
-        Replica(Point(value, dtype), RankCounters(1, rank), fragments, **options) for rank, value in enumerate(values)
+        Replica(Point(value, dtype), RankCounters(1, rank), fragments, **options)
+        for rank, value in enumerate(values)
     ]
 
 
@@ -122,9 +128,9 @@ def test_a_straggler_changes_neither_the_others_steps_nor_the_rounds():
     alone = Run("lasgd", timed(4), 1.0, 0.5, samples=200)
     held = Run("lasgd", timed(4), [1.0, 1.0, 1.0, 4.0], 0.5, samples=163)
     assert held.of(0, "compute")[:40] == alone.of(0, "compute")[:40]
-    assert held.of(0, "round")[3:40] == [(b + 3.0, e + 3.0) for b, e in alone.of(0, "round")[3:40]], (
-        "the first round waits for the straggler's first gradient, three seconds later"
-    )
+    assert held.of(0, "round")[3:40] == [
+        (b + 3.0, e + 3.0) for b, e in alone.of(0, "round")[3:40]
+    ], "the first round waits for the straggler's first gradient, three seconds later"
 
 
 def test_synchronous_sgd_waits_for_the_slowest_rank_and_the_network_in_every_step():
@@ -153,7 +159,9 @@ def test_fragments_shorten_a_round_by_their_share():
 
 
 def test_auto_finds_the_fragments_that_the_network_asks_for():
-    run = Run("lasgd", timed(2, elements=1000), 1.0, 6.0, samples=400, vector_bytes=4000, fragments="auto")
+    run = Run(
+        "lasgd", timed(2, elements=1000), 1.0, 6.0, samples=400, vector_bytes=4000, fragments="auto"
+    )
     assert run.run_states[0].fragments == 6
 
 
@@ -166,7 +174,9 @@ def test_auto_finds_the_fragments_that_the_network_asks_for():
 )
 @example([1.0, 1.7], 3.3, 3, "lasgd")  # two fragments arrive within one step, the last one first
 @pytest.mark.slow
-def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(steps, round_s, fragments, algorithm):
+def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(
+    steps, round_s, fragments, algorithm
+):
     parts = fragments if fragments == 3 and algorithm == "lasgd" else 1
     asked = fragments if algorithm == "lasgd" else 1
     n, size = len(steps), 10
@@ -185,7 +195,10 @@ def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(ste
     assert bare.trace == real.trace
     for one, other in zip(bare.ranks, real.ranks, strict=True):
         assert one.counters.staleness == other.counters.staleness
-        assert (one.counters.local_steps, one.bytes_sent) == (other.counters.local_steps, other.bytes_sent)
+        assert (one.counters.local_steps, one.bytes_sent) == (
+            other.counters.local_steps,
+            other.bytes_sent,
+        )
 
 
 def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
@@ -209,10 +222,14 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
-    text, ranks = registry.find(algorithm), [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
+    text = registry.find(algorithm)
+    ranks = [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
     run_states = [SharedRunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
     cluster = SimulatedCluster(
-        text, ranks, run_states, CommunicationModel(lambda n_bytes, fraction: 0.5, 40, NetworkModel(3, 100.0))
+        text,
+        ranks,
+        run_states,
+        CommunicationModel(lambda n_bytes, fraction: 0.5, 40, NetworkModel(3, 100.0)),
     )
     cluster.run()
     still_there = weakref.ref(cluster)
@@ -239,11 +256,15 @@ def _five_steps(replica, run_state):
 def test_what_the_registry_says_of_gradients_is_what_the_coroutine_requests(name, monkeypatch):
     asked: list[AllReduceMean] = []
     join = SimulatedCluster._join
-    monkeypatch.setattr(SimulatedCluster, "_join", lambda self, *given: asked.append(given[1]) or join(self, *given))
+    monkeypatch.setattr(
+        SimulatedCluster, "_join", lambda self, *given: asked.append(given[1]) or join(self, *given)
+    )
     run = Run(name, timed(2), 1.0, 0.1, samples=20)
     rounds = [request.sent for request in asked if not request.exact]
     assert bool(rounds) == (run.run_states[0].round > 0)
-    assert registry.find(name).averages_gradients == (bool(rounds) and all(sent.is_gradient for sent in rounds))
+    assert registry.find(name).averages_gradients == (
+        bool(rounds) and all(sent.is_gradient for sent in rounds)
+    )
 
 
 # Values
@@ -253,7 +274,14 @@ def test_what_the_registry_says_of_gradients_is_what_the_coroutine_requests(name
 def test_one_rank_is_plain_sgd_bit_for_bit(algorithm):
     target = torch.tensor([3.0, -1.0, 0.5])
     model = Point(torch.tensor([0.1, 0.2, 0.3]), torch.float32)
-    run = Run(algorithm, [Replica(model, RankCounters(1))], 1.0, 0.3, [Descent(model, target, 0.07)], samples=20)
+    run = Run(
+        algorithm,
+        [Replica(model, RankCounters(1))],
+        1.0,
+        0.3,
+        [Descent(model, target, 0.07)],
+        samples=20,
+    )
     reference = Point(torch.tensor([0.1, 0.2, 0.3]), torch.float32)
     plain = Descent(reference, target, 0.07)
     iterates = []

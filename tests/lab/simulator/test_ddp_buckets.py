@@ -8,7 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.compute_models import ConstantStepTime, StepTimesWithStalls, StepTimesWithStragglers
+from lasgd.emulation.cluster.compute_models import (
+    ConstantStepTime,
+    StepTimesWithStalls,
+    StepTimesWithStragglers,
+)
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.compare.throughput_estimator import CachedStepTimes
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
@@ -32,7 +36,8 @@ MIB = 2**20
         (26 * MIB, 25 * MIB),  # two full ones
         (26 * MIB + 4, 4),
         (31 * MIB, 5 * MIB),
-        (102_228_128, 102_228_128 - 76 * MIB),  # ResNet-50: one of 1 MiB, three of 25 MiB, and the rest
+        # ResNet-50: one of 1 MiB, three of 25 MiB, and the rest
+        (102_228_128, 102_228_128 - 76 * MIB),
     ],
 )
 def test_the_last_bucket_holds_what_is_left(n_bytes, last):
@@ -61,13 +66,22 @@ def test_without_overlap_all_is_sent_when_the_step_ends(n_bytes, step_s):
     assert NO_OVERLAP.last_bytes(n_bytes) == n_bytes
 
 
-def seconds_per_step(round_s: float, buckets: DDPOverlapModel, steps=(1.0, 1.0), algorithm="sync_sgd") -> float:
-    """Of synchronous SGD on a vector of 40 MB, whose all-reduce takes round_s, and of a part its share."""
+def seconds_per_step(
+    round_s: float, buckets: DDPOverlapModel, steps=(1.0, 1.0), algorithm="sync_sgd"
+) -> float:
+    """Of synchronous SGD on a vector of 40 MB, whose all-reduce takes round_s, and of a part its
+    share.
+    """
     vector, text = ModelSize(10_000_000), registry.find(algorithm)
-    ranks = [SimulatedRank(SizeOnlyReplica(vector, RankCounters(1)), iter([step_s] * 50)) for step_s in steps]
+    ranks = [
+        SimulatedRank(SizeOnlyReplica(vector, RankCounters(1)), iter([step_s] * 50))
+        for step_s in steps
+    ]
     run_state = SharedRunState(len(steps), 20 * len(steps))
     seconds = lambda n_bytes, fraction: round_s * fraction  # noqa: E731
-    cluster = SimulatedCluster(text, ranks, [run_state], CommunicationModel(seconds, vector.nbytes, buckets=buckets))
+    cluster = SimulatedCluster(
+        text, ranks, [run_state], CommunicationModel(seconds, vector.nbytes, buckets=buckets)
+    )
     cluster.run()
     assert ranks[0].left_s is not None
     return ranks[0].left_s / ranks[0].counters.local_steps
@@ -97,15 +111,20 @@ def test_the_overlap_begins_with_the_last_rank_not_with_the_first():
 
 
 def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
-    vector, stalls = (
-        ModelSize(10**9),
-        StepTimesWithStalls(StepTimesWithStragglers(ConstantStepTime(0.5), {0: 2.0, 1: 2.0}), 5.0, 1.0, seed=0),
+    vector = ModelSize(10**9)
+    stalls = StepTimesWithStalls(
+        StepTimesWithStragglers(ConstantStepTime(0.5), {0: 2.0, 1: 2.0}), 5.0, 1.0, seed=0
     )
     for compute in (stalls, CachedStepTimes(stalls, 2)):
         network = NetworkModel(2, math.inf, round_s=2.0)
-        run = simulate(SimulationConfig(registry.find("sync_sgd"), 2, compute, network, vector, samples=2 * 32 * 10))
+        run = simulate(
+            SimulationConfig(
+                registry.find("sync_sgd"), 2, compute, network, vector, samples=2 * 32 * 10
+            )
+        )
         step_s = run.virtual_s / run.ranks[0].counters.local_steps
-        assert step_s == pytest.approx(5.0 + 1 / 3 + 2.0, rel=1e-3)  # the first bucket is full almost at once
+        # the first bucket is full almost at once
+        assert step_s == pytest.approx(5.0 + 1 / 3 + 2.0, rel=1e-3)
 
 
 @settings(max_examples=30, deadline=None)
@@ -113,9 +132,13 @@ def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
 def test_overlap_never_costs_time_and_never_saves_more_than_the_backward_pass(round_s, slow_s):
     with_overlap = seconds_per_step(round_s, BUCKETS, (1.0, slow_s))
     without = seconds_per_step(round_s, NO_OVERLAP, (1.0, slow_s))
-    assert without - 2 / 3 * max(1.0, slow_s) <= with_overlap + 1e-9 and with_overlap <= without + 1e-9
+    assert (
+        without - 2 / 3 * max(1.0, slow_s) <= with_overlap + 1e-9 and with_overlap <= without + 1e-9
+    )
 
 
 def test_averages_of_replicas_overlap_with_nothing():
-    together = [seconds_per_step(2.0, buckets, algorithm="local_sgd") for buckets in (BUCKETS, NO_OVERLAP)]
+    together = [
+        seconds_per_step(2.0, buckets, algorithm="local_sgd") for buckets in (BUCKETS, NO_OVERLAP)
+    ]
     assert together[0] == together[1]

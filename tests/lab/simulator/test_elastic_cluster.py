@@ -27,7 +27,10 @@ pytestmark = pytest.mark.slow
 
 
 class Pull:
-    """Plain descent on 0.5 |x - target|^2, without an optimizer's overhead. The `Work` of a virtual rank."""
+    """Plain descent on 0.5 |x - target|^2, without an optimizer's overhead.
+
+    The `Work` of a virtual rank.
+    """
 
     def __init__(self, model, target, lr):
         self.model, self.target, self.lr = model, target, lr
@@ -47,18 +50,24 @@ class Pull:
 
 
 class Run:
-    """Initial and joining ranks, each with its own target, that have trained for `seconds` in steps of 0.1 s."""
+    """Initial and joining ranks, each with its own target, that have trained for `seconds` in steps
+    of 0.1 s.
+    """
 
-    def __init__(self, faults, initial_ranks=4, seconds=30.0, fragments=1, momentum=0.0, lr=0.05, step_s=0.1):
+    def __init__(
+        self, faults, initial_ranks=4, seconds=30.0, fragments=1, momentum=0.0, lr=0.05, step_s=0.1
+    ):
         self.faults = parse_faults(faults) if isinstance(faults, str) else faults
         n = initial_ranks + sum(fault.kind == "join" for fault in self.faults.planned)
         text = registry.find("lasgd", {"outer_momentum": momentum})
         models = [Point([0.0] * 4) for _ in range(n)]
         self.replicas = [
-            Replica(model, RankCounters(1, rank), fragments, keeps_mean=True) for rank, model in enumerate(models)
+            Replica(model, RankCounters(1, rank), fragments, keeps_mean=True)
+            for rank, model in enumerate(models)
         ]
         self.works = [
-            Pull(model, torch.full((4,), float(rank % 4), dtype=model.x.dtype), lr) for rank, model in enumerate(models)
+            Pull(model, torch.full((4,), float(rank % 4), dtype=model.x.dtype), lr)
+            for rank, model in enumerate(models)
         ]
         self.run_state = SharedRunState(initial_ranks, None, seconds=seconds, fragments=fragments)
         self.cluster = ElasticCluster(
@@ -69,7 +78,9 @@ class Run:
             ],
             [self.run_state],
             CommunicationModel(
-                lambda n_bytes, fraction: 0.05 * fraction, models[0].x.nbytes, NetworkModel(n, math.inf)
+                lambda n_bytes, fraction: 0.05 * fraction,
+                models[0].x.nbytes,
+                NetworkModel(n, math.inf),
             ),
             faults=self.faults,
         )
@@ -141,7 +152,8 @@ def test_ranks_that_were_all_away_at_once_continue_together(faults):
 
 
 @pytest.mark.parametrize(
-    "faults", ["kill=0@5s+kill=1@6s", "kill=0@10ms+kill=1@20ms", "hang=0@5s:4s+kill=1@6s+kill=0@10s"]
+    "faults",
+    ["kill=0@5s+kill=1@6s", "kill=0@10ms+kill=1@20ms", "hang=0@5s:4s+kill=1@6s+kill=0@10s"],
 )
 def test_a_run_that_loses_every_rank_is_an_error_that_says_so(faults):
     with pytest.raises(LasgdError, match="no rank is left"):
@@ -169,7 +181,8 @@ def test_ranks_that_are_cut_off_train_on_alone_and_all_of_it_counts():
 
 
 def test_what_a_rank_has_learned_alone_is_merged():
-    # Rank 3 has gone towards its own target while it was away: 3; the others' mean has not heard of it meanwhile.
+    # Rank 3 has gone towards its own target while it was away: 3; the others' mean has not heard of
+    # it meanwhile.
     run = Run("cut=0,1,2|3@10s:5s", seconds=17.0, lr=0.01).check()
     without = Run("kill=3@10s", seconds=17.0, lr=0.01).check()
     assert run.works[0].model.x[0].item() > without.works[0].model.x[0].item() + 0.05
@@ -186,7 +199,9 @@ def test_a_joining_rank_takes_the_mean_recovers_for_a_cycle_and_counts():
 
 def test_a_rank_that_becomes_nan_takes_the_others_mean():
     run = Run("nan=3@round50").check()
-    assert [(event.rank, event.health.name) for event in run.run_state.health_incidents] == [(3, "NOT_FINITE")]
+    assert [(event.rank, event.health.name) for event in run.run_state.health_incidents] == [
+        (3, "NOT_FINITE")
+    ]
     assert torch.isfinite(run.works[3].model.x).all()
 
 
@@ -223,18 +238,25 @@ def test_faults_by_round_happen_after_that_round():
 
 def test_a_fault_on_a_dead_rank_is_not_injected():
     run = Run("kill=2@5s+hang=2@10s:3s")
-    assert [record.why_not for record in run.cluster.fault_records] == [None, "rank 2 was not a member"]
+    assert [record.why_not for record in run.cluster.fault_records] == [
+        None,
+        "rank 2 was not a member",
+    ]
 
 
 def test_all_faults_at_once_leave_equal_replicas():
-    run = Run("kill=0@10s+hang=1@10s:3s+cut=2|3@10s:4s+join=@10s+join=@12s+nan=2@13s", fragments=3).check()
+    run = Run(
+        "kill=0@10s+hang=1@10s:3s+cut=2|3@10s:4s+join=@10s+join=@12s+nan=2@13s", fragments=3
+    ).check()
     assert len(run.cluster.present) == 5
 
 
 def test_a_thousand_faults_lose_no_sample_and_leave_equal_replicas():
     kinds = ("kill", "hang", "cut", "join", "nan")
     faults = draw_fault_plan(1, 10, 1000, 3600.0, kinds=kinds, duration_s=(0.5, 8.0), settle_s=4.0)
-    run = Run(faults, initial_ranks=10, seconds=3600.0, fragments=2, momentum=0.5, step_s=2.0).check()
+    run = Run(
+        faults, initial_ranks=10, seconds=3600.0, fragments=2, momentum=0.5, step_s=2.0
+    ).check()
     assert len(run.cluster.present) > 5
     assert {fault.kind for fault in faults.planned} == set(kinds)
 
@@ -243,6 +265,6 @@ def test_a_plan_that_keeps_ranks_puts_a_death_off_until_another_rank_has_joined(
     run = Run("kill=0@5s+join=@6s+kill=1@6s+keep=3").check()
     first, join, second = (record.happened_s for record in run.cluster.fault_records)
     assert (first, join) == (5.0, 6.0) and 6.0 < second < 8.0
-    assert [record.fault for record in Run("kill=0@5s+kill=1@6s+join=@7s+keep=3").cluster.fault_records] == [
-        "kill=0@5s"
-    ]
+    assert [
+        record.fault for record in Run("kill=0@5s+kill=1@6s+join=@7s+keep=3").cluster.fault_records
+    ] == ["kill=0@5s"]

@@ -1,4 +1,6 @@
-"""Messages between simulated ranks: their order, their timing, and cancellation at the end of the run."""
+"""Messages between simulated ranks: their order, their timing, and cancellation at the end of the
+run.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +36,19 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import SharedRunState
 
 
-def transmit(network: NetworkModel, messages: list[tuple[float, int, int, int]]) -> list[tuple[float, int, int, int]]:
-    """Sends (when, from, to, bytes), each with its number for a note; (when, from, to, number) as they arrive."""
+def transmit(
+    network: NetworkModel, messages: list[tuple[float, int, int, int]]
+) -> list[tuple[float, int, int, int]]:
+    """Sends (when, from, to, bytes), each with its number for a note; (when, from, to, number) as
+    they arrive.
+    """
     clock, arrived = EventClock(), []
 
     connections = SimulatedConnections(clock, network)
     for number, (when, source, target, n_bytes) in enumerate(messages):
-        on_arrival = ScheduledCall(lambda *message: arrived.append((clock.now_s, *message)), source, target, number)
+        on_arrival = ScheduledCall(
+            lambda *message: arrived.append((clock.now_s, *message)), source, target, number
+        )
         clock.at(when, ScheduledCall(connections.send, source, target, n_bytes, on_arrival))
     clock.run()
     return arrived
@@ -56,7 +64,9 @@ def test_a_message_takes_its_latency_and_its_bytes_over_the_slower_end():
 
 
 def test_two_messages_to_one_rank_share_its_link_and_the_longer_one_has_it_alone_then():
-    arrived = transmit(NetworkModel(3, math.inf, down_bytes_per_s=100.0), [(0.0, 1, 0, 100), (0.0, 2, 0, 300)])
+    arrived = transmit(
+        NetworkModel(3, math.inf, down_bytes_per_s=100.0), [(0.0, 1, 0, 100), (0.0, 2, 0, 300)]
+    )
     assert arrived == [(2.0, 1, 0, 0), (4.0, 2, 0, 1)]
 
 
@@ -72,7 +82,13 @@ def test_a_message_to_oneself_arrives_at_once():
 
 @settings(max_examples=80, deadline=None)
 @given(
-    st.lists(st.tuples(st.sampled_from([0.0, 0.1, 1.0, 1.5]), *[st.integers(0, 3)] * 2, st.sampled_from([1, 70, 999]))),
+    st.lists(
+        st.tuples(
+            st.sampled_from([0.0, 0.1, 1.0, 1.5]),
+            *[st.integers(0, 3)] * 2,
+            st.sampled_from([1, 70, 999]),
+        )
+    ),
     st.sampled_from([10.0, 100.0, math.inf]),
     st.sampled_from([0.0, 0.3]),
     st.sampled_from([0.0, 0.5]),
@@ -82,42 +98,66 @@ def test_every_message_arrives_once_in_the_order_of_its_connection_and_in_time(
     messages, bytes_per_s, latency_s, uneven, window_bytes
 ):
     network = NetworkModel(
-        4, bytes_per_s, latency_s=latency_s, flow_weight_sigma=uneven, initial_window_bytes=window_bytes
+        4,
+        bytes_per_s,
+        latency_s=latency_s,
+        flow_weight_sigma=uneven,
+        initial_window_bytes=window_bytes,
     )
     arrived = transmit(network, messages)
     assert sorted(number for *_, number in arrived) == list(range(len(messages)))
     assert arrived == transmit(network, messages)
     for source in range(4):
         for target in range(4):
-            sent = sorted((when, n) for n, (when, s, t, _) in enumerate(messages) if (s, t) == (source, target))
-            assert [n for _, s, t, n in arrived if (s, t) == (source, target)] == [n for _, n in sent]
+            sent = sorted(
+                (when, n)
+                for n, (when, s, t, _) in enumerate(messages)
+                if (s, t) == (source, target)
+            )
+            assert [n for _, s, t, n in arrived if (s, t) == (source, target)] == [
+                n for _, n in sent
+            ]
     for when, source, target, number in arrived:
         least_s = network.message_s(source, target, messages[number][3])
         assert when >= messages[number][0] + least_s - 1e-9
 
 
 def test_where_only_an_all_reduces_time_is_known_messages_are_as_slow_as_on_its_links():
-    network = limit_to_round_time(NetworkModel(4, 1000.0, latency_s=0.1, round_s=3.0), vector_bytes=300)
+    network = limit_to_round_time(
+        NetworkModel(4, 1000.0, latency_s=0.1, round_s=3.0), vector_bytes=300
+    )
     # In a ring each of 4 ranks sends 2 x 3/4 of the vector: 450 bytes in 3 s.
     assert network.message_s(0, 1, 300) == pytest.approx(0.1 + 300 / 150)
     quick = NetworkModel(4, 1000.0)
     assert limit_to_round_time(quick, 300) is quick
-    assert limit_to_round_time(NetworkModel(2, [1.0, 99.0], [5.0, 7.0], round_s=1.0), 10).up_bytes_per_s == (1.0, 10.0)
+    assert limit_to_round_time(
+        NetworkModel(2, [1.0, 99.0], [5.0, 7.0], round_s=1.0), 10
+    ).up_bytes_per_s == (1.0, 10.0)
 
 
 # Coroutines
 
 
 def run(
-    compute: Callable, exchange: Callable | None, n: int = 2, samples: int = 10**6, network=None, step_s=1.0
+    compute: Callable,
+    exchange: Callable | None,
+    n: int = 2,
+    samples: int = 10**6,
+    network=None,
+    step_s=1.0,
 ) -> tuple[SimulatedCluster, list[tuple]]:
     vector, trace = ModelSize(9), []
-    ranks = [SimulatedRank(SizeOnlyReplica(vector, RankCounters(1, rank)), repeat(step_s)) for rank in range(n)]
+    ranks = [
+        SimulatedRank(SizeOnlyReplica(vector, RankCounters(1, rank)), repeat(step_s))
+        for rank in range(n)
+    ]
     cluster = SimulatedCluster(
         Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
         ranks,
         [SharedRunState(n, samples)],
-        CommunicationModel(lambda n_bytes, fraction: 0.0, vector.nbytes, network or NetworkModel(n, 100.0)),
+        CommunicationModel(
+            lambda n_bytes, fraction: 0.0, vector.nbytes, network or NetworkModel(n, 100.0)
+        ),
         lambda *event: trace.append(event),
     )
     cluster.run()
@@ -141,7 +181,9 @@ def test_a_receive_is_answered_by_sender_or_in_arrival_order():
             yield ComputeGradient()
             yield StepOptimizer()
 
-    run(compute, None, n=3, samples=20, network=NetworkModel(3, math.inf, latency_s=[0.0, 0.1, 0.5]))
+    run(
+        compute, None, n=3, samples=20, network=NetworkModel(3, math.inf, latency_s=[0.0, 0.1, 0.5])
+    )
     assert seen == [2, 1, 11, 12]
 
 
@@ -161,7 +203,10 @@ def test_values_are_those_of_the_moment_of_sending_and_the_receivers_own():
 
     cluster, _ = run(compute, None, samples=2)
     assert own.tolist() == [0.0, 0.0]
-    assert cluster.ranks[0].bytes_sent - cluster.ranks[1].bytes_sent == own.nbytes + MESSAGE_HEADER_BYTES
+    assert (
+        cluster.ranks[0].bytes_sent - cluster.ranks[1].bytes_sent
+        == own.nbytes + MESSAGE_HEADER_BYTES
+    )
 
 
 def test_the_end_cancels_optional_receives():
@@ -227,7 +272,10 @@ def test_ranks_that_wait_for_messages_that_no_rank_sends_are_named():
         yield StepOptimizer()
         yield Receive(None if replica.counters.rank else 1)
 
-    with pytest.raises(InternalError, match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from any rank"):
+    with pytest.raises(
+        InternalError,
+        match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from any rank",
+    ):
         run(compute, None, samples=2)
 
 
@@ -238,7 +286,10 @@ def test_an_algorithm_that_was_given_no_network_for_messages_cannot_send_any():
     replica = SizeOnlyReplica(ModelSize(1), RankCounters(1))
     links = CommunicationModel(lambda n_bytes, fraction: 0.0, 4)
     cluster = SimulatedCluster(
-        Algorithm("writes", compute, None), [SimulatedRank(replica, repeat(1.0))], [SharedRunState(1, 5)], links
+        Algorithm("writes", compute, None),
+        [SimulatedRank(replica, repeat(1.0))],
+        [SharedRunState(1, 5)],
+        links,
     )
     with pytest.raises(InternalError, match="rank 0: the simulator cannot answer Send"):
         cluster.run()
@@ -246,7 +297,16 @@ def test_an_algorithm_that_was_given_no_network_for_messages_cannot_send_any():
 
 def test_a_size_is_what_is_left_of_a_vector_and_meets_only_its_like():
     size = SizeOnlyTensor(10, 40)
-    done = size.clone().zero_().mul_(2.0).div_(3.0).add_(size, alpha=0.5).sub_(size).lerp_(size, 0.1).copy_(size)
+    done = (
+        size.clone()
+        .zero_()
+        .mul_(2.0)
+        .div_(3.0)
+        .add_(size, alpha=0.5)
+        .sub_(size)
+        .lerp_(size, 0.1)
+        .copy_(size)
+    )
     assert done == size
     for change in (size.add_, size.sub_, size.copy_, lambda other: size.lerp_(other, 0.5)):
         with pytest.raises(ValueError, match="10 elements and 3 elements"):

@@ -29,11 +29,18 @@ from lasgd.recipe.setup import make_model, make_optimizer
 
 pytestmark = pytest.mark.slow
 
-SMALL = {"model": "wide_model:Net", "batch_size": 8, "workers": 0, "ranks": 3, "samples": 8 * 3 * 10, "evaluations": 2}
+SMALL = {
+    "model": "wide_model:Net",
+    "batch_size": 8,
+    "workers": 0,
+    "ranks": 3,
+    "samples": 8 * 3 * 10,
+    "evaluations": 2,
+}
 
 CONVOLUTIONS = {"model": "cnn4"}
-"""For layers with a norm, where several threads might add up in another order, and where fragments, which end with a
-row, are to be as long as without a model."""
+"""For layers with a norm, where several threads might add up in another order, and where fragments,
+which end with a row, are to be as long as without a model."""
 
 
 def settings(**changes) -> SimulationSettings:
@@ -58,7 +65,9 @@ def trace(out) -> bytes:
 
 
 def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
-    chosen = settings(ranks=1, samples=8 * 10, algorithm="sync_sgd", momentum=0.9, weight_decay=1e-3)
+    chosen = settings(
+        ranks=1, samples=8 * 10, algorithm="sync_sgd", momentum=0.9, weight_decay=1e-3
+    )
     tmp_path.joinpath("run").mkdir()
     run_simulation(chosen, tmp_path / "run")
     steps = read_run(tmp_path / "run").ranks[0].local_steps
@@ -71,13 +80,16 @@ def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
     for step in range(steps):
         batch = next(batches)
         local_step.compute_gradients(model, *batch.on("cpu"), chosen)
-        local_step.step_optimizer(optimizer, chosen, min(1.0, step * 8 / 80))  # the header tells of the steps before
+        # the header tells of the steps before
+        local_step.step_optimizer(optimizer, chosen, min(1.0, step * 8 / 80))
     torch.set_num_threads(threads)
     found = weights(tmp_path / "run")
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())
 
 
-def test_the_same_settings_give_the_same_bits_and_the_same_trace_with_any_number_of_threads(tmp_path):
+def test_the_same_settings_give_the_same_bits_and_the_same_trace_with_any_number_of_threads(
+    tmp_path,
+):
     threads = torch.get_num_threads()
     condition = "link=20mbit+straggler=last:4x+step=20ms"
     run(tmp_path / "one", condition=condition, **CONVOLUTIONS)
@@ -94,8 +106,14 @@ def test_the_same_settings_give_the_same_bits_and_the_same_trace_with_any_number
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
 def test_with_gradients_and_without_the_same_things_happen_at_the_same_times(tmp_path, algorithm):
     condition = "link=20mbit+stall=1s@10%+step=50ms"
-    changes = {"algorithm": algorithm, "condition": condition, "steps_per_round": 2.0, **CONVOLUTIONS}
-    changes["wire"] = "fp32"  # probing rounds do not pause, and would reveal that only real fragments end at rows
+    changes = {
+        "algorithm": algorithm,
+        "condition": condition,
+        "steps_per_round": 2.0,
+        **CONVOLUTIONS,
+    }
+    # probing rounds do not pause, and would reveal that only real fragments end at rows
+    changes["wire"] = "fp32"
     with_them = run(tmp_path / "with", **changes)
     without = run(tmp_path / "without", no_gradients=True, **changes)
     assert with_them.virtual_s == without.virtual_s
@@ -124,7 +142,9 @@ def test_a_rank_that_diverges_with_all_the_others_ends_the_run_with_the_round(tm
 
 
 def test_a_simulated_run_leaves_the_run_folder_of_a_real_one_with_virtual_seconds(tmp_path):
-    record = run(tmp_path / "run", condition="link=20mbit+step=100ms", algorithm="sync_sgd", evaluations=4)
+    record = run(
+        tmp_path / "run", condition="link=20mbit+step=100ms", algorithm="sync_sgd", evaluations=4
+    )
     assert (record.status, record.link_emulation, record.world_size) == ("finished", "virtual", 3)
     assert record.virtual_s is not None
     rank = record.ranks[0]
@@ -146,10 +166,14 @@ def test_the_final_model_is_dated_by_the_arrival_of_the_final_average(tmp_path):
     link = parse_condition("link=20mbit+step=100ms").network_model(3)
     bytes_sent = (tmp_path / "run" / "model.safetensors").stat().st_size
     assert record.virtual_s is not None
-    assert final["virtual_s"] - record.virtual_s == pytest.approx(link.all_reduce_s(bytes_sent, range(3)), rel=0.01)
+    assert final["virtual_s"] - record.virtual_s == pytest.approx(
+        link.all_reduce_s(bytes_sent, range(3)), rel=0.01
+    )
 
 
-def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(tmp_path, monkeypatch, capsys):
+def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(
+    tmp_path, monkeypatch, capsys
+):
     out, home = tmp_path / "run", tmp_path / "home"
     out.mkdir(), home.mkdir()
     monkeypatch.setenv("HOME", str(home))
@@ -170,8 +194,9 @@ def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(tmp_path
     assert (elsewhere / "timeline.json.gz").exists()
     assert read_metrics(elsewhere / "metrics.jsonl")
     assert not (out / "model.safetensors").exists()
-    assert f"No space left on device; no file was left behind. It is in {elsewhere} instead" in " ".join(
-        capsys.readouterr().out.split()
+    assert (
+        f"No space left on device; no file was left behind. It is in {elsewhere} instead"
+        in " ".join(capsys.readouterr().out.split())
     )
 
 
@@ -179,14 +204,19 @@ def test_what_was_assumed_of_the_steps_is_reported_so_that_the_run_can_be_repeat
     assert run(tmp_path / "assumed", no_gradients=True).settings["compute"] == "100ms"
     measured = run(tmp_path / "measured", compute="measured", no_gradients=True).settings["compute"]
     assert measured.endswith("ms")
-    assert run(tmp_path / "given", condition="step=30ms", no_gradients=True).settings["compute"] is None
+    assert (
+        run(tmp_path / "given", condition="step=30ms", no_gradients=True).settings["compute"]
+        is None
+    )
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "independent"])
 def test_a_run_that_is_asked_to_stop_ends_at_that_moment_however_far_the_next_round_is(
     tmp_path, monkeypatch, algorithm
 ):
-    chosen = settings(samples=10**6, algorithm=algorithm, condition="round=3000s", steps_per_round=30_000)
+    chosen = settings(
+        samples=10**6, algorithm=algorithm, condition="round=3000s", steps_per_round=30_000
+    )
     with ProgressDisplay("a test") as display:
         stopped = SimulatedRun(chosen, tmp_path, display)
         update, updates = local_step.step_optimizer, []
@@ -213,7 +243,10 @@ def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_pa
     monkeypatch.setattr(recipe_setup, "available_bytes", lambda: 10_000_000)
     with (
         ProgressDisplay("a test") as display,
-        pytest.raises(ConfigurationError, match=r"5,000 replicas of 7 times 1\.23 MB .* about 43 GB .* 0\.01 GB"),
+        pytest.raises(
+            ConfigurationError,
+            match=r"5,000 replicas of 7 times 1\.23 MB .* about 43 GB .* 0\.01 GB",
+        ),
     ):
         SimulatedRun(settings(ranks=5000, samples=8 * 5000), tmp_path, display)
 
@@ -228,8 +261,13 @@ def test_memory_that_is_free_is_counted():
 @pytest.mark.parametrize("workers", [0, 1, 2])
 def test_ranks_that_share_workers_draw_what_they_would_draw_alone_in_any_order(workers):
     data = open_data("digits")
-    alone = [training_batches(data, seed=5, rank=rank, ranks=3, batch_size=4, workers=0) for rank in range(3)]
-    shared = MultiRankBatchLoader(data, seed=5, ranks=3, batch_size=4, workers=workers, fixed_shards=True)
+    alone = [
+        training_batches(data, seed=5, rank=rank, ranks=3, batch_size=4, workers=0)
+        for rank in range(3)
+    ]
+    shared = MultiRankBatchLoader(
+        data, seed=5, ranks=3, batch_size=4, workers=workers, fixed_shards=True
+    )
     for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0, 2, 0, 0, 0]:
         ours, theirs = shared.take(rank), next(alone[rank])
         assert torch.equal(ours.pixels, theirs.pixels) and torch.equal(ours.labels, theirs.labels)
@@ -241,8 +279,12 @@ def test_ranks_that_share_workers_draw_what_they_would_draw_alone_in_any_order(w
 def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
     data = open_data("digits")
     order = training_batches(data, seed=5, batch_size=4, workers=0)
-    shared = MultiRankBatchLoader(data, seed=5, ranks=3, batch_size=4, workers=0, fixed_shards=False)
-    assert all(shared.take(rank).indices == next(order).indices for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0])
+    shared = MultiRankBatchLoader(
+        data, seed=5, ranks=3, batch_size=4, workers=0, fixed_shards=False
+    )
+    assert all(
+        shared.take(rank).indices == next(order).indices for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0]
+    )
 
 
 # Settings
@@ -256,7 +298,10 @@ def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
         (["--network", "20mbit+rank=1:0mbit"], "'rank=1:0mbit': '0mbit' is out of range"),
         (["--all-reduce", "hierarchical"], "needs a network with nodes"),
         (["--model-bytes", "4MB"], "works only with --no-gradients"),
-        (["--model-bytes", "4MB", "--no-gradients"], "without data there are no epochs; give --samples or --seconds"),
+        (
+            ["--model-bytes", "4MB", "--no-gradients"],
+            "without data there are no epochs; give --samples or --seconds",
+        ),
         (["--model-bytes", "much", "--no-gradients"], "'much' is not a size"),
         (["--compute", "trace=nowhere.csv"], "nowhere.csv"),
         (["--run", "somewhere"], "--run works only with --advise"),
@@ -265,7 +310,10 @@ def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
         (["--advise", "--run", "nowhere"], "nowhere"),
         (["--advise", "--run", "nowhere", "--compute", "measured"], "--run has step times already"),
         (["--ranks", "100000000"], "--ranks"),
-        (["--compute", "measured", "--no-gradients", "--model-bytes", "4MB", "--samples", "999"], "needs a model"),
+        (
+            ["--compute", "measured", "--no-gradients", "--model-bytes", "4MB", "--samples", "999"],
+            "needs a model",
+        ),
         (["--nework", "20mbit"], "network"),
     ],
 )
@@ -309,15 +357,37 @@ def test_a_trace_with_gaps_negative_or_other_than_numbers_is_refused_with_its_lo
 
 def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, capsys):
     out = tmp_path / "run"
-    options = ["--ranks", "2000", "--no-gradients", "--model-bytes", "100MB", "--network", "10gbit,latency=50us"]
-    assert main(["simulate", "--out", str(out), *options, "--samples", "640000", "--all-reduce", "tree"]) == 0
+    options = [
+        "--ranks",
+        "2000",
+        "--no-gradients",
+        "--model-bytes",
+        "100MB",
+        "--network",
+        "10gbit,latency=50us",
+    ]
+    assert (
+        main(
+            ["simulate", "--out", str(out), *options, "--samples", "640000", "--all-reduce", "tree"]
+        )
+        == 0
+    )
     record = read_run(out)
     assert record.world_size == 2000 and record.virtual_s is not None
     assert "and 1,988 more ranks, in run.json" in capsys.readouterr().out
 
 
 def test_advice_names_what_to_try_first(tmp_path, capsys):
-    options = ["--ranks", "4", "--model-bytes", "45MB", "--network", "100mbit", "--compute", "200ms"]
+    options = [
+        "--ranks",
+        "4",
+        "--model-bytes",
+        "45MB",
+        "--network",
+        "100mbit",
+        "--compute",
+        "200ms",
+    ]
     assert main(["simulate", "--advise", *options]) == 0
     output = capsys.readouterr().out
     assert "Try first: lasgd." in output
@@ -328,15 +398,28 @@ def test_advice_names_what_to_try_first(tmp_path, capsys):
 
 
 def test_what_is_simulated_is_what_the_settings_say():
-    chosen = settings(algorithm="local_sgd", steps_per_round=5.0, model_bytes="1.5MB", no_gradients=True)
+    chosen = settings(
+        algorithm="local_sgd", steps_per_round=5.0, model_bytes="1.5MB", no_gradients=True
+    )
     found = recipe_setup.build_simulation(chosen, recipe_setup.load_workload(chosen))
-    assert (found.ranks, found.samples, found.vector.nbytes, found.initial_fragments) == (3, 240, 1_500_000, 1)
+    assert (found.ranks, found.samples, found.vector.nbytes, found.initial_fragments) == (
+        3,
+        240,
+        1_500_000,
+        1,
+    )
     assert simulate(found).rounds == 2
 
 
 @pytest.mark.parametrize("network", ["20mbit+rank=last:1mbit", "20mbit,backbone=50mbit"])
 def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
-    chosen = settings(model_bytes="10kB", no_gradients=True, network=network, faults="join=@300ms", samples=8 * 3 * 50)
+    chosen = settings(
+        model_bytes="10kB",
+        no_gradients=True,
+        network=network,
+        faults="join=@300ms",
+        samples=8 * 3 * 50,
+    )
     found = simulate(recipe_setup.build_simulation(chosen, recipe_setup.load_workload(chosen)))
     assert found.ranks[3].counters.local_steps > 0
 
@@ -344,7 +427,9 @@ def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
 # Several cores
 
 
-def test_gradients_computed_ahead_on_several_threads_are_the_same_bit_for_bit(tmp_path, monkeypatch):
+def test_gradients_computed_ahead_on_several_threads_are_the_same_bit_for_bit(
+    tmp_path, monkeypatch
+):
     for cores in (1, 3):
         monkeypatch.setattr(recipe_run, "usable_cores", lambda cores=cores: cores)
         run(tmp_path / str(cores), condition="link=20mbit+stall=1s@10%+step=50ms", **CONVOLUTIONS)
@@ -361,12 +446,16 @@ class WithDropout(torch.nn.Sequential):
 def test_only_what_does_not_depend_on_when_is_computed_ahead():
     data = open_data("digits")
     assert recipe_run.may_compute_ahead(make_model(settings(), data), data)
-    assert not recipe_run.may_compute_ahead(make_model(settings(norm="batch", **CONVOLUTIONS), data), data)
+    assert not recipe_run.may_compute_ahead(
+        make_model(settings(norm="batch", **CONVOLUTIONS), data), data
+    )
     assert not recipe_run.may_compute_ahead(WithDropout(), data)
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
-def test_every_algorithm_leaves_a_folder_that_says_how_far_apart_the_replicas_were(tmp_path, algorithm):
+def test_every_algorithm_leaves_a_folder_that_says_how_far_apart_the_replicas_were(
+    tmp_path, algorithm
+):
     changes = {"condition": "link=50mbit+step=100ms", "evaluations": 4, "samples": 360, "lr": 0.01}
     record = run(tmp_path / "run", algorithm=algorithm, **changes)
     agrees = registry.find(algorithm).shares_run_state

@@ -68,7 +68,8 @@ def test_where_averages_travel_meanwhile_the_average_is_kept(name):
     means, _ = watched(name, round_s=0.4)
     assert len(means.kept) >= 4
     for mean, xs in means.kept:
-        # It is of replicas a local step ago, each of which has moved by less than lr times its distance since.
+        # It is of replicas a local step ago, each of which has moved by less than lr times its
+        # distance since.
         assert (mean.vector - xs.mean(0)).abs().max() < 0.1 * 7
 
 
@@ -105,4 +106,7 @@ def test_a_saved_mean_is_read_back_with_numbers_of_numpy_too(tmp_path):
     saved = EvalSnapshotStore(tmp_path)
     saved.save(EvalSnapshot(torch.ones(3), 40, 1.5, np.float64(2.5), np.float64(0.25)))
     saved.save(EvalSnapshot(torch.ones(3), 80, 3.0))
-    assert [(mean.samples, mean.virtual_s, mean.consensus) for mean in saved] == [(40, 2.5, 0.25), (80, None, None)]
+    assert [(mean.samples, mean.virtual_s, mean.consensus) for mean in saved] == [
+        (40, 2.5, 0.25),
+        (80, None, None),
+    ]

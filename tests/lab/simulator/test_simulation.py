@@ -1,4 +1,6 @@
-"""Runs of the virtual cluster without gradients: what they report, and that they can be repeated to the bit."""
+"""Runs of the virtual cluster without gradients: what they report, and that they can be repeated to
+the bit.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.compute_models import ConstantStepTime, LogNormalStepTime, StepTimesWithStragglers
+from lasgd.emulation.cluster.compute_models import (
+    ConstantStepTime,
+    LogNormalStepTime,
+    StepTimesWithStragglers,
+)
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
@@ -23,10 +29,15 @@ VECTOR = ModelSize(10_000)
 COMMUNICATING = [name for name in registry.names() if registry.find(name).shares_run_state]
 
 
-def plan(algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **changes) -> SimulationConfig:
-    compute, network = compute or ConstantStepTime(0.1), network or NetworkModel(ranks, 1e6, latency_s=1e-4)
+def plan(
+    algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **changes
+) -> SimulationConfig:
+    compute = compute or ConstantStepTime(0.1)
+    network = network or NetworkModel(ranks, 1e6, latency_s=1e-4)
     known = {"samples": ranks * steps, "batch_size": 1}
-    return SimulationConfig(registry.find(algorithm), ranks, compute, network, VECTOR, **(known | changes))
+    return SimulationConfig(
+        registry.find(algorithm), ranks, compute, network, VECTOR, **(known | changes)
+    )
 
 
 def steps_of(outcome: SimulationResult) -> list[int]:
@@ -38,7 +49,8 @@ def steps_of(outcome: SimulationResult) -> list[int]:
 
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_every_algorithm_runs_to_its_budget(algorithm):
-    # Over links that cost nothing: a server's link lets its own rank take more steps than the others.
+    # Over links that cost nothing: a server's link lets its own rank take more steps than the
+    # others.
     outcome = simulate(plan(algorithm, network=NetworkModel(4, math.inf)))
     assert outcome.samples >= 4 * 60
     assert min(steps_of(outcome)) >= 60
@@ -62,10 +74,13 @@ def test_a_quantized_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_
 
 def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
     def fragments(wire, bytes_per_s):
-        found = simulate(plan(wire=wire, fragments="auto", steps=600, network=NetworkModel(4, bytes_per_s)))
+        found = simulate(
+            plan(wire=wire, fragments="auto", steps=600, network=NetworkModel(4, bytes_per_s))
+        )
         return found.fragments
 
-    late, early = VECTOR.nbytes / 1.0, 1e7  # fifteen steps for the whole vector, and a small part of one
+    # fifteen steps for the whole vector, and a small part of one
+    late, early = VECTOR.nbytes / 1.0, 1e7
     assert max(fragments("int8", late), fragments("auto", late)) < 0.7 * fragments("fp32", late)
     assert fragments("auto", early) == 1
 
@@ -77,18 +92,30 @@ def test_an_algorithm_that_would_lose_what_is_rounded_off_takes_no_wire_format()
 
 @pytest.mark.parametrize("bytes_per_s", [math.inf, 1e9])
 @pytest.mark.parametrize(("beta", "fragments"), [(0.0, 1), (0.8, 4)])
-def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_outer_momentum(beta, fragments, bytes_per_s):
+def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_outer_momentum(
+    beta, fragments, bytes_per_s
+):
     text = registry.find("lasgd", {"outer_momentum": beta})
     fast = SimulationConfig(
-        text, 4, ConstantStepTime(0.1), NetworkModel(4, bytes_per_s), VECTOR, samples=240, batch_size=1
+        text,
+        4,
+        ConstantStepTime(0.1),
+        NetworkModel(4, bytes_per_s),
+        VECTOR,
+        samples=240,
+        batch_size=1,
     )
     assert simulate(fast).fragments == fragments
 
 
 def test_without_communication_ranks_keep_their_own_throughput_to_the_last():
-    outcome = simulate(plan("independent", compute=StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0})))
+    outcome = simulate(
+        plan("independent", compute=StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0}))
+    )
     assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4)
-    assert outcome.virtual_s == pytest.approx(60 * 0.4), "the straggler takes as many steps, and is the last to end"
+    assert outcome.virtual_s == pytest.approx(60 * 0.4), (
+        "the straggler takes as many steps, and is the last to end"
+    )
     assert (outcome.rounds, outcome.wait_fraction, outcome.staleness_steps) == (0, 0.0, 0.0)
 
 
@@ -104,7 +131,9 @@ def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
     network = NetworkModel(4, 1e5)
     outcome = simulate(plan("sync_sgd", network=network))
     round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(RankStatusField), range(4))
-    assert outcome.steps_per_s == pytest.approx(4 / (0.1 + round_s)), "40 kB fit one bucket: nothing overlaps"
+    assert outcome.steps_per_s == pytest.approx(4 / (0.1 + round_s)), (
+        "40 kB fit one bucket: nothing overlaps"
+    )
     assert outcome.wait_fraction == pytest.approx(round_s / (0.1 + round_s))
     assert outcome.staleness_steps == 0.0
 
@@ -117,7 +146,9 @@ def test_samples_count_each_rank_at_its_own_batch():
 
 def test_a_straggler_slows_the_ranks_that_wait_for_it_only():
     compute = StepTimesWithStragglers(ConstantStepTime(0.1), {0: 8.0})
-    waiting, going_on = (simulate(plan(name, compute=compute, steps=400)) for name in ("sync_sgd", "lasgd"))
+    waiting, going_on = (
+        simulate(plan(name, compute=compute, steps=400)) for name in ("sync_sgd", "lasgd")
+    )
     assert waiting.steps_per_s < 4 / 0.8
     assert going_on.steps_per_s > 3 / 0.1
 
@@ -129,8 +160,11 @@ def test_whole_vectors_are_averaged_by_algorithms_that_take_no_fragments(algorit
 
 
 def test_the_method_of_the_all_reduce_is_the_plans():
-    network = NetworkModel(4, math.inf, latency_s=0.01)  # a ring of four has six messages on end, a tree four
-    by_ring, by_tree = (simulate(plan("sync_sgd", network=network, all_reduce=m)) for m in ("ring", "tree"))
+    # a ring of four has six messages on end, a tree four
+    network = NetworkModel(4, math.inf, latency_s=0.01)
+    by_ring, by_tree = (
+        simulate(plan("sync_sgd", network=network, all_reduce=m)) for m in ("ring", "tree")
+    )
     assert by_ring.steps_per_s == pytest.approx(4 / 0.16)
     assert by_tree.steps_per_s == pytest.approx(4 / 0.14)
 
@@ -144,7 +178,9 @@ def test_the_method_of_the_all_reduce_is_the_plans():
     st.floats(0, 1),
     st.integers(0, 9),
 )
-def test_whatever_the_cluster_time_and_steps_are_accounted_for(algorithm, ranks, bytes_per_s, fragments, sigma, seed):
+def test_whatever_the_cluster_time_and_steps_are_accounted_for(
+    algorithm, ranks, bytes_per_s, fragments, sigma, seed
+):
     compute, network = LogNormalStepTime(0.1, sigma, seed), NetworkModel(ranks, bytes_per_s)
     outcome = simulate(plan(algorithm, ranks, compute, network, steps=20, fragments=fragments))
     assert outcome.samples >= 20 * ranks
@@ -162,9 +198,13 @@ def serialized_trace(given: SimulationConfig) -> bytes:
     """All that happens in a run, and all that is counted, as text: floats in full."""
     events: list = []
     outcome = simulate(given, lambda *event: events.append(event))
-    counts = [(dataclasses.asdict(rank.counters), rank.bytes_sent, rank.left_s) for rank in outcome.ranks]
+    counts = [
+        (dataclasses.asdict(rank.counters), rank.bytes_sent, rank.left_s) for rank in outcome.ranks
+    ]
     assert events or given.algorithm.name == "independent"
-    return json.dumps([events, counts, outcome.virtual_s, outcome.rounds, outcome.fragments], default=list).encode()
+    return json.dumps(
+        [events, counts, outcome.virtual_s, outcome.rounds, outcome.fragments], default=list
+    ).encode()
 
 
 def conditioned(algorithm: str, seed: int) -> SimulationConfig:
@@ -182,7 +222,9 @@ def test_the_same_seed_gives_the_same_trace_byte_for_byte_and_another_one_anothe
 
 
 def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
-    """How long each of three workers waits each time, one after the other, whose message alone would take 0.63 s."""
+    """How long each of three workers waits each time, one after the other, whose message alone
+    would take 0.63 s.
+    """
     simulation = SimulationConfig(
         registry.find("parameter_server"),
         ranks=4,
@@ -203,14 +245,21 @@ def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
 
 
 def test_uneven_shares_keep_the_workers_of_a_server_from_marching_in_step():
-    # In step the server's link down rests while all pull, and up while all push: half of what it could carry.
-    in_step, uneven = (sum(map(len, pulls_of_a_servers_workers(flow_weight_sigma=spread))) for spread in (0.0, 0.2))
+    # In step the server's link down rests while all pull, and up while all push: half of what it
+    # could carry.
+    in_step, uneven = (
+        sum(map(len, pulls_of_a_servers_workers(flow_weight_sigma=spread))) for spread in (0.0, 0.2)
+    )
     assert uneven > 1.2 * in_step
 
 
 def test_with_windows_the_workers_of_a_server_fall_into_taking_turns():
     settled = [
-        waits[-20:-1] for waits in pulls_of_a_servers_workers(flow_weight_sigma=0.2, initial_window_bytes=90_000)
+        waits[-20:-1]
+        for waits in pulls_of_a_servers_workers(flow_weight_sigma=0.2, initial_window_bytes=90_000)
     ]
-    # The link is never idle: three messages between one pull of a worker and its next, a step of 0.1 s among them.
-    assert [sum(waits) / len(waits) for waits in settled] == pytest.approx([3 * 0.6264 - 0.1] * 3, rel=0.02)
+    # The link is never idle: three messages between one pull of a worker and its next, a step of
+    # 0.1 s among them.
+    assert [sum(waits) / len(waits) for waits in settled] == pytest.approx(
+        [3 * 0.6264 - 0.1] * 3, rel=0.02
+    )

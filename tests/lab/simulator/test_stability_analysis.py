@@ -10,13 +10,19 @@ import torch
 from test_cluster import Run, points
 
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.library.core.stability_analysis import MAX_STABLE_GROWTH, MeanStabilityModel, ReplicaDriftModel
+from lasgd.library.core.stability_analysis import (
+    MAX_STABLE_GROWTH,
+    MeanStabilityModel,
+    ReplicaDriftModel,
+)
 
 CURVATURE, N = 1.6, 4
 
 
 def drift_variance(model: ReplicaDriftModel, c: float) -> float:
-    """Returns the stationary variance of x, averaged over a cycle, in units of (1 - 1/n) lr^2 times the noise's."""
+    """Returns the stationary variance of x, averaged over a cycle, in units of (1 - 1/n) lr^2 times
+    the noise's.
+    """
     if model.growth(c) > MAX_STABLE_GROWTH:
         return math.inf
     step, merge, snapshot, correction = model.event_matrices(c)
@@ -28,23 +34,32 @@ def drift_variance(model: ReplicaDriftModel, c: float) -> float:
         total = 0.0
         for event in events:
             total += float(covariance[0, 0]) if event is step else 0.0
-            covariance = event @ covariance @ event.T + (torch.outer(kick, kick) if event is step else 0.0)
+            covariance = event @ covariance @ event.T + (
+                torch.outer(kick, kick) if event is step else 0.0
+            )
         return covariance, total / model.steps
 
-    cycle, noise = torch.linalg.multi_dot(events[::-1]), propagate(torch.zeros(4, 4, dtype=torch.float64))[0]
-    stationary = torch.linalg.solve(torch.eye(16, dtype=torch.float64) - torch.kron(cycle, cycle), noise.flatten())
+    cycle = torch.linalg.multi_dot(events[::-1])
+    noise = propagate(torch.zeros(4, 4, dtype=torch.float64))[0]
+    stationary = torch.linalg.solve(
+        torch.eye(16, dtype=torch.float64) - torch.kron(cycle, cycle), noise.flatten()
+    )
     return propagate(stationary.view(4, 4))[1]
 
 
 def synchronous_variance(c: float, momentum: float) -> float:
-    """Returns the stationary variance of synchronous SGD on n ranks, in units of lr^2 / n times the noise's."""
+    """Returns the stationary variance of synchronous SGD on n ranks, in units of lr^2 / n times the
+    noise's.
+    """
     if not 0 < c < 2 * (1 + momentum):
         return math.inf
     return (1 + momentum) / (c * (1 - momentum) * (2 * (1 + momentum) - c))
 
 
 class Noisy:
-    """Heavy-ball SGD on a/2 x^2 with normal noise of variance 1 in the gradient, elements independent."""
+    """Heavy-ball SGD on a/2 x^2 with normal noise of variance 1 in the gradient, elements
+    independent.
+    """
 
     def __init__(self, model, rank: int, lr: float, momentum: float, noise: float):
         self.model, self.lr, self.momentum, self.noise = model, lr, momentum, noise
@@ -68,19 +83,36 @@ class Noisy:
 
 
 def seen(
-    c: float, momentum: float, delay: int, steps: int, elements: int, noise: float = 1.0, outer: float = 0.0
+    c: float,
+    momentum: float,
+    delay: int,
+    steps: int,
+    elements: int,
+    noise: float = 1.0,
+    outer: float = 0.0,
 ) -> np.ndarray:
-    """(step, rank, element): where gradients were taken, with the whole vector `delay` steps on its way."""
+    """(step, rank, element): where gradients were taken, with the whole vector `delay` steps on its
+    way.
+    """
     lr = c / CURVATURE
     replicas = points([[float(rank == 0)] * elements for rank in range(N)], keeps_mean=outer > 0)
     models = [replica.layout.slots[0].owner for replica in replicas]
     works = [Noisy(model, rank, lr, momentum, noise) for rank, model in enumerate(models)]
-    begins = iter([delay + 0.25])  # so that rounds begin a quarter into a step, and nothing is at the same moment
+    # so that rounds begin a quarter into a step, and nothing is at the same moment
+    begins = iter([delay + 0.25])
 
     def delay_s(n_bytes: float, fraction: float) -> float:
         return next(begins, float(delay))
 
-    Run("lasgd", replicas, 1.0, delay_s, works, samples=N * steps, settings={"outer_momentum": outer})
+    Run(
+        "lasgd",
+        replicas,
+        1.0,
+        delay_s,
+        works,
+        samples=N * steps,
+        settings={"outer_momentum": outer},
+    )
     return torch.stack([torch.stack(work.seen[:steps]) for work in works], dim=1).numpy()
 
 
@@ -88,7 +120,9 @@ def differences(x: np.ndarray) -> np.ndarray:
     return x - x.mean(axis=1, keepdims=True)
 
 
-@pytest.mark.parametrize(("c", "momentum", "delay"), [(0.3, 0.0, 1), (0.05, 0.0, 10), (0.3, 0.0, 10), (0.02, 0.9, 10)])
+@pytest.mark.parametrize(
+    ("c", "momentum", "delay"), [(0.3, 0.0, 1), (0.05, 0.0, 10), (0.3, 0.0, 10), (0.02, 0.9, 10)]
+)
 def test_replicas_are_as_far_apart_as_predicted(c, momentum, delay):
     x = seen(c, momentum, delay, steps=60 * delay + 200, elements=400)[100:]
     lr = c / CURVATURE
@@ -117,8 +151,12 @@ def test_differences_die_out_below_the_limit_and_grow_above_it(momentum, delay):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("momentum", "outer", "delay"), [(0.5, 0.8, 1), (0.5, 0.8, 2), (0.8, 0.5, 1), (0.0, 0.9, 1)])
-def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_it(momentum, outer, delay):
+@pytest.mark.parametrize(
+    ("momentum", "outer", "delay"), [(0.5, 0.8, 1), (0.5, 0.8, 2), (0.8, 0.5, 1), (0.0, 0.9, 1)]
+)
+def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_it(
+    momentum, outer, delay
+):
     limit = MeanStabilityModel(delay, delay, momentum, outer).limit()
 
     def left(c: float) -> float:
@@ -130,10 +168,15 @@ def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_i
 
 def test_outer_momentum_needs_a_cycle_of_four_turns():
     """Each on its way for one local step at most: what `auto` sees to."""
-    limits = [MeanStabilityModel(fragments, 1, 0.5, 0.8).limit() for fragments in (1, 2, 3, MIN_FRAGMENTS)]
+    limits = [
+        MeanStabilityModel(fragments, 1, 0.5, 0.8).limit() for fragments in (1, 2, 3, MIN_FRAGMENTS)
+    ]
     assert limits == sorted(limits)
     assert limits[0] < 0.1 < 2.5 < limits[-1]
-    assert all(MeanStabilityModel(MIN_FRAGMENTS * late, late, 0.5, 0.8).limit() > 2.5 for late in (2, 5, 10, 20))
+    assert all(
+        MeanStabilityModel(MIN_FRAGMENTS * late, late, 0.5, 0.8).limit() > 2.5
+        for late in (2, 5, 10, 20)
+    )
 
 
 def test_without_momentum_of_its_own_the_mean_is_synchronous_sgd():
@@ -142,7 +185,12 @@ def test_without_momentum_of_its_own_the_mean_is_synchronous_sgd():
 
 def test_momentum_and_delay_together_leave_a_small_stability_margin():
     """Synchronous SGD is stable up to 2 (1 + mu); a whole vector late by ten steps is not by far."""
-    assert ReplicaDriftModel(10, 10, 0.9).limit() < 0.07 < 0.85 < ReplicaDriftModel(10, 10, 0.0).limit()
+    assert (
+        ReplicaDriftModel(10, 10, 0.9).limit()
+        < 0.07
+        < 0.85
+        < ReplicaDriftModel(10, 10, 0.0).limit()
+    )
 
 
 def test_fragments_in_turn_restore_the_stability_margin():
@@ -151,13 +199,19 @@ def test_fragments_in_turn_restore_the_stability_margin():
 
 @pytest.mark.parametrize(("delay", "fragments"), [(20, 20), (20, 5), (20, 2), (10, 10)])
 def test_in_flat_directions_late_averages_are_like_rarer_ones(delay, fragments):
-    """Local SGD with H steps has from 0 to H - 1 of them apart; here it is from one delay on, for a whole cycle."""
+    """Local SGD with H steps has from 0 to H - 1 of them apart; here it is from one delay on, for a
+    whole cycle.
+    """
     flat, late = 1e-6, delay // fragments
-    assert drift_variance(ReplicaDriftModel(delay, delay, 0.0), flat) == pytest.approx((3 * delay + 1) / 2, rel=1e-3)
+    assert drift_variance(ReplicaDriftModel(delay, delay, 0.0), flat) == pytest.approx(
+        (3 * delay + 1) / 2, rel=1e-3
+    )
     assert drift_variance(ReplicaDriftModel(delay, late, 0.0), flat) == pytest.approx(
         (delay + 2 * late + 1) / 2, rel=1e-3
     )
-    assert drift_variance(ReplicaDriftModel(delay, 0, 0.0), flat) == pytest.approx((delay - 1) / 2, rel=1e-3)
+    assert drift_variance(ReplicaDriftModel(delay, 0, 0.0), flat) == pytest.approx(
+        (delay - 1) / 2, rel=1e-3
+    )
 
 
 @pytest.mark.parametrize("delay", [2, 5, 10])
@@ -180,7 +234,11 @@ def test_differences_that_hardly_shrink_count_as_growing():
 
 def test_a_smaller_gain_is_stable_where_the_whole_correction_is_not():
     c = 2 * ReplicaDriftModel(10, 10, 0.9).limit()
-    assert ReplicaDriftModel(10, 10, 0.9).growth(c) > 1 > ReplicaDriftModel(10, 10, 0.9, gain=0.25).growth(c)
+    assert (
+        ReplicaDriftModel(10, 10, 0.9).growth(c)
+        > 1
+        > ReplicaDriftModel(10, 10, 0.9, gain=0.25).growth(c)
+    )
 
 
 def test_there_is_no_variance_where_there_is_no_end_of_growing():

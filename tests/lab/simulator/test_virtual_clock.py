@@ -45,7 +45,9 @@ def test_events_run_in_time_order_regardless_of_scheduling_order(moments):
 
 def test_an_event_scheduled_for_now_runs_after_those_already_scheduled():
     clock, written = EventClock(), []
-    first = Note(clock, written, "first", lambda: clock.at(clock.now_s, Note(clock, written, "added")))
+    first = Note(
+        clock, written, "first", lambda: clock.at(clock.now_s, Note(clock, written, "added"))
+    )
     clock.at(2.0, first)
     clock.at(2.0, Note(clock, written, "second"))
     clock.at(3.0, Note(clock, written, "later"))
@@ -76,8 +78,12 @@ def test_a_clock_without_events_does_not_advance():
 @pytest.mark.parametrize("moment", [math.inf, math.nan, 0.5, -1.0])
 def test_an_infinite_or_past_time_is_refused(moment):
     clock, written = EventClock(), []
-    clock.at(1.0, Note(clock, written, "one", lambda: clock.at(moment, Note(clock, written, "never"))))
-    with pytest.raises(ConfigurationError, match=r"time 1 s: an event cannot be scheduled for (inf|nan|0\.5|-1) s"):
+    clock.at(
+        1.0, Note(clock, written, "one", lambda: clock.at(moment, Note(clock, written, "never")))
+    )
+    with pytest.raises(
+        ConfigurationError, match=r"time 1 s: an event cannot be scheduled for (inf|nan|0\.5|-1) s"
+    ):
         clock.run()
 
 
@@ -85,7 +91,9 @@ def test_ranks_that_are_equal_act_in_the_order_of_ranks_for_ever():
     clock, written = EventClock(), []
 
     def ticking(rank: int) -> Note:
-        note = Note(clock, written, rank, lambda: clock.now_s < 5 and clock.at(clock.now_s + 0.1, note))
+        note = Note(
+            clock, written, rank, lambda: clock.now_s < 5 and clock.at(clock.now_s + 0.1, note)
+        )
         return note
 
     for rank in range(3):
@@ -111,7 +119,10 @@ def test_thousands_of_events_come_in_order_whatever_windows_they_fall_into():
             happened.append((clock.now_s, self.order))
             if self.times:
                 self.times -= 1
-                self.plan(clock.now_s + random.choice([0.0, 1e-9, 0.125, random.random(), 1000 * random.random()]))
+                self.plan(
+                    clock.now_s
+                    + random.choice([0.0, 1e-9, 0.125, random.random(), 1000 * random.random()])
+                )
 
         def plan(self, time_s: float) -> None:
             self.order = next(foreseen)

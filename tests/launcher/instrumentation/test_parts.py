@@ -40,12 +40,16 @@ def described(loader):
 def test_ranks_with_any_batch_sizes_cover_every_epoch_together(batch_sizes):
     loaders = [DataLoader(list(range(101)), size, shuffle=True) for size in batch_sizes]  # type: ignore[arg-type]
     infos = list(map(described, loaders))
-    schedule = create_schedule({rank: info.batching for rank, info in enumerate(infos)}, {}).extended(0, 1)
+    schedule = create_schedule(
+        {rank: info.batching for rank, info in enumerate(infos)}, {}
+    ).extended(0, 1)
     seen = []
     for rank, info in enumerate(infos):
         for begin, end in schedule.queue(rank):
             for first in range(begin, end, info.batch_size):
-                seen += info.batch_at(((first, min(end, first + info.batch_size)),), schedule.dataset[0], seed=5)
+                seen += info.batch_at(
+                    ((first, min(end, first + info.batch_size)),), schedule.dataset[0], seed=5
+                )
     assert set(seen) == set(range(101)) and len(seen) < 101 + max(batch_sizes)
     assert len({info.order_hash(5) for info in infos}) == 1
     assert infos[0].order_hash(5) != described(loaders[0]).order_hash(6)
@@ -71,8 +75,18 @@ def test_a_model_is_found_with_its_copy_and_without_a_frozen_teacher_or_a_wrappe
 
 
 def test_searches_are_told_from_training_by_the_names_of_their_functions():
-    assert all(map(TRIAL_FUNCTION.search, ["_lr_find", "find_lr", "scale_batch_size", "autobatch", "range_test"]))
-    assert not any(map(TRIAL_FUNCTION.search, ["train_batch", "finetune", "scale_loss", "find_executable_batch_size"]))
+    assert all(
+        map(
+            TRIAL_FUNCTION.search,
+            ["_lr_find", "find_lr", "scale_batch_size", "autobatch", "range_test"],
+        )
+    )
+    assert not any(
+        map(
+            TRIAL_FUNCTION.search,
+            ["train_batch", "finetune", "scale_loss", "find_executable_batch_size"],
+        )
+    )
 
 
 def test_given_speeds_precede_measured_ones_and_noise_counts_as_equal():
@@ -93,9 +107,12 @@ def test_a_scheduler_advances_by_the_announced_length_in_a_pass_of_any_length(ba
 
 
 def test_a_late_rank_steps_with_the_learning_rate_of_the_foremost_and_keeps_its_own():
-    optimizer, override = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.5), LearningRateOverride()
+    optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.5)
+    override = LearningRateOverride()
     late = ProgramStatus(Position(0.5, 900), learning_rates=[0.5])
-    override.apply([optimizer], find_leading([late, ProgramStatus(Position(3, 30), learning_rates=[0.1])])[-1])
+    override.apply(
+        [optimizer], find_leading([late, ProgramStatus(Position(3, 30), learning_rates=[0.1])])[-1]
+    )
     assert optimizer.param_groups[0]["lr"] == 0.1
     override.restore()
     assert optimizer.param_groups[0]["lr"] == 0.5
@@ -104,9 +121,14 @@ def test_a_late_rank_steps_with_the_learning_rate_of_the_foremost_and_keeps_its_
 def test_all_ranks_copy_the_mean_in_the_same_round_after_a_whole_cycle():
     mean = SimpleNamespace(values=torch.zeros(1))
     layout, health = SimpleNamespace(of=lambda _: None), SimpleNamespace(is_joining=False)
-    context = SimpleNamespace(replica=SimpleNamespace(layout=layout, health=health, latest_mean=mean, fragments="abc"))
+    context = SimpleNamespace(
+        replica=SimpleNamespace(layout=layout, health=health, latest_mean=mean, fragments="abc")
+    )
     context.run_state = SimpleNamespace(round=0)
-    statuses = [ProgramStatus(Position(1.0, 10), wants_snapshot=True), ProgramStatus(Position(0.5, 3))]
+    statuses = [
+        ProgramStatus(Position(1.0, 10), wants_snapshot=True),
+        ProgramStatus(Position(0.5, 3)),
+    ]
     exchanges = [StatusExchange(context, lambda each=each: each) for each in statuses]  # type: ignore[arg-type]
     for _ in range(10):
         table = np.array([exchange.row() for exchange in exchanges], dtype=float)
@@ -115,7 +137,9 @@ def test_all_ranks_copy_the_mean_in_the_same_round_after_a_whole_cycle():
             exchange.update([0, 1], table)
     # The first round carries the request, and three more average the three fragments.
     assert [each.snapshot and each.snapshot.vector.item() for each in exchanges] == [4, 4]
-    assert exchanges[1].has_snapshot(Position(1.0, 7)) and not exchanges[1].has_snapshot(Position(2.0, 14))
+    assert exchanges[1].has_snapshot(Position(1.0, 7)) and not exchanges[1].has_snapshot(
+        Position(2.0, 14)
+    )
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -1.0])
@@ -131,7 +155,10 @@ def test_writing_in_a_mirror_leaves_the_original_file_unchanged(tmp_path):
     detach(mirror / "logs" / "loss", str(mirror), keeps_content=True)
     with (mirror / "logs" / "loss").open("a") as file:
         file.write(" new")
-    assert [(folder / "logs" / "loss").read_text() for folder in (tmp_path, mirror)] == ["old", "old new"]
+    assert [(folder / "logs" / "loss").read_text() for folder in (tmp_path, mirror)] == [
+        "old",
+        "old new",
+    ]
 
 
 def test_a_new_sampler_is_not_taken_for_a_deleted_one_that_had_its_id():
@@ -145,9 +172,18 @@ def test_a_new_sampler_is_not_taken_for_a_deleted_one_that_had_its_id():
 
 @pytest.mark.parametrize(
     ("passes", "lookahead"),
-    [([(1, 2)], 0), ([(5, 6), (2, 3)], 1), ([(4, 7)], 1), ([(9, 12)], 0), ([(5, 6)], 0), ([(2, 3), (1, 2), (2, 3)], 0)],
+    [
+        ([(1, 2)], 0),
+        ([(5, 6), (2, 3)], 1),
+        ([(4, 7)], 1),
+        ([(9, 12)], 0),
+        ([(5, 6)], 0),
+        ([(2, 3), (1, 2), (2, 3)], 0),
+    ],
 )
-def test_steps_that_a_gradient_scaler_skips_are_not_taken_for_batches_fetched_ahead(passes, lookahead):
+def test_steps_that_a_gradient_scaler_skips_are_not_taken_for_batches_fetched_ahead(
+    passes, lookahead
+):
     tracker = PassTracker()
     for received_at_steps in passes:
         current = Pass(None, is_shared=True, is_direct=True)  # type: ignore[arg-type]
@@ -159,16 +195,21 @@ def test_steps_that_a_gradient_scaler_skips_are_not_taken_for_batches_fetched_ah
 
 def test_a_one_cycle_schedule_is_never_paced_past_its_end():
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))])
-    scheduler, pacing = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10), SchedulerPacing()
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10)
+    pacing = SchedulerPacing()
     optimizer.step()
     for _ in range(12):
         pacing.step(type(scheduler).step, scheduler, exceeds_length=False)
     assert scheduler.last_epoch == 10
 
 
-@pytest.mark.parametrize(("length", "is_undivided"), [(186, True), (187, True), (189, True), (1010, False), (3, False)])
+@pytest.mark.parametrize(
+    ("length", "is_undivided"), [(186, True), (187, True), (189, True), (1010, False), (3, False)]
+)
 def test_a_schedule_that_counts_whole_passes_over_the_dataset_is_recognized(length, is_undivided):
-    assert (find_undivided_length(SimpleNamespace(T_max=length), 1000, 16) == length) is is_undivided
+    assert (
+        find_undivided_length(SimpleNamespace(T_max=length), 1000, 16) == length
+    ) is is_undivided
 
 
 @pytest.mark.parametrize(
@@ -181,7 +222,9 @@ def test_a_schedule_that_counts_whole_passes_over_the_dataset_is_recognized(leng
         ("steps = len(loader)\nuse.on_setup()\nfor index, batch in enumerate(loader): pass", False),
     ],
 )
-def test_only_a_function_that_knows_the_index_of_its_last_batch_needs_the_exact_length(body, needs_exact_length):
+def test_only_a_function_that_knows_the_index_of_its_last_batch_needs_the_exact_length(
+    body, needs_exact_length
+):
     use = LengthUse(needs_exact_length=False)
 
     class Loader:
@@ -209,5 +252,8 @@ def test_only_a_function_that_knows_the_index_of_its_last_batch_needs_the_exact_
     ],
 )
 def test_the_training_loader_is_guessed_from_size_order_and_shuffling(loaders, expected):
-    known: Any = [SimpleNamespace(samples=samples, batches=10, is_shuffled=shuffles) for samples, shuffles in loaders]
+    known: Any = [
+        SimpleNamespace(samples=samples, batches=10, is_shuffled=shuffles)
+        for samples, shuffles in loaders
+    ]
     assert guess_training_loader(known, known[-1]) is known[expected]

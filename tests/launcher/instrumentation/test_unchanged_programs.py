@@ -1,4 +1,7 @@
-"""Programs that do not know of lasgd, under `lasgd run` with real processes. Each command stands for a machine."""
+"""Programs that do not know of lasgd, under `lasgd run` with real processes.
+
+Each command stands for a machine.
+"""
 
 from __future__ import annotations
 
@@ -76,18 +79,30 @@ class Machines:
         """Starts the first machine, or joins it."""
         (self.folder / name).mkdir(exist_ok=True)
         invitation = self.folder / "invitation"
-        options = ["--machines", str(machines), "--host", "127.0.0.1", "--port", "0", "--invitation-file"]
+        options = [
+            "--machines",
+            str(machines),
+            "--host",
+            "127.0.0.1",
+            "--port",
+            "0",
+            "--invitation-file",
+        ]
         if self.commands:
             wait_until(invitation.exists, "the invitation", 60)
             options = ["--join"]
         arguments = ["run", *options, str(invitation), *(words or ["../program.py"])]
         environment |= {"XDG_CACHE_HOME": str(self.folder / "cache")}
-        command = Command(*arguments, cwd=self.folder / name, command=("-m", "lasgd"), **environment)
+        command = Command(
+            *arguments, cwd=self.folder / name, command=("-m", "lasgd"), **environment
+        )
         self.commands.append(self._stack.enter_context(running(command)))
         return command
 
     def train(self, body: str, first: dict | None = None, second: dict | None = None) -> list[dict]:
-        """Runs the program on two machines, checks that they have saved the same model, and returns their results."""
+        """Runs the program on two machines, checks that they have saved the same model, and returns
+        their results.
+        """
         self.write(body)
         self.start("a", **first or {})
         self.start("b", **second or {})
@@ -120,7 +135,12 @@ def wait_output(command: Command, pattern: str) -> re.Match[str]:
 def test_two_machines_save_the_same_trained_model_and_say_what_they_share(machines):
     first, _ = machines.train("result['length'] = len(loader)\n" + TWO_EPOCHS)
     assert first["length"] < 100 and first["loss"] < 2  # it starts at 4
-    for phrase in ("Sequential with 65 trained parameters", "Adam", "400 samples in 100 batches", "has finished"):
+    for phrase in (
+        "Sequential with 65 trained parameters",
+        "Adam",
+        "400 samples in 100 batches",
+        "has finished",
+    ):
         assert machines.errors.count(phrase) >= 2
     [record] = (machines.folder / "a").glob("runs/lasgd-*/run.json")
     assert json.loads(record.read_text())["status"] == "finished"
@@ -132,13 +152,17 @@ def test_two_machines_save_the_same_trained_model_and_say_what_they_share(machin
     [
         "DataLoader(data, 4, shuffle=True, num_workers=1, persistent_workers=True)",
         "DataLoader(data, 4, sampler=DistributedSampler(data, 1, 0))",
-        "DataLoader(data, 4, sampler=WeightedRandomSampler(torch.ones(size), size, replacement=False))",
+        "DataLoader(data, 4, sampler=WeightedRandomSampler(torch.ones(size), size, "
+        "replacement=False))",
         "DataLoader(data, batch_size=None, sampler=BatchSampler(RandomSampler(data), 4, False))",
         "DataLoader(data, 4)",
-        "__import__('torchdata.stateful_dataloader').stateful_dataloader.StatefulDataLoader(data, 4, shuffle=True)",
+        "__import__('torchdata.stateful_dataloader').stateful_dataloader.StatefulDataLoader(data, "
+        "4, shuffle=True)",
     ],
 )
-def test_a_faster_machine_takes_more_of_each_epoch_and_every_schedule_ends_on_time(machines, loader):
+def test_a_faster_machine_takes_more_of_each_epoch_and_every_schedule_ends_on_time(
+    machines, loader
+):
     body = f"""
 loader = {loader}
 planned = 2 * len(loader)
@@ -150,7 +174,8 @@ save()
     fast, slow = machines.train(body, {"STEP_S": "0.02"}, {"STEP_S": "0.2"})
     assert fast["unused_steps"] == 0
     assert sum(map(len, fast["seen"])) > 2 * sum(map(len, slow["seen"]))
-    # A rank may repeat a batch during a late round, and the run does not wait for the slow rank's last ones.
+    # A rank may repeat a batch during a late round, and the run does not wait for the slow rank's
+    # last ones.
     assert len(set(fast["seen"][0] + slow["seen"][0])) >= 380
     assert sum(map(len, fast["seen"] + slow["seen"])) < 900
 
@@ -158,7 +183,9 @@ save()
 @pytest.mark.slow
 def test_machines_with_different_batch_sizes_cover_each_epoch_together(machines):
     body = "loader = DataLoader(data, int(os.environ['BATCH']), shuffle=True)\n" + TWO_EPOCHS
-    large, small = machines.train(body, {"BATCH": "7", "STEP_S": "0.07"}, {"BATCH": "3", "STEP_S": "0.03"})
+    large, small = machines.train(
+        body, {"BATCH": "7", "STEP_S": "0.07"}, {"BATCH": "3", "STEP_S": "0.03"}
+    )
     assert all(len(seen) % 7 == 0 for seen in large["seen"])
     assert len(set(large["seen"][0] + small["seen"][0])) >= 370
     assert sum(map(len, large["seen"] + small["seen"])) < 900
@@ -166,12 +193,17 @@ def test_machines_with_different_batch_sizes_cover_each_epoch_together(machines)
 
 @pytest.mark.slow
 def test_a_program_that_takes_only_its_planned_batches_is_warned_of_a_slow_machine(machines):
-    body = "from itertools import islice\nfor _ in range(2): epoch(islice(loader, len(loader)))\nsave()"
+    body = (
+        "from itertools import islice\nfor _ in range(2): epoch(islice(loader, len(loader)))\n"
+        "save()"
+    )
     machines.write(body)
     first = machines.start("a", "--speed", "1", "../program.py", STEP_S="0.01")
     machines.start("b", STEP_S="0.2")
     machines.results("a", "b")
-    assert re.search(r"cover only \d+% of the data .* pass --speed: 1.00 for rank 0, 0.\d+ for rank 1", first.err)
+    assert re.search(
+        r"cover only \d+% of the data .* pass --speed: 1.00 for rank 0, 0.\d+ for rank 1", first.err
+    )
 
 
 @pytest.mark.slow
@@ -192,7 +224,11 @@ result["after"] = [sum(len(x) for x, _, _ in loader), len(loader)]
 save()
 """
     for result in machines.train(body):
-        assert (result["before"], result["validation"], result["after"]) == (4, [20, 200], [400, 100])
+        assert (result["before"], result["validation"], result["after"]) == (
+            4,
+            [20, 200],
+            [400, 100],
+        )
 
 
 @pytest.mark.slow
@@ -223,7 +259,9 @@ save()
 
 
 @pytest.mark.slow
-def test_a_moving_average_is_saved_identically_and_a_copy_of_the_best_model_stays_as_it_was(machines):
+def test_a_moving_average_is_saved_identically_and_a_copy_of_the_best_model_stays_as_it_was(
+    machines,
+):
     body = """
 average, best = copy.deepcopy(model).requires_grad_(False), copy.deepcopy(model)
 def update():
@@ -244,24 +282,35 @@ assert torch.equal(best.state_dict()["0.weight"], expected)
 def test_a_program_that_saves_weights_of_its_own_making_is_told_that_they_may_differ(machines):
     machines.write("epoch()\nwith torch.no_grad(): model[0].weight.mul_(0.5)\nsave()")
     command = machines.start("a", machines=1)
-    assert command.wait() == 0 and command.err.count("may differ slightly between the machines") == 1, command.err
+    assert (
+        command.wait() == 0 and command.err.count("may differ slightly between the machines") == 1
+    ), command.err
 
 
 @pytest.mark.slow
 def test_a_schedule_that_is_computed_from_the_size_of_the_dataset_is_reported(machines):
-    machines.train("scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * size // 4)\n" + TWO_EPOCHS)
-    assert machines.errors.count("the 200 steps of CosineAnnealingLR seem to count all batches") == 2
+    machines.train(
+        "scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * size // 4)\n"
+        + TWO_EPOCHS
+    )
+    assert (
+        machines.errors.count("the 200 steps of CosineAnnealingLR seem to count all batches") == 2
+    )
 
 
 @pytest.mark.slow
 def test_a_program_that_slices_its_batches_in_a_fixed_order_is_told_that_it_gains_nothing(machines):
-    machines.train("for _ in range(3): epoch(data[begin : begin + 4] for begin in range(0, size, 4))\nsave()")
+    machines.train(
+        "for _ in range(3): epoch(data[begin : begin + 4] for begin in range(0, size, 4))\nsave()"
+    )
     assert "train on the same batches" in machines.errors
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_given", [False, True])
-def test_a_program_that_relies_on_the_length_of_its_loader_never_gets_more_batches(machines, is_given):
+def test_a_program_that_relies_on_the_length_of_its_loader_never_gets_more_batches(
+    machines, is_given
+):
     machines.write(f"""
 def train():
     length = {"50" if is_given else "len(loader)"}
@@ -294,10 +343,15 @@ loader = DataLoader(RandomSamples(), 4, shuffle=True, num_workers=1, persistent_
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "ending", ["save(copy.deepcopy(model))", "save(); step(*data[:4])"], ids=["copied", "followed by a step"]
+    "ending",
+    ["save(copy.deepcopy(model))", "save(); step(*data[:4])"],
+    ids=["copied", "followed by a step"],
 )
 def test_the_last_checkpoint_is_identical_on_a_slower_machine(machines, ending):
-    machines.train(f"epoch(data[torch.randint(size, (4,))] for _ in range(40))\n{ending}", second={"STEP_S": "0.05"})
+    machines.train(
+        f"epoch(data[torch.randint(size, (4,))] for _ in range(40))\n{ending}",
+        second={"STEP_S": "0.05"},
+    )
 
 
 @pytest.mark.slow
@@ -381,7 +435,9 @@ save()
 
 
 @pytest.mark.slow
-def test_a_shell_script_leaves_on_sigterm_without_ending_the_run_and_its_helper_is_no_rank(machines):
+def test_a_shell_script_leaves_on_sigterm_without_ending_the_run_and_its_helper_is_no_rank(
+    machines,
+):
     machines.write(UNTIL_STOPPED)
     script = f'"{sys.executable}" -c "import torch; torch.nn.Linear(1, 1)"\n"{sys.executable}" ../program.py\n'
     (machines.folder / "train.sh").write_text(script)
@@ -396,7 +452,9 @@ def test_a_shell_script_leaves_on_sigterm_without_ending_the_run_and_its_helper_
 @pytest.mark.slow
 def test_the_processes_of_a_command_die_with_their_launcher(machines):
     machines.write(UNTIL_STOPPED)
-    command = machines.start("a", "--", "sh", "-c", f'"{sys.executable}" ../program.py; sleep 600', machines=1)
+    command = machines.start(
+        "a", "--", "sh", "-c", f'"{sys.executable}" ../program.py; sleep 600', machines=1
+    )
     wait_output(command, "epoch in")
     command.signal(signal.SIGKILL)
     command.wait_gone()
@@ -404,9 +462,13 @@ def test_the_processes_of_a_command_die_with_their_launcher(machines):
 
 @pytest.mark.slow
 def test_a_failure_on_one_machine_fails_its_command_and_does_not_end_the_run(machines):
-    machines.write("epoch()\nif os.environ.get('FAILS'): sys.exit(3)\nprint('continues')\n" + UNTIL_STOPPED)
+    machines.write(
+        "epoch()\nif os.environ.get('FAILS'): sys.exit(3)\nprint('continues')\n" + UNTIL_STOPPED
+    )
     first = machines.start("a")
-    second = machines.start("b", "--max-restarts", "0", "--", sys.executable, "../program.py", FAILS="1")
+    second = machines.start(
+        "b", "--max-restarts", "0", "--", sys.executable, "../program.py", FAILS="1"
+    )
     assert second.wait() == 1 and "exited with code 3" in second.err
     wait_output(first, "epoch in")
     (machines.folder / "a" / "stop").touch()
@@ -462,9 +524,16 @@ def test_a_program_whose_helper_imports_lasgd_before_torch_is_left_alone(machine
     ("body", "message"),
     [
         ("print(len(loader))", "must take steps with a torch.optim.Optimizer"),
-        ("torch.optim.LBFGS(model.parameters()).step(lambda: model(x).sum())", "use a first-order optimizer"),
+        (
+            "torch.optim.LBFGS(model.parameters()).step(lambda: model(x).sum())",
+            "use a first-order optimizer",
+        ),
         ("torch.distributed.init_process_group('gloo')", "starts its own distributed training"),
-        pytest.param("nn.parallel.DistributedDataParallel(model)", "for a single device", marks=pytest.mark.slow),
+        pytest.param(
+            "nn.parallel.DistributedDataParallel(model)",
+            "for a single device",
+            marks=pytest.mark.slow,
+        ),
         pytest.param(
             "type('Engine', (nn.Module,), {'__module__': 'deepspeed.runtime'})()",
             "without DeepSpeed",
@@ -505,7 +574,9 @@ def test_machines_with_different_data_or_models_both_fail(machines, environment,
 @pytest.mark.slow
 def test_a_python_without_lasgd_fails_when_it_imports_torch(machines):
     environment = machines.folder / "bare"
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True, timeout=60)
+    subprocess.run(
+        [sys.executable, "-m", "venv", "--without-pip", environment], check=True, timeout=60
+    )
     command = machines.start(
         "a", "--", str(environment / "bin/python"), "-c", "import torch", machines=1, PYTHONPATH=""
     )

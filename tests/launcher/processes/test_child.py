@@ -42,7 +42,9 @@ def python(code: str) -> list[str]:
 
 
 def interrupt_when_on(log: Path, *, times: int = 1, number: int = signal.SIGINT):
-    """A `watch` that signals this process, in the main thread, once the child is on; again when it has heard."""
+    """A `watch` that signals this process, in the main thread, once the child is on; again when it
+    has heard.
+    """
     sent = 0
 
     def watch() -> None:
@@ -59,7 +61,9 @@ def interrupt_when_on(log: Path, *, times: int = 1, number: int = signal.SIGINT)
 def test_exit_code_and_output_are_kept(tmp_path):
     log = tmp_path / "log"
     code = run_child(
-        python("import sys; print('said'); print('wrong', file=sys.stderr); sys.exit(3)"), log, InterruptCounter()
+        python("import sys; print('said'); print('wrong', file=sys.stderr); sys.exit(3)"),
+        log,
+        InterruptCounter(),
     )
     assert code == 3
     assert sorted(log.read_text().split()) == ["said", "wrong"]
@@ -67,7 +71,12 @@ def test_exit_code_and_output_are_kept(tmp_path):
 
 @pytest.mark.processes
 def test_a_signal_is_its_number_below_zero(tmp_path):
-    assert run_child(python("import os; os.kill(os.getpid(), 9)"), tmp_path / "log", InterruptCounter()) == -9
+    assert (
+        run_child(
+            python("import os; os.kill(os.getpid(), 9)"), tmp_path / "log", InterruptCounter()
+        )
+        == -9
+    )
 
 
 def test_a_command_that_is_not_there_raises_lasgd_error(tmp_path):
@@ -88,7 +97,8 @@ def test_ctrl_c_reaches_the_child_which_ends_cleanly(tmp_path):
 @pytest.mark.timeout(40)
 def test_under_nohup_a_termination_still_ends_the_child_cleanly(tmp_path):
     log, interrupts = tmp_path / "log", InterruptCounter()
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as a shell does for what it runs in the background
+    # as a shell does for what it runs in the background
+    before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with interrupts.install():
             watch = interrupt_when_on(log, number=signal.SIGTERM)
@@ -140,7 +150,9 @@ def test_an_error_in_the_parent_leaves_no_child_behind(tmp_path):
 
 @pytest.mark.processes
 def test_a_terminals_ctrl_c_does_not_reach_the_child_by_itself(tmp_path):
-    run_child(python("import os; print(os.getsid(0), os.getpid())"), tmp_path / "log", InterruptCounter())
+    run_child(
+        python("import os; print(os.getsid(0), os.getpid())"), tmp_path / "log", InterruptCounter()
+    )
     session, child = (tmp_path / "log").read_text().split()
     assert session == child
 
@@ -148,7 +160,9 @@ def test_a_terminals_ctrl_c_does_not_reach_the_child_by_itself(tmp_path):
 @pytest.mark.processes
 def test_the_child_does_not_inherit_torchrun_variables(tmp_path, monkeypatch):
     monkeypatch.setenv("RANK", "3")
-    run_child(python("import os; print(os.environ.get('RANK'))"), tmp_path / "log", InterruptCounter())
+    run_child(
+        python("import os; print(os.environ.get('RANK'))"), tmp_path / "log", InterruptCounter()
+    )
     assert (tmp_path / "log").read_text() == "None\n"
 
 
@@ -156,7 +170,10 @@ def test_the_child_does_not_inherit_torchrun_variables(tmp_path, monkeypatch):
 def test_descriptors_are_kept_open(tmp_path):
     with open(tmp_path / "lock", "w") as lock:
         code = f"import os; os.fstat({lock.fileno()})"
-        assert run_child(python(code), tmp_path / "log", InterruptCounter(), keep_open=[lock.fileno()]) == 0
+        assert (
+            run_child(python(code), tmp_path / "log", InterruptCounter(), keep_open=[lock.fileno()])
+            == 0
+        )
         assert run_child(python(code), tmp_path / "log", InterruptCounter()) != 0
 
 

@@ -41,7 +41,8 @@ def test_a_console_shows_names_and_still_uses_control_codes_of_its_own():
     with Live(table, console=console, auto_refresh=False):
         pass
     written = file.getvalue()
-    assert written.count(r"cat\x1b[2J\x") >= 2  # in the table, where there is less room, it is cut off
+    # in the table, where there is less room, it is cut off
+    assert written.count(r"cat\x1b[2J\x") >= 2
     assert "\x1b[2J" not in written
     assert "\x9b" not in written
     assert "\x1b[31m" in written
@@ -55,4 +56,7 @@ def test_a_rank_s_error_is_escaped_because_torchrun_prints_it(tmp_path, monkeypa
     assert error is not None
     assert error.text == SHOWN
     assert CLEARS not in error.traceback
-    assert json.loads((tmp_path / "error.json").read_text())["message"]["message"] == f"ValueError: {SHOWN}"
+    assert (
+        json.loads((tmp_path / "error.json").read_text())["message"]["message"]
+        == f"ValueError: {SHOWN}"
+    )

@@ -66,7 +66,9 @@ def test_a_process_whose_reader_has_gone_ends_with_its_own_exit_code():
         "assert output.lost == 'Broken pipe'\n"
     )
     with without_reader() as stream:
-        ended = subprocess.run([sys.executable, "-c", program], stdout=stream, stderr=subprocess.PIPE, timeout=60)
+        ended = subprocess.run(
+            [sys.executable, "-c", program], stdout=stream, stderr=subprocess.PIPE, timeout=60
+        )
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
@@ -74,7 +76,9 @@ def test_a_process_whose_reader_has_gone_ends_with_its_own_exit_code():
 def test_print_line_raises_on_a_full_disk(monkeypatch):
     stream = open("/dev/full", "w")  # noqa: SIM115 closing it would fail once more
     monkeypatch.setattr(sys, "stdout", stream)
-    with pytest.raises(LasgdError, match="standard output cannot be written: No space left on device"):
+    with pytest.raises(
+        LasgdError, match="standard output cannot be written: No space left on device"
+    ):
         print_line("results go to runs/one")
     with contextlib.suppress(OSError):
         stream.close()

@@ -41,7 +41,9 @@ def test_torchrun_understands_a_recorded_error(tmp_path, monkeypatch):
     assert failure.message["message"] == "ValueError: boom"
 
 
-def test_recording_without_an_error_file_or_into_a_missing_folder_is_harmless(tmp_path, monkeypatch):
+def test_recording_without_an_error_file_or_into_a_missing_folder_is_harmless(
+    tmp_path, monkeypatch
+):
     monkeypatch.delenv(ERROR_FILE, raising=False)
     record_error(ValueError("boom"))
     monkeypatch.setenv(ERROR_FILE, str(tmp_path / "missing" / "error.json"))
@@ -58,15 +60,22 @@ def test_half_an_error_file_is_no_error(tmp_path):
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's parent-death signal is Linux's")
 def test_a_rank_whose_supervisor_is_gone_already_does_not_run():
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "LASGD_SUPERVISOR_PID": "1"}
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
+        "LASGD_SUPERVISOR_PID": "1",
+    }
     command = [sys.executable, "-m", "lasgd.launcher.processes.rank_process", "this"]
-    ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    ended = subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=60, check=False
+    )
     assert (ended.returncode, ended.stdout) == (1, "")
 
 
 @pytest.mark.processes
 def test_ctrl_c_while_a_rank_s_python_starts_ends_it_without_a_traceback(tmp_path):
-    (tmp_path / "sitecustomize.py").write_text("import os, signal\nos.kill(os.getpid(), signal.SIGINT)\n")
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, signal\nos.kill(os.getpid(), signal.SIGINT)\n"
+    )
     command = RankCommand(
         argv=(sys.executable, "-m", "lasgd.launcher.processes.rank_process", "this"),
         environment={"PYTHONPATH": os.pathsep.join([str(tmp_path), *filter(None, sys.path)])},

@@ -20,7 +20,9 @@ signal.pause()
 
 @pytest.fixture
 def supervisor(tmp_path):
-    command = RankCommand((sys.executable, "-S", "-c", ENDS_CLEANLY), {}, tmp_path / "error.json", log=None)
+    command = RankCommand(
+        (sys.executable, "-S", "-c", ENDS_CLEANLY), {}, tmp_path / "error.json", log=None
+    )
     with ProcessSupervisor({0: command}) as supervisor:
         yield supervisor
 
@@ -40,7 +42,9 @@ def test_a_signal_that_is_no_ctrl_c_often_comes_twice_and_counts_once(supervisor
 
 
 @pytest.mark.processes
-def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_the_others(supervisor):
+def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_the_others(
+    supervisor,
+):
     supervisor.forwards_sigterm = True
     send_twice(signal.SIGTERM)
     assert not supervisor.wait_ended(30).interrupted

@@ -1,4 +1,6 @@
-"""Ranks whose mean has a boost: who gets one, what it gains, and that all keep the same latest mean, bit for bit."""
+"""Ranks whose mean has a boost: who gets one, what it gains, and that all keep the same latest
+mean, bit for bit.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,9 @@ def descend(ranks: Ranks, rounds: int) -> Ranks:
     """Towards zero, on a quadratic with steep and flat directions."""
     for _ in range(rounds):
         for rank in range(ranks.n):
-            ranks.start_step(rank, lambda xs: [CURVATURES * x + 1e-4 * torch.randn_like(x) for x in xs])()
+            ranks.start_step(
+                rank, lambda xs: [CURVATURES * x + 1e-4 * torch.randn_like(x) for x in xs]
+            )()
         ranks.round()
     return ranks
 
@@ -97,15 +101,25 @@ def test_ranks_that_share_one_mean_get_what_each_would_work_out_whoever_comes_fi
 def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
     strengths, add = set(), BoostPreconditioner.add
     monkeypatch.setattr(
-        BoostPreconditioner, "add", lambda *given, **named: strengths.add(named["strength"]) or add(*given, **named)
+        BoostPreconditioner,
+        "add",
+        lambda *given, **named: strengths.add(named["strength"]) or add(*given, **named),
     )
     network = ScriptedNetwork(5, deliver_at_once=True)
 
     def train(rank: int):
         model = nn.Linear(32, 16)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-        options = {"samples": 10**9, "batch_size": 1, "fragments": 4, "wire": wire, "timeout_s": LIMIT_S}
-        with lasgd.attach(model, optimizer, group=network.group(rank), **attach_arguments(**options)) as averaging:
+        options = {
+            "samples": 10**9,
+            "batch_size": 1,
+            "fragments": 4,
+            "wire": wire,
+            "timeout_s": LIMIT_S,
+        }
+        with lasgd.attach(
+            model, optimizer, group=network.group(rank), **attach_arguments(**options)
+        ) as averaging:
             while not averaging.finished:
                 model(torch.randn(8, 32)).square().mean().backward()
                 optimizer.step()

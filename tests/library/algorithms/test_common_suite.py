@@ -1,4 +1,6 @@
-"""What every algorithm of the registry must do, in virtual time, on quadratics with a known optimum."""
+"""What every algorithm of the registry must do, in virtual time, on quadratics with a known
+optimum.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,15 @@ SETTINGS = {"diloco": {"outer_lr": 0.5, "outer_momentum": 0.5}, "easgd": {"pull"
 RATE = {"parameter_server": 0.1}
 """n workers take n updates where the others take one of their mean."""
 
-WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco", "overlap_local_sgd", "cocod_sgd", "sparseloco"]
+WAIT_FOR_ALL = [
+    "local_sgd",
+    "sync_sgd",
+    "post_local_sgd",
+    "diloco",
+    "overlap_local_sgd",
+    "cocod_sgd",
+    "sparseloco",
+]
 WAIT_FOR_NEIGHBOURS = ["d_psgd", "sgp"]
 WAIT_FOR_A_SERVER = ["parameter_server", "easgd"]
 NEVER_WAIT = ["lasgd", "plain_lasgd", "osgp", "ad_psgd", "independent"]
@@ -50,7 +60,8 @@ def test_every_algorithm_is_in_one_of_the_groups():
 @pytest.mark.parametrize("name", AGREEING)
 @pytest.mark.parametrize("is_slow", [False, True], ids=["fast", "slow"])
 def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(name, is_slow):
-    # A message is of 80 bytes. At a server whoever waits less counts more: there the link must not make much of it.
+    # A message is of 80 bytes. At a server whoever waits less counts more: there the link must not
+    # make much of it.
     network = NetworkModel(4, 8000.0 if name in WAIT_FOR_A_SERVER else 40.0, latency_s=0.01)
     ended = run(name, network=network, round_s=1.7) if is_slow else run(name)
     assert ended.run_states[0].end is EndReason.SAMPLES
@@ -70,7 +81,8 @@ def test_buffers_follow_training_however_closely_the_means_follow_each_other(
             self.register_buffer("running_mean", torch.zeros(1, dtype=dtype))
 
     def gradient(work, original=Descent.gradient):
-        work.model.running_mean.lerp_(torch.ones_like(work.model.running_mean), 0.4)  # as BatchNorm does
+        # as BatchNorm does
+        work.model.running_mean.lerp_(torch.ones_like(work.model.running_mean), 0.4)
         original(work)
 
     monkeypatch.setattr("quadratics.Point", Tracking)
@@ -89,7 +101,9 @@ def test_a_quantized_wire_format_ends_there_too_with_equal_replicas(wire):
 
 def test_independent_ranks_end_each_at_its_own_optimum():
     ended = run("independent", steps=400)
-    torch.testing.assert_close(ended.xs, torch.tensor(TARGETS, dtype=torch.float64), rtol=0, atol=1e-6)
+    torch.testing.assert_close(
+        ended.xs, torch.tensor(TARGETS, dtype=torch.float64), rtol=0, atol=1e-6
+    )
 
 
 @pytest.mark.parametrize("name", AGREEING)
@@ -99,9 +113,13 @@ def test_fewer_rounds_end_there_too(name):
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.2)
 
 
-@pytest.mark.parametrize("name", sorted(set(NAMES) - {"diloco", "sparseloco", "overlap_local_sgd", "easgd"}))
+@pytest.mark.parametrize(
+    "name", sorted(set(NAMES) - {"diloco", "sparseloco", "overlap_local_sgd", "easgd"})
+)
 def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
-    """But for an outer step, an anchor or a centre, which are momentum or averages over time of one replica too."""
+    """But for an outer step, an anchor or a centre, which are momentum or averages over time of one
+    replica too.
+    """
     iterates: list[torch.Tensor] = []
     ended = run(name, [[3.0, -1.0]], steps=20, lr=0.07, momentum=0.9, dtype=torch.float32)
     alone = Run("independent", [[3.0, -1.0]], steps=40, lr=0.07, momentum=0.9, dtype=torch.float32)
@@ -113,14 +131,20 @@ def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
         optimizer.step()
         iterates.append(plain.detach().clone())
     assert torch.equal(alone.x(0), iterates[-1])
-    # Steps after the end are discarded, so at 1 s a step and 0.1 s a round the last one or two are not in it.
+    # Steps after the end are discarded, so at 1 s a step and 0.1 s a round the last one or two are
+    # not in it.
     assert any(torch.equal(ended.x(0), iterate) for iterate in iterates[17:22])
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_the_same_input_gives_the_same_trace_and_bits(name):
     def once() -> tuple[list, torch.Tensor]:
-        ended = run(name, steps=15, step_s=[1.0, 1.1, 0.7, 3.0], network=NetworkModel(4, 30.0, latency_s=0.01))
+        ended = run(
+            name,
+            steps=15,
+            step_s=[1.0, 1.1, 0.7, 3.0],
+            network=NetworkModel(4, 30.0, latency_s=0.01),
+        )
         return ended.trace, ended.xs
 
     (first, xs), (second, ys) = once(), once()
@@ -139,7 +163,15 @@ def test_those_that_wait_for_all_or_for_neighbours_are_synchronous():
 def test_time_decides_when_synchronous_algorithms_learn_and_not_what(name):
     def points(step_s: list[float], bandwidth: float, round_s: float) -> list[torch.Tensor]:
         network = NetworkModel(4, bandwidth, latency_s=0.01)
-        ended = run(name, steps=40, lr=0.1, steps_per_round=2, step_s=step_s, network=network, round_s=round_s)
+        ended = run(
+            name,
+            steps=40,
+            lr=0.1,
+            steps_per_round=2,
+            step_s=step_s,
+            network=network,
+            round_s=round_s,
+        )
         return ended.works[1].points[:30]
 
     even, uneven = points([1.0] * 4, 8000.0, 0.1), points([1.0, 1.1, 0.7, 3.0], 30.0, 1.7)
@@ -154,8 +186,8 @@ def test_time_decides_when_synchronous_algorithms_learn_and_not_what(name):
 @pytest.mark.parametrize("name", sorted(set(AGREEING) - {"sync_sgd"}))
 def test_nan_on_one_rank_is_healed_by_the_others(name):
     steps = 120
-    # After 5 updates: before the half of the budget in which post_local_sgd averages gradients is over, a replica with
-    # NaN stays as it is; after it the others' mean replaces it.
+    # After 5 updates: before the half of the budget in which post_local_sgd averages gradients is
+    # over, a replica with NaN stays as it is; after it the others' mean replaces it.
     ended = run(name, steps=steps, poison=(1, steps * 3 // 4 if name == "post_local_sgd" else 5))
     assert ended.works[1].updates > 5
     assert torch.isfinite(ended.xs).all()
@@ -199,7 +231,13 @@ def test_workers_of_a_server_wait_for_its_answer_and_for_no_straggler(name):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_times_add_up_whoever_waits_for_whom(name):
-    ended = run(name, steps=50, step_s=[1.0, 1.3, 0.6, 2.0], network=NetworkModel(4, 25.0, latency_s=0.02), round_s=2.3)
+    ended = run(
+        name,
+        steps=50,
+        step_s=[1.0, 1.3, 0.6, 2.0],
+        network=NetworkModel(4, 25.0, latency_s=0.02),
+        round_s=2.3,
+    )
     for rank in ended.ranks:
         assert rank.left_s is not None
         assert rank.compute_s + rank.counters.waited_s == pytest.approx(rank.counters.boundary_s)
@@ -217,7 +255,10 @@ def test_times_add_up_whoever_waits_for_whom(name):
 
 @pytest.mark.parametrize("name", AGREEING)
 def test_staleness_is_counted_by_those_whose_averages_are_sent_meanwhile(name):
-    tallies = [rank.counters for rank in run(name, steps=60, network=NetworkModel(4, 10.0), round_s=2.5).ranks]
+    tallies = [
+        rank.counters
+        for rank in run(name, steps=60, network=NetworkModel(4, 10.0), round_s=2.5).ranks
+    ]
     stale = {"lasgd", "plain_lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
     assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
 
@@ -236,4 +277,6 @@ def test_no_gradient_is_computed_and_no_update_made_after_the_end_of_the_run(nam
     ended = run(name, steps=30, step_s=[1.0, 1.1, 0.9, 2.5], steps_per_round=4)
     for rank, work in zip(ended.ranks, ended.works, strict=True):
         assert work.updates == rank.counters.local_steps
-        assert work.gradients - work.updates in (0, 1), "a local step that waited for a message is dropped"
+        assert work.gradients - work.updates in (0, 1), (
+            "a local step that waited for a message is dropped"
+        )

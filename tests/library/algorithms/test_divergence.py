@@ -51,7 +51,9 @@ def test_a_rank_that_diverges_contributes_nothing_from_the_round_on_in_which_it_
     ranks.replicas[1].on_recovery = lambda: recovered.append(True)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
-    assert ranks.run_states[0].health_incidents == [HealthIncident(1, ranks.run_states[0].round - 3, Health.DIVERGED)]
+    assert ranks.run_states[0].health_incidents == [
+        HealthIncident(1, ranks.run_states[0].round - 3, Health.DIVERGED)
+    ]
     assert all(ranks.replicas[rank].health is Health.HEALTHY for rank in (0, 2, 3))
     after = [ranks.z(rank) for rank in (0, 2, 3)]
     assert max((a - b).abs().max() for a, b in zip(after, before, strict=True)) < 100
@@ -85,7 +87,10 @@ def test_a_step_that_is_merely_large_takes_part():
 
 
 def test_where_all_ranks_steps_grow_at_once_nobody_ends_and_nobody_loses_a_step():
-    """As when the learning rate is raised. Not one has a weight, so there is no mean in that round, and that is all."""
+    """As when the learning rate is raised.
+
+    Not one has a weight, so there is no mean in that round, and that is all.
+    """
     ranks = started()
     for rank in range(4):
         move(ranks, rank, 1000 * MAX_DRIFT_GROWTH + rank)
@@ -116,7 +121,10 @@ def test_a_rank_in_the_middle_of_its_cycle_continues_too_where_the_others_then_d
     for _ in range(6):
         cycle(ranks, [1.0] * 4)
     ranks.boundary()
-    assert max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models) < 20 * MAX_DRIFT_GROWTH
+    assert (
+        max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models)
+        < 20 * MAX_DRIFT_GROWTH
+    )
 
 
 def test_nan_on_all_ranks_after_that_is_still_the_end():
@@ -127,7 +135,9 @@ def test_nan_on_all_ranks_after_that_is_still_the_end():
     ranks.boundary()
     ranks.round()
     assert ranks.run_states[0].end is not None
-    assert {sickness.health for sickness in ranks.run_states[0].health_incidents} == {Health.NOT_FINITE}
+    assert {sickness.health for sickness in ranks.run_states[0].health_incidents} == {
+        Health.NOT_FINITE
+    }
 
 
 def test_what_overflows_when_squared_is_found_at_once():
@@ -138,7 +148,9 @@ def test_what_overflows_when_squared_is_found_at_once():
 
 
 def test_the_final_average_takes_all_ranks_that_are_finite():
-    """Of the end of the run there is no way back: had all ranks diverged alike, no average would be left."""
+    """Of the end of the run there is no way back: had all ranks diverged alike, no average would be
+    left.
+    """
     ranks = started(samples=100)
     while ranks.run_states[0].end is None:
         ranks.boundary()
@@ -204,4 +216,6 @@ def test_a_rank_whose_steps_are_larger_from_now_on_recovers_once():
     ranks = started()
     for _ in range(8):
         cycle(ranks, [1.0, 30 * MAX_DRIFT_GROWTH, 1.0, 1.0])
-    assert [sickness.rank for sickness in ranks.run_states[0].health_incidents if sickness.rank == 1] == [1]
+    assert [
+        sickness.rank for sickness in ranks.run_states[0].health_incidents if sickness.rank == 1
+    ] == [1]

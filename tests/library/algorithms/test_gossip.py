@@ -1,4 +1,6 @@
-"""Gossip with nothing to learn: how fast unequal replicas become equal, and that nothing is lost on the way."""
+"""Gossip with nothing to learn: how fast unequal replicas become equal, and that nothing is lost on
+the way.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,15 @@ from quadratics import Run
 
 
 def unequal(n: int, d: int = 5, seed: int = 0) -> list[list[float]]:
-    return torch.randn(n, d, generator=torch.Generator().manual_seed(seed), dtype=torch.float64).tolist()
+    return torch.randn(
+        n, d, generator=torch.Generator().manual_seed(seed), dtype=torch.float64
+    ).tolist()
 
 
 def cut_off(name: str, start, after: int, **options) -> Run:
-    """A run of lr 0 that is cut off half a step after so many local steps, before the final average."""
+    """A run of lr 0 that is cut off half a step after so many local steps, before the final
+    average.
+    """
     targets = [[0.0] * len(start[0])] * len(start)
     return Run(name, targets, steps=10**6, lr=0.0, start=start, stop_at_s=after + 0.5, **options)
 
@@ -60,7 +66,9 @@ def test_d_psgd_contracts_per_round_by_the_second_eigenvalue_and_not_faster_in_t
 def test_mixing_in_step_keeps_the_mean_to_rounding(name, n):
     start = unequal(n)
     ended = cut_off(name, start, 7, settings={"topology": "exponential"})
-    torch.testing.assert_close(ended.xs.mean(0), torch.tensor(start, dtype=torch.float64).mean(0), rtol=0, atol=1e-14)
+    torch.testing.assert_close(
+        ended.xs.mean(0), torch.tensor(start, dtype=torch.float64).mean(0), rtol=0, atol=1e-14
+    )
     assert spread(ended.xs) < 0.2 * spread(torch.tensor(start, dtype=torch.float64))
 
 
@@ -85,8 +93,11 @@ def test_gossip_in_the_background_brings_all_to_the_mean(name, n):
     ended = cut_off(name, start, 60, network=NetworkModel(n, 500.0, latency_s=0.05))
     mean = torch.tensor(start, dtype=torch.float64).mean(0)
     assert spread(ended.xs) < 1e-3 * spread(torch.tensor(start, dtype=torch.float64))
-    # OSGP's weights differ while rounds are on their way, so that a cut finds the sum of w z conserved, not of z.
-    torch.testing.assert_close(ended.xs.mean(0), mean, rtol=0, atol=1e-12 if name == "ad_psgd" else 1e-2)
+    # OSGP's weights differ while rounds are on their way, so that a cut finds the sum of w z
+    # conserved, not of z.
+    torch.testing.assert_close(
+        ended.xs.mean(0), mean, rtol=0, atol=1e-12 if name == "ad_psgd" else 1e-2
+    )
 
 
 @pytest.mark.parametrize("n", [1, 2, 5])
@@ -110,7 +121,9 @@ def test_one_round_of_lasgd_makes_all_equal(n):
     st.integers(1, 40),
 )
 @pytest.mark.slow
-def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(n, step_s, bytes_per_s, latency_s, name, steps):
+def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(
+    n, step_s, bytes_per_s, latency_s, name, steps
+):
     start = unequal(n)
     network = NetworkModel(n, bytes_per_s, latency_s=latency_s)
     ended = Run(
@@ -126,9 +139,13 @@ def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(n, step_s, bytes_p
     assert all(rank.left_s is not None for rank in ended.ranks)
     assert ended.run_states[0].end is not None
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
-    torch.testing.assert_close(ended.x(0), torch.tensor(start, dtype=torch.float64).mean(0), rtol=0, atol=1e-13)
+    torch.testing.assert_close(
+        ended.x(0), torch.tensor(start, dtype=torch.float64).mean(0), rtol=0, atol=1e-13
+    )
     pairs = [rank.counters.exchanges for rank in ended.ranks]
-    assert sum(pairs[0::2]) == sum(pairs[1::2]), "every exchange has an even and an odd rank, and both have finished it"
+    assert sum(pairs[0::2]) == sum(pairs[1::2]), (
+        "every exchange has an even and an odd rank, and both have finished it"
+    )
 
 
 def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
@@ -144,11 +161,18 @@ def test_a_passive_rank_serves_who_has_not_seen_the_end_yet_after_another_one_ha
     # Rank 0 sees the end first and leaves; rank 2 asks once more before it does.
     replica = Replica(torch.nn.Linear(1, 1), RankCounters(batch_size=1, rank=1))
     replica.hand_over_all()
-    coroutine = ad_psgd.exchange(replica, SharedRunState(4, samples=10), ad_psgd.AlgorithmSettings())
+    coroutine = ad_psgd.exchange(
+        replica, SharedRunState(4, samples=10), ad_psgd.AlgorithmSettings()
+    )
     assert isinstance(next(coroutine), Receive)
-    assert isinstance(coroutine.send(ReceivedMessage(0, None, 1.0, ad_psgd.GossipHandshakeTag.DONE)), Receive)
+    assert isinstance(
+        coroutine.send(ReceivedMessage(0, None, 1.0, ad_psgd.GossipHandshakeTag.DONE)), Receive
+    )
     answer = coroutine.send(ReceivedMessage(2, None, 1.0, ad_psgd.GossipHandshakeTag.REQUEST))
-    assert isinstance(answer, Send) and (answer.peer, answer.tag) == (2, ad_psgd.GossipHandshakeTag.ACCEPT)
+    assert isinstance(answer, Send) and (answer.peer, answer.tag) == (
+        2,
+        ad_psgd.GossipHandshakeTag.ACCEPT,
+    )
     sent = coroutine.send(None)
     assert isinstance(sent, Send) and sent.values is not None
     assert coroutine.send(None) == Receive(2)

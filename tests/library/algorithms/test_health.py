@@ -117,7 +117,8 @@ def test_a_rank_that_becomes_unhealthy_at_the_very_end_takes_the_others_average(
     ranks.end()
     assert all(torch.equal(vector(m), vector(ranks.models[2])) for m in ranks.models)
     assert torch.isfinite(vector(ranks.models[0])).all()
-    # Fragment 0 had been averaged over all three, to 3, by the healthy round; fragment 1 is the mean of 3 and 5.
+    # Fragment 0 had been averaged over all three, to 3, by the healthy round; fragment 1 is the
+    # mean of 3 and 5.
     assert vector(ranks.models[0]).tolist() == [3.0, 3.0, 4.0, 4.0]
 
 

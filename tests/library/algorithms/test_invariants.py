@@ -1,4 +1,6 @@
-"""What holds on any schedule; the generators of src/lasgd/library/algorithms, driven one move at a time."""
+"""What holds on any schedule; the generators of src/lasgd/library/algorithms, driven one move at a
+time.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ def unequal(n: int, d: int = 7, seed: int = 0, dtype=torch.float32) -> list[Poin
 def test_one_replica_is_plain_sgd_with_momentum_bit_for_bit(fragments):
     ours, plain = small_model(), small_model()
     options = {"lr": 0.05, "momentum": 0.9, "weight_decay": 1e-3}
-    optimizer, reference = torch.optim.SGD(ours.parameters(), **options), torch.optim.SGD(plain.parameters(), **options)
+    optimizer = torch.optim.SGD(ours.parameters(), **options)
+    reference = torch.optim.SGD(plain.parameters(), **options)
     with alone(ours, optimizer, samples=40, fragments=fragments) as averaging:
         for step in range(40):
             train_step(ours, optimizer, step)
@@ -35,14 +38,16 @@ def test_one_replica_is_plain_sgd_with_momentum_bit_for_bit(fragments):
 
 @pytest.mark.parametrize("fragments", [1, 3])
 @pytest.mark.parametrize("n", [2, 5])
-def test_with_lr_zero_unequal_replicas_equal_their_mean_after_one_round_of_every_fragment(fragments, n):
+def test_with_lr_zero_unequal_replicas_equal_their_mean_after_one_round_of_every_fragment(
+    fragments, n
+):
     ranks = Ranks(unequal(n), fragments=fragments)
     mean = torch.stack([vector(m).double() for m in ranks.models]).mean(0)
     largest = max(vector(m).abs().max().item() for m in ranks.models)
     ranks.cycle()
     ranks.boundary()
-    # m is rounded n times (n-1 additions, a division), m - s once, and x + (m - s) once: each by at most half an ulp of
-    # a sum of n values, so (n + 2) * eps/2 * (n * largest) covers them.
+    # m is rounded n times (n-1 additions, a division), m - s once, and x + (m - s) once: each by at
+    # most half an ulp of a sum of n values, so (n + 2) * eps/2 * (n * largest) covers them.
     tolerance = (n + 2) * torch.finfo(torch.float32).eps / 2 * n * largest
     for model in ranks.models:
         assert (vector(model).double() - mean).abs().max() <= tolerance
@@ -55,7 +60,8 @@ def test_with_equal_weights_the_corrections_of_a_round_sum_to_zero():
     ranks.deliver()
     corrections = [ranks.z(rank) - before[rank] for rank in range(4)]
     assert all(correction.abs().max() > 0.01 for correction in corrections)
-    # Each rank rounds m - s once, to half an ulp of at most 8; the mean's own rounding enters four times.
+    # Each rank rounds m - s once, to half an ulp of at most 8; the mean's own rounding enters four
+    # times.
     assert sum(corrections).abs().max() <= 8 * torch.finfo(torch.float32).eps * 8
 
 
@@ -104,7 +110,8 @@ def test_a_straggler_changes_others_staleness_but_not_their_steps_nor_the_round_
     assert [t.local_steps for t in uneven.tallies] == [12, 12, 3]
     assert uneven.run_states[0].round == even.run_states[0].round == 12
     assert uneven.run_states[0].due_s == even.run_states[0].due_s == 1.0
-    # The straggler's own steps are long, so it counts fewer of them per round; the sum is untouched by its absence.
+    # The straggler's own steps are long, so it counts fewer of them per round; the sum is untouched
+    # by its absence.
     assert uneven.tallies[0].staleness.max_steps == even.tallies[0].staleness.max_steps
 
 
@@ -121,7 +128,9 @@ def test_a_network_that_answers_within_one_step_gives_mean_minus_lr_times_gradie
         for rank in range(2):
             expected = mean - 0.25 * (x[rank] - targets[rank])
             # x - lr g + (m - x): three roundings of values below 8
-            torch.testing.assert_close(vector(ranks.models[rank]), expected, rtol=0, atol=3 * 8 * 2**-24)
+            torch.testing.assert_close(
+                vector(ranks.models[rank]), expected, rtol=0, atol=3 * 8 * 2**-24
+            )
 
 
 def test_a_network_that_never_answers_leaves_independent_sgd():
@@ -152,12 +161,18 @@ def test_the_same_schedule_gives_the_same_trace_and_bit_equal_parameters():
 
     first, second = run(), run()
     assert first.trace == second.trace
-    assert all(torch.equal(vector(a), vector(b)) for a, b in zip(first.models, second.models, strict=True))
+    assert all(
+        torch.equal(vector(a), vector(b)) for a, b in zip(first.models, second.models, strict=True)
+    )
 
 
 def test_every_planned_fault_fires_changes_nothing_and_the_next_round_makes_up_for_it():
     ranks = Ranks(unequal(3))
-    planned = {2: PeerError("rank 1: round 2"), 3: PeerError("rank 0: round 3"), 5: PeerError("rank 2: round 5")}
+    planned = {
+        2: PeerError("rank 1: round 2"),
+        3: PeerError("rank 0: round 3"),
+        5: PeerError("rank 2: round 5"),
+    }
     total = ranks.sum_of_z()
     for round_ in range(1, 8):
         ranks.begin_round()
@@ -209,8 +224,11 @@ def play(ranks: Ranks, schedule, check) -> None:
 
 @settings(max_examples=80, deadline=None)
 @given(moves)
-def test_no_schedule_of_steps_rounds_failures_and_repartitions_creates_or_destroys_anything(schedule):
-    # float64 and values that are multiples of a power of two: exact but for the mean's division by three
+def test_no_schedule_of_steps_rounds_failures_and_repartitions_creates_or_destroys_anything(
+    schedule,
+):
+    # float64 and values that are multiples of a power of two: exact but for the mean's division by
+    # three
     ranks = Ranks(unequal(3, dtype=torch.float64), fragments=2, lr=0.5)
     ranks.moved = 0.0
     start = ranks.sum_of_z()
@@ -223,8 +241,11 @@ def test_no_schedule_of_steps_rounds_failures_and_repartitions_creates_or_destro
 
 @settings(max_examples=40, deadline=None)
 @given(moves, st.sampled_from([torch.bfloat16, torch.float16]))
-def test_low_precision_parameters_lose_nothing_because_the_rounding_rest_stays_in_the_residual(schedule, dtype):
-    ranks = Ranks(unequal(3, dtype=dtype), fragments=2, lr=0.0)  # no local progress: that would round by itself
+def test_low_precision_parameters_lose_nothing_because_the_rounding_rest_stays_in_the_residual(
+    schedule, dtype
+):
+    # no local progress: that would round by itself
+    ranks = Ranks(unequal(3, dtype=dtype), fragments=2, lr=0.0)
     ranks.moved = 0.0
     start = ranks.sum_of_z()
 

@@ -1,4 +1,6 @@
-"""Algorithms that average every H local steps, against their equations, and against each other where they are equal."""
+"""Algorithms that average every H local steps, against their equations, and against each other
+where they are equal.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,8 @@ def test_local_sgd_by_its_equations(every):
 def test_diloco_with_an_outer_step_of_one_and_no_momentum_is_local_sgd(every):
     plain = run("local_sgd", 12, every)
     outer = run("diloco", 12, every, settings={"outer_lr": 1.0, "outer_momentum": 0.0})
-    # All replicas begin alike in a real run; here only then are both the same from the first round on.
+    # All replicas begin alike in a real run; here only then are both the same from the first round
+    # on.
     close(outer.xs, plain.xs)
     assert outer.trace == plain.trace
 
@@ -92,12 +95,18 @@ def test_overlap_local_sgd_pulls_towards_the_anchor(every):
 def test_post_local_sgd_is_synchronous_and_then_local():
     share, steps, every = 0.5, 24, 4
     xs = torch.zeros(3, 2, dtype=torch.float64)
-    optimum, switch = AT.mean(0), 13  # the header of the 13th gradient is the first that tells of half the samples
+    # the header of the 13th gradient is the first that tells of half the samples
+    optimum, switch = AT.mean(0), 13
     xs = optimum + (xs - optimum) * (1 - LR) ** switch
     for _ in range(3):  # 25 steps: at 24 the budget is reached
         xs = averaged(local_steps(xs, every))
     ended = Run(
-        "post_local_sgd", TARGETS, steps=steps, lr=LR, steps_per_round=every, settings={"synchronous_fraction": share}
+        "post_local_sgd",
+        TARGETS,
+        steps=steps,
+        lr=LR,
+        steps_per_round=every,
+        settings={"synchronous_fraction": share},
     )
     assert ended.steps == [25, 25, 25]
     close(ended.xs, xs)
@@ -127,7 +136,9 @@ def test_an_average_that_is_over_in_time_costs_nothing_and_one_that_is_not_what_
 
 @pytest.mark.parametrize("name", ["cocod_sgd", "overlap_local_sgd"])
 def test_ranks_that_read_the_end_later_take_their_local_steps_before_it(name):
-    ended = Run(name, TARGETS, steps=20, lr=LR, steps_per_round=5, step_s=[1.0, 1.0, 1.2], round_s=0.1)
+    ended = Run(
+        name, TARGETS, steps=20, lr=LR, steps_per_round=5, step_s=[1.0, 1.0, 1.2], round_s=0.1
+    )
     assert len(set(ended.steps)) == 1 and ended.steps[0] % 5 == 0
     assert ended.cluster.ended_s == pytest.approx(1.2 * ended.steps[0])
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)

@@ -50,7 +50,9 @@ def test_without_delay_it_is_sgd_with_momentum_of_all_ranks():
         before = here
     torch.testing.assert_close(seen[2:50], torch.stack(expected)[:48], rtol=0, atol=1e-12)
     alone = heavy_ball(target, lr, beta, 60)
-    assert (seen - alone).abs().max() < 0.2 * target.abs().max(), "and not far from where torch's begins from rest"
+    assert (seen - alone).abs().max() < 0.2 * target.abs().max(), (
+        "and not far from where torch's begins from rest"
+    )
 
 
 @pytest.mark.parametrize("round_s", [0.1, 3.7])
@@ -58,13 +60,17 @@ def test_the_mean_moves_alike_however_far_the_ranks_are_apart(round_s):
     spread = run(0.8, round_s=round_s)
     together = run(0.8, [OPTIMUM.tolist()] * 4, round_s=round_s)
     of_spread = torch.stack([torch.stack(work.points[:90]) for work in spread.works]).mean(0)
-    torch.testing.assert_close(of_spread, torch.stack(together.works[0].points[:90]), rtol=0, atol=1e-9)
+    torch.testing.assert_close(
+        of_spread, torch.stack(together.works[0].points[:90]), rtol=0, atol=1e-9
+    )
     assert not torch.equal(spread.works[0].points[50], spread.works[1].points[50])
 
 
 @pytest.mark.parametrize("round_s", [0.1, 3.7, 12.0])
 def test_a_gradient_moves_the_mean_ten_times_as_far_in_the_end(round_s):
-    """A constant force: without momentum the mean goes lr a step, with 0.9 it comes to ten times that."""
+    """A constant force: without momentum the mean goes lr a step, with 0.9 it comes to ten times
+    that.
+    """
     far = [[1e6]] * 3  # so far that its pull is the same throughout
     ended = run(0.9, far, lr=1e-9, steps=1000, round_s=round_s)
     late = torch.stack(ended.works[0].points[-401:]).flatten()
@@ -131,7 +137,9 @@ def test_a_resumed_replica_keeps_its_momentum():
 def test_what_is_not_known_of_all_elements_is_not_resumed_from():
     first, second = replica_with([0.0, 0.0], fragments=2), replica_with([0.0, 0.0])
     fragment = first.next_fragment(2)
-    first.correct(fragment, first.snapshot(fragment), AllReduceResult(torch.ones(1, dtype=torch.float64)), 0.5)
+    first.correct(
+        fragment, first.snapshot(fragment), AllReduceResult(torch.ones(1, dtype=torch.float64)), 0.5
+    )
     state = first.wait_state(1.0)
     assert all(map(math.isnan, state["latest_mean"].tolist()))
     second.load_state(state)
@@ -153,7 +161,9 @@ def test_a_momentum_that_would_not_end_is_refused(beta):
 
 def test_momentum_of_both_that_nobody_means_is_refused():
     found = registry.find("lasgd", {"outer_momentum": 0.9})
-    with pytest.raises(ConfigurationError, match="multiply: a gradient would move the mean 100 times"):
+    with pytest.raises(
+        ConfigurationError, match="multiply: a gradient would move the mean 100 times"
+    ):
         found.check_momentum(0.9)
     with pytest.raises(ConfigurationError, match=r"50 times as far \(limit 40\)"):
         registry.find("lasgd", {"outer_momentum": 0.8}).check_momentum(0.9)
@@ -177,11 +187,14 @@ def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_
                 sent = replica.snapshot(fragment)
                 part = slice(fragment.begin, fragment.end)
                 if replica is sharing:
-                    made[part].copy_(means[part])  # as its maker does: before the correction, where it lies
+                    # as its maker does: before the correction, where it lies
+                    made[part].copy_(means[part])
                     replica.correct(fragment, sent, AllReduceResult(made[part]), 0.5)
                 else:
                     replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)
                 replica.merge()
         assert x_of(sharing) == x_of(alone)
-        assert torch.equal(sharing.wait_state(1.0)["latest_mean"], alone.wait_state(1.0)["latest_mean"])
+        assert torch.equal(
+            sharing.wait_state(1.0)["latest_mean"], alone.wait_state(1.0)["latest_mean"]
+        )
     assert any(abs(value) > 0.1 for value in x_of(alone))

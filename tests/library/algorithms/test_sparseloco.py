@@ -31,7 +31,8 @@ def test_a_message_holds_the_largest_entries_of_every_block_in_fourteen_bits_and
         assert torch.equal(block.nonzero().flatten(), largest)
         assert torch.equal(block[largest].sign(), of_update[largest].sign())
         assert len(block[largest].abs().unique()) == 2
-        assert block.abs().sum() == pytest.approx(of_update[largest].abs().sum(), rel=2**-8)  # bfloat16
+        # bfloat16
+        assert block.abs().sum() == pytest.approx(of_update[largest].abs().sum(), rel=2**-8)
 
 
 def test_an_update_of_zeros_stays_zero():
@@ -41,7 +42,9 @@ def test_an_update_of_zeros_stays_zero():
 
 def test_buffers_become_the_mean_of_the_ranks_whatever_they_were_before():
     codec, theta = TopKCodec(3, 1, 64), torch.tensor([0.0, 0.0, 9.0])
-    messages = {rank: codec.take(torch.zeros(3), torch.tensor([0.0, 0.0, 1.0 + rank])) for rank in range(2)}
+    messages = {
+        rank: codec.take(torch.zeros(3), torch.tensor([0.0, 0.0, 1.0 + rank])) for rank in range(2)
+    }
     codec.outer_step(theta, messages, 0.5)
     assert theta.tolist() == [0, 0, 1.5]
 
@@ -54,7 +57,9 @@ def test_a_message_of_the_wrong_length_names_its_sender():
 def test_the_iterates_are_those_of_the_papers_equations():
     targets = torch.tensor([[4.0, -1.0, 2.5], [0.5, 3.0, -2.0]], dtype=torch.float64)
     settings = {"top_k": 1, "error_decay": 0.5, "outer_lr": 0.75}
-    ended = Run("sparseloco", targets.tolist(), steps=20, lr=0.25, steps_per_round=2, settings=settings)
+    ended = Run(
+        "sparseloco", targets.tolist(), steps=20, lr=0.25, steps_per_round=2, settings=settings
+    )
     theta, errors = torch.zeros(3, dtype=torch.float64), torch.zeros_like(targets)
     for point in ended.works[0].points[::2]:
         torch.testing.assert_close(point, theta, rtol=0, atol=1e-12)
@@ -63,7 +68,9 @@ def test_the_iterates_are_those_of_the_papers_equations():
         errors, theta = errors - sent, theta - 0.75 * sent.mean(0)
 
 
-@pytest.mark.parametrize("settings", [{"top_k": 0}, {"top_k": 1.5}, {"error_decay": 1.1}, {"outer_lr": 0.0}])
+@pytest.mark.parametrize(
+    "settings", [{"top_k": 0}, {"top_k": 1.5}, {"error_decay": 1.1}, {"outer_lr": 0.0}]
+)
 def test_settings_out_of_range_are_refused(settings):
     with pytest.raises(ConfigurationError, match="expected outer_lr"):
         registry.find("sparseloco", settings)

@@ -62,7 +62,9 @@ def test_pushing_gives_all_of_the_weight_away_and_sources_are_those_who_push(nam
         assert rank not in topology.targets(name, rank, n, round)
         for peer in topology.targets(name, rank, n, round):
             assert rank in topology.sources(name, peer, n, round)
-        assert len(topology.sources(name, rank, n, round)) == len(topology.targets(name, rank, n, round))
+        assert len(topology.sources(name, rank, n, round)) == len(
+            topology.targets(name, rank, n, round)
+        )
 
 
 @given(names, sizes)

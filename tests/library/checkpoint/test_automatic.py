@@ -1,4 +1,6 @@
-"""`attach(run=...)`: the same script saves and resumes, with any number of ranks and on separate disks."""
+"""`attach(run=...)`: the same script saves and resumes, with any number of ranks and on separate
+disks.
+"""
 
 from __future__ import annotations
 
@@ -32,21 +34,43 @@ class Result:
     seen: list[int] = field(default_factory=list)
 
 
-def launch(folders: list[Path], stop_at: int | None = None, make_model=small_model, own_data=False, **options):
-    """Runs the same script on one rank per folder, until all together have trained on `stop_at` samples."""
+def launch(
+    folders: list[Path],
+    stop_at: int | None = None,
+    make_model=small_model,
+    own_data=False,
+    **options,
+):
+    """Runs the same script on one rank per folder, until all together have trained on `stop_at`
+    samples.
+    """
     n = len(folders)
     network, models = ScriptedNetwork(n, deliver_at_once=True), [make_model() for _ in folders]
 
     def rank(r: int) -> Result:
         model, stats = models[r], {"steps": 0}
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        loader = DataLoader(DATA[r::n], 8) if own_data else DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
-        arguments = attach_arguments(samples=N, batch_size=8, timeout_s=LIMIT_S, checkpoint_every_s=1e5, **options)
-        with lasgd.attach(model, optimizer, run=folders[r], group=network.group(r), **arguments) as averaging:
+        loader = (
+            DataLoader(DATA[r::n], 8)
+            if own_data
+            else DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
+        )
+        arguments = attach_arguments(
+            samples=N, batch_size=8, timeout_s=LIMIT_S, checkpoint_every_s=1e5, **options
+        )
+        with lasgd.attach(
+            model, optimizer, run=folders[r], group=network.group(r), **arguments
+        ) as averaging:
             scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 0.1, total_iters=1000)
             averaging.register_state(scheduler=scheduler, stats=stats)
-            assert scheduler.last_epoch == stats["steps"] == int(optimizer.state[model[0].bias].get("step", 0))
-            assert optimizer.param_groups[0]["lr"] == pytest.approx(0.001 + 0.009 * stats["steps"] / 1000)
+            assert (
+                scheduler.last_epoch
+                == stats["steps"]
+                == int(optimizer.state[model[0].bias].get("step", 0))
+            )
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(
+                0.001 + 0.009 * stats["steps"] / 1000
+            )
             result = Result(averaging.run_state.samples, values(model), stats["steps"])
             for numbers in averaging.batches(loader):
                 train_step(model, optimizer, seed=r)
@@ -62,7 +86,9 @@ def launch(folders: list[Path], stop_at: int | None = None, make_model=small_mod
 
 
 def seen(*launches) -> Counter[int]:
-    return Counter(number for results in launches for result in raise_any(results) for number in result.seen)
+    return Counter(
+        number for results in launches for result in raise_any(results) for number in result.seen
+    )
 
 
 def files(folder: Path) -> dict[Path, bytes]:
@@ -79,11 +105,16 @@ def disks(tmp_path) -> list[Path]:
 def test_the_same_script_resumes_on_any_machines(tmp_path, monkeypatch, after, is_large):
     monkeypatch.setattr(checkpointer, "MAX_COPIED_BYTES", 0 if is_large else 2**30)
     first = raise_any(launch([tmp_path / "a", tmp_path / "b"], stop_at=100, wire="int8"))
-    samples = max(file.samples for disk in "ab" for file in list_shards(tmp_path / disk / "checkpoints"))
+    samples = max(
+        file.samples for disk in "ab" for file in list_shards(tmp_path / disk / "checkpoints")
+    )
     second = raise_any(launch([tmp_path / disk for disk in after], wire="int8"))
     assert len({result.start_samples for result in second}) == 1
     assert 0 < samples <= second[0].start_samples <= seen(first).total()
-    assert all(result.start_steps and not torch.equal(result.start_weights, values(small_model())) for result in second)
+    assert all(
+        result.start_steps and not torch.equal(result.start_weights, values(small_model()))
+        for result in second
+    )
     assert seen(first, second).keys() == set(range(N))
     assert not list(tmp_path.rglob(".received-*"))
 
@@ -94,7 +125,9 @@ def test_with_all_shards_every_rank_continues_from_its_own_even_on_another_disk(
     second = raise_any(launch([disks[1], disks[0]]))
     assert second[0].start_samples == len(seen(first))
     for result, state in zip(second, saved, strict=True):
-        assert torch.equal(result.start_weights, torch.cat([tensor.flatten() for tensor in state.values()]))
+        assert torch.equal(
+            result.start_weights, torch.cat([tensor.flatten() for tensor in state.values()])
+        )
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
@@ -120,13 +153,19 @@ def wider_model() -> nn.Module:
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("problem, words", [("model", "does not fit model|another model"), ("cut", "truncated")])
-def test_a_checkpoint_that_cannot_be_used_gets_an_error_on_all_ranks_and_stays(disks, ranks, problem, words):
+@pytest.mark.parametrize(
+    "problem, words", [("model", "does not fit model|another model"), ("cut", "truncated")]
+)
+def test_a_checkpoint_that_cannot_be_used_gets_an_error_on_all_ranks_and_stays(
+    disks, ranks, problem, words
+):
     raise_any(launch(disks[:1], stop_at=20))
     for path in disks[0].rglob("*.pt") if problem == "cut" else ():
         path.write_bytes(path.read_bytes()[:-100])
     before = files(disks[0])
-    for error in launch(disks[:ranks], make_model=wider_model if problem == "model" else small_model):
+    for error in launch(
+        disks[:ranks], make_model=wider_model if problem == "model" else small_model
+    ):
         with pytest.raises(lasgd.ConfigurationError, match=words):
             raise error
     assert before and files(disks[0]) == before
@@ -152,7 +191,9 @@ def test_a_scheduler_that_is_not_registered_is_reported(tmp_path, caplog):
     assert caplog.text.count("averaging.register_state(scheduler=scheduler)") == 1
 
 
-def test_a_run_that_stops_in_the_last_step_of_an_epoch_resumes_with_its_scheduler_and_without_a_warning(tmp_path):
+def test_a_run_that_stops_in_the_last_step_of_an_epoch_resumes_with_its_scheduler_and_without_a_warning(
+    tmp_path,
+):
     def train(stops):
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -195,17 +236,29 @@ def test_a_checkpoint_is_sent_only_to_ranks_that_lack_an_identical_copy(tmp_path
 
     paths = raise_any(wait_all([lambda r=r: rank(r) for r in range(5)]))
     assert [path.read_text() for path in paths] == ["new"] * 5
-    assert [path.parent.name.startswith(".received-") for path in paths] == [True, False, False, True, True]
+    assert [path.parent.name.startswith(".received-") for path in paths] == [
+        True,
+        False,
+        False,
+        True,
+        True,
+    ]
 
 
 def test_a_script_that_adds_a_parameter_group_during_the_run_resumes(tmp_path, caplog):
     def launch_unfreezing(stops: bool) -> list[torch.Tensor]:
-        network, models = ScriptedNetwork(2, deliver_at_once=True), [small_model() for _ in range(2)]
+        network = ScriptedNetwork(2, deliver_at_once=True)
+        models = [small_model() for _ in range(2)]
 
         def rank(r: int) -> torch.Tensor:
             model = models[r]
             optimizer = torch.optim.AdamW(model[2].parameters(), lr=0.01)
-            arguments = {"samples": 10**9, "batch_size": 1, "run": tmp_path / str(r), "group": network.group(r)}
+            arguments = {
+                "samples": 10**9,
+                "batch_size": 1,
+                "run": tmp_path / str(r),
+                "group": network.group(r),
+            }
             with lasgd.attach(model, optimizer, **arguments) as averaging:
                 assert bool(optimizer.state) != stops
                 optimizer.add_param_group({"params": model[0].parameters()})

@@ -1,4 +1,6 @@
-"""`lasgd.Checkpointer` in a user's training loop: saving, retention, choice of checkpoint, and resharding."""
+"""`lasgd.Checkpointer` in a user's training loop: saving, retention, choice of checkpoint, and
+resharding.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,17 @@ import pytest
 import torch
 
 import lasgd
-from helpers import LIMIT_S, alone, batch, complete_checkpoints, raise_any, small_model, train_step, values, wait_all
+from helpers import (
+    LIMIT_S,
+    alone,
+    batch,
+    complete_checkpoints,
+    raise_any,
+    small_model,
+    train_step,
+    values,
+    wait_all,
+)
 from lasgd.library.checkpoint.stateful import RngState
 from lasgd.library.checkpoint.storage import ShardStorage
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
@@ -30,10 +42,16 @@ class Rank:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
         self.scheduler = torch.optim.lr_scheduler.MultiStepLR(self.optimizer, [5])
         options = {"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S, **options}
-        self.averaging = lasgd.attach(self.model, self.optimizer, group=group, **attach_arguments(**options))
+        self.averaging = lasgd.attach(
+            self.model, self.optimizer, group=group, **attach_arguments(**options)
+        )
         self.recipe = RecipeCheckpointState(TrainSettings(), self.averaging)
-        objects = {name: getattr(self, name) for name in ("model", "optimizer", "scheduler", "recipe")}
-        self.checkpointer = lasgd.Checkpointer(folder, self.averaging, objects, warn=self.warnings.append)
+        objects = {
+            name: getattr(self, name) for name in ("model", "optimizer", "scheduler", "recipe")
+        }
+        self.checkpointer = lasgd.Checkpointer(
+            folder, self.averaging, objects, warn=self.warnings.append
+        )
 
     def save(self, number: int) -> None:
         """Makes checkpoint `number` due, as a round would, and waits until it is written."""
@@ -52,7 +70,11 @@ def start(tmp_path):
 
     def attach(world_size: int = 2, folder: Path = tmp_path, **options: Any) -> list[Rank]:
         network = ScriptedNetwork(world_size, deliver_at_once=True)
-        ranks = raise_any(wait_all([lambda r=r: Rank(folder, network.group(r), **options) for r in range(world_size)]))
+        ranks = raise_any(
+            wait_all(
+                [lambda r=r: Rank(folder, network.group(r), **options) for r in range(world_size)]
+            )
+        )
         started.extend(ranks)
         return ranks
 
@@ -93,7 +115,10 @@ def damage(folder: Path, number: int, index: int, how: str) -> None:
 
 
 def train(ranks: list[Rank], steps: int) -> list[tuple[bool, torch.Tensor]]:
-    """Runs the documented loop and stops it early. Returns each rank's result of `resume` and its initial weights."""
+    """Runs the documented loop and stops it early.
+
+    Returns each rank's result of `resume` and its initial weights.
+    """
 
     def loop(rank: Rank) -> tuple[bool, torch.Tensor]:
         with rank.checkpointer as checkpointer:
@@ -113,11 +138,17 @@ def test_a_stopped_loop_resumes_with_the_same_and_then_another_number_of_ranks(s
     assert [resumed for resumed, _ in train(start(), steps=10)] == [False, False]
     shards = [ShardStorage(tmp_path, index, 2).load(1) for index in range(2)]
     second = start()
-    for rank, shard, (resumed, weights) in zip(second, shards, train(second, steps=10), strict=True):
+    for rank, shard, (resumed, weights) in zip(
+        second, shards, train(second, steps=10), strict=True
+    ):
         assert resumed
-        assert torch.equal(weights, torch.cat([tensor.flatten() for tensor in shard["model"].values()]))
+        assert torch.equal(
+            weights, torch.cat([tensor.flatten() for tensor in shard["model"].values()])
+        )
         assert rank.scheduler.last_epoch == rank.averaging.counters.local_steps
-    samples = sum(ShardStorage(tmp_path, index, 2).load(2)["averaging"]["samples"] for index in range(2))
+    samples = sum(
+        ShardStorage(tmp_path, index, 2).load(2)["averaging"]["samples"] for index in range(2)
+    )
     third = start(3)
     assert len({tuple(weights.tolist()) for _, weights in train(third, steps=10)}) == 1
     assert third[0].averaging.run_state.resumed_samples == samples
@@ -133,7 +164,9 @@ def test_all_ranks_resume_from_the_newest_checkpoint_with_the_same_run_state(sta
     assert ranks[0].warnings == []
 
 
-def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_not_overwritten(start, folder):
+def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_not_overwritten(
+    start, folder
+):
     damage(folder, 3, 1, "truncate")
     damage(folder, 2, 0, "truncate")
     ranks = start()
@@ -143,7 +176,9 @@ def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_not_overwr
     assert "000003/rank-1-of-2.pt cannot be read: truncated" in newest
     assert older.startswith("checkpoint 2 was skipped: rank 0: ")
     assert [number for number, _ in complete_checkpoints(folder)] == [1, 2, 3]
-    assert [rank.averaging.checkpoint_due for rank in ranks] == [3, 3], "the next checkpoint gets number 4"
+    assert [rank.averaging.checkpoint_due for rank in ranks] == [3, 3], (
+        "the next checkpoint gets number 4"
+    )
 
 
 def test_resuming_from_another_folder_deletes_nothing_there(start, folder):
@@ -153,12 +188,16 @@ def test_resuming_from_another_folder_deletes_nothing_there(start, folder):
     assert len(complete_checkpoints(folder)) == 3
 
 
-@pytest.mark.parametrize(("how", "cause"), [("truncate", "1-of-2.pt cannot be read"), ("nan", "rank 1 held NaN")])
+@pytest.mark.parametrize(
+    ("how", "cause"), [("truncate", "1-of-2.pt cannot be read"), ("nan", "rank 1 held NaN")]
+)
 def test_without_a_usable_checkpoint_the_error_lists_every_cause(start, folder, how, cause):
     for number in (1, 2, 3):
         for index in (0, 1) if how == "nan" else (1,):
             damage(folder, number, index, how)
-    with pytest.raises(lasgd.ConfigurationError, match=r"can be used by every rank: .*Start a new run") as caught:
+    with pytest.raises(
+        lasgd.ConfigurationError, match=r"can be used by every rank: .*Start a new run"
+    ) as caught:
         resume(start())
     assert str(caught.value).count(cause) == 3
 
@@ -184,14 +223,19 @@ def test_a_checkpoint_with_an_unhealthy_rank_is_skipped_by_all(start, folder):
 
 
 @pytest.mark.parametrize("world_size", [2, 1])
-def test_without_a_healthy_checkpoint_the_newest_with_a_healthy_rank_is_used(start, folder, world_size):
+def test_without_a_healthy_checkpoint_the_newest_with_a_healthy_rank_is_used(
+    start, folder, world_size
+):
     for number in (1, 2, 3):
         damage(folder, number, 0, "nan")
     damage(folder, 3, 1, "nan")
     ranks = start(world_size)
     assert resume(ranks) == [2] * world_size
     assert ranks[0].warnings[0].startswith("checkpoint 3 was skipped: ")
-    assert ranks[0].warnings[1] == "checkpoint 2 was the best to resume from, although rank 0 held NaN or Inf"
+    assert (
+        ranks[0].warnings[1]
+        == "checkpoint 2 was the best to resume from, although rank 0 held NaN or Inf"
+    )
 
 
 def test_fewer_ranks_also_skip_unhealthy_and_damaged_checkpoints(start, folder):
@@ -226,7 +270,9 @@ def test_in_an_elastic_run_the_leader_saves_for_all_ranks_even_when_it_leaves(st
 
 
 def test_independent_replicas_cannot_be_resharded(start, folder):
-    with pytest.raises(lasgd.ConfigurationError, match="checkpoints of independent cannot be resharded"):
+    with pytest.raises(
+        lasgd.ConfigurationError, match="checkpoints of independent cannot be resharded"
+    ):
         resume(start(1, algorithm="independent"))
 
 
@@ -255,7 +301,9 @@ def test_the_generator_of_the_models_gpu_is_saved_and_restored(start, monkeypatc
     old_gpu, new_gpu = torch.device("cuda", 1), torch.device("cuda", 0)
     generators = {old_gpu: torch.tensor(7)}
     monkeypatch.setattr(torch.cuda, "get_rng_state", generators.get)
-    monkeypatch.setattr(torch.cuda, "set_rng_state", lambda state, device: generators.update({device: state}))
+    monkeypatch.setattr(
+        torch.cuda, "set_rng_state", lambda state, device: generators.update({device: state})
+    )
     saved = RngState(old_gpu, rank.averaging).state_dict()
     for device in (new_gpu, torch.device("cpu")):
         RngState(device, rank.averaging).load_state_dict(saved)
@@ -267,9 +315,15 @@ def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(
     history = []
     for number, bias in enumerate([0.5, torch.nan, torch.nan, 0.5, 0.5], start=1):
         rank.model[0].bias.data.fill_(bias)
-        rank.averaging.run_state.durable_checkpoint = rank.averaging.counters.saved_checkpoint  # as a round would
+        # as a round would
+        rank.averaging.run_state.durable_checkpoint = rank.averaging.counters.saved_checkpoint
         rank.save(number)
-        history.append((rank.averaging.counters.saved_checkpoint, [n for n, _ in complete_checkpoints(tmp_path)]))
+        history.append(
+            (
+                rank.averaging.counters.saved_checkpoint,
+                [n for n, _ in complete_checkpoints(tmp_path)],
+            )
+        )
     assert history == [(1, [1]), (1, [1, 2]), (1, [1, 2, 3]), (4, [1, 2, 3, 4]), (5, [4, 5])]
 
 
@@ -277,7 +331,8 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
     (rank,) = start(1)
     disk_is_busy, disk_is_free = threading.Event(), threading.Event()
     rank.checkpointer._writer.submit(lambda: (disk_is_busy.set(), disk_is_free.wait()))
-    assert disk_is_busy.wait(LIMIT_S)  # or that job could free its place in the queue at any later time
+    # or that job could free its place in the queue at any later time
+    assert disk_is_busy.wait(LIMIT_S)
     for number in range(1, 7):
         rank.model[0].bias.data.fill_(number)
         rank.averaging.run_state.checkpoint = number
@@ -291,7 +346,10 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_checkpointer_needs_only_the_core_install():
-    code = "import sys; sys.modules.update(pydantic=None, safetensors=None, rich=None); from lasgd import Checkpointer"
+    code = (
+        "import sys; sys.modules.update(pydantic=None, safetensors=None, rich=None); from lasgd "
+        "import Checkpointer"
+    )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
 
 
@@ -329,7 +387,9 @@ def test_a_model_with_an_infinite_mask_resumes(tmp_path):
         averaging.close()
 
 
-def test_numpy_scalars_are_saved_and_a_state_that_could_not_be_loaded_is_reported_when_saving(start):
+def test_numpy_scalars_are_saved_and_a_state_that_could_not_be_loaded_is_reported_when_saving(
+    start,
+):
     [rank] = start(1)
     rank.optimizer.param_groups[0]["lr"] = np.float64(0.25)
     rank.save(1)

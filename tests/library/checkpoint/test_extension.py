@@ -28,21 +28,28 @@ def cosine(optimizer, epochs):
 
 def launch(folder, epochs, ranks=1, make_scheduler=cosine, schedules_first=False):
     """Returns for each rank its first and last weights, and its learning rate and samples by epoch."""
-    network, models = ScriptedNetwork(ranks, deliver_at_once=True), [small_model() for _ in range(ranks)]
+    network = ScriptedNetwork(ranks, deliver_at_once=True)
+    models = [small_model() for _ in range(ranks)]
 
     def rank(r):
         model, lrs, seen = models[r], {}, Counter()
         optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
         loader = DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
         scheduler = make_scheduler(optimizer, epochs) if schedules_first else None
-        arguments = {"samples": epochs * N, "batch_size": 8, "timeout_s": LIMIT_S, "group": network.group(r)}
+        arguments = {
+            "samples": epochs * N,
+            "batch_size": 8,
+            "timeout_s": LIMIT_S,
+            "group": network.group(r),
+        }
         with lasgd.attach(model, optimizer, run=folder, **arguments) as averaging:
             scheduler = scheduler or make_scheduler(optimizer, epochs)
             averaging.register_state(scheduler=scheduler)
             first = values(model)
             for epoch in averaging.epochs(epochs):
                 lrs[epoch] = optimizer.param_groups[0]["lr"]
-                optimizer._opt_called = True  # or torch warns on a rank that gets no batch in its first epoch
+                # or torch warns on a rank that gets no batch in its first epoch
+                optimizer._opt_called = True
                 scheduler.step()
                 for numbers in averaging.batches(loader):
                     seen.update(numbers.tolist())
@@ -53,17 +60,30 @@ def launch(folder, epochs, ranks=1, make_scheduler=cosine, schedules_first=False
 
 
 @pytest.mark.parametrize("ranks_before, ranks_after", [(1, 1), (2, 2), (2, 1)])
-def test_a_larger_budget_continues_from_the_final_model_and_keeps_it(tmp_path, ranks_before, ranks_after):
+def test_a_larger_budget_continues_from_the_final_model_and_keeps_it(
+    tmp_path, ranks_before, ranks_after
+):
     before = raise_any(launch(tmp_path, 2, ranks_before))
     finished = load_file(tmp_path / "model.safetensors")
     after = raise_any(launch(tmp_path, 5, ranks_after))
-    assert all(torch.equal(each["first"], before[0]["last"]) and list(each["lrs"]) == [2, 3, 4] for each in after)
+    assert all(
+        torch.equal(each["first"], before[0]["last"]) and list(each["lrs"]) == [2, 3, 4]
+        for each in after
+    )
     seen = sum((each["seen"] for each in after), Counter())
     assert min(seen[number] for number in range(N)) == 3
     record = read_run(tmp_path)
-    assert (record.status, record.samples, record.resumed_from_samples) == ("finished", 5 * N, 2 * N)
-    torch.testing.assert_close(load_file(tmp_path / f"finished-at-{2 * N}" / "model.safetensors"), finished)
-    assert not torch.equal(load_file(tmp_path / "model.safetensors")["0.weight"], finished["0.weight"])
+    assert (record.status, record.samples, record.resumed_from_samples) == (
+        "finished",
+        5 * N,
+        2 * N,
+    )
+    torch.testing.assert_close(
+        load_file(tmp_path / f"finished-at-{2 * N}" / "model.safetensors"), finished
+    )
+    assert not torch.equal(
+        load_file(tmp_path / "model.safetensors")["0.weight"], finished["0.weight"]
+    )
 
 
 @pytest.mark.parametrize("schedules_first", [False, True])
@@ -77,7 +97,9 @@ def test_a_larger_budget_continues_from_the_final_model_and_keeps_it(tmp_path, r
         ),
     ],
 )
-def test_a_scheduler_of_an_extended_run_follows_the_longer_schedule(tmp_path, make, schedules_first):
+def test_a_scheduler_of_an_extended_run_follows_the_longer_schedule(
+    tmp_path, make, schedules_first
+):
     [expected] = raise_any(launch(tmp_path / "long", 6, 1, make, schedules_first))
     raise_any(launch(tmp_path / "extended", 3, 1, make, schedules_first))
     [extended] = raise_any(launch(tmp_path / "extended", 6, 1, make, schedules_first))
@@ -89,7 +111,9 @@ def test_a_scheduler_of_an_extended_run_follows_the_longer_schedule(tmp_path, ma
 def test_a_finished_run_is_not_reopened_without_a_larger_budget(tmp_path, epochs):
     raise_any(launch(tmp_path, 2))
     [error] = launch(tmp_path, epochs)
-    assert isinstance(error, ConfigurationError) and "pass a larger budget to extend it" in str(error)
+    assert isinstance(error, ConfigurationError) and "pass a larger budget to extend it" in str(
+        error
+    )
     assert read_run(tmp_path).status == "finished"
 
 

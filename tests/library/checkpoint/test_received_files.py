@@ -17,15 +17,21 @@ from lasgd.library.runtime.membership.broadcast import digest
 
 
 def receive(scratch, sizes, summary="0" * 40):
-    """Returns the result of `wait_newest` on a rank whose peer sends `sizes` and a file of three bytes."""
-    return wait_newest(group_of(sequence(100, [summary, True], sizes, digest(b"abc"), b"\0")), None, scratch, 1.0)
+    """Returns the result of `wait_newest` on a rank whose peer sends `sizes` and a file of three
+    bytes.
+    """
+    return wait_newest(
+        group_of(sequence(100, [summary, True], sizes, digest(b"abc"), b"\0")), None, scratch, 1.0
+    )
 
 
 def test_the_digest_of_the_sender_does_not_name_the_folder(tmp_path):
     scratch = tmp_path / "a" / "b" / "run"
     path = receive(scratch, [3], summary="00000000/../../../escape0000")
     assert [file for file in tmp_path.rglob("*") if file.is_file()] == [path]
-    assert path.parent.parent == scratch and re.fullmatch(r"\.received-0-[0-9a-f]{16}", path.parent.name)
+    assert path.parent.parent == scratch and re.fullmatch(
+        r"\.received-0-[0-9a-f]{16}", path.parent.name
+    )
 
 
 @pytest.mark.parametrize("sizes", [[], [5, -2], [["../model.pt", [3]]]])
@@ -54,7 +60,10 @@ def test_symbolic_links_are_not_followed(link, tmp_path):
 
 def test_a_compressed_shard_is_not_expanded(tmp_path):
     torch.save({"version": FORMAT_VERSION}, tmp_path / "plain.pt")
-    with zipfile.ZipFile(tmp_path / "plain.pt") as plain, zipfile.ZipFile(tmp_path / "packed.pt", "w") as packed:
+    with (
+        zipfile.ZipFile(tmp_path / "plain.pt") as plain,
+        zipfile.ZipFile(tmp_path / "packed.pt", "w") as packed,
+    ):
         for name in plain.namelist():
             packed.writestr(name, plain.read(name), zipfile.ZIP_DEFLATED)
     with pytest.raises(ConfigurationError, match="compressed"):

@@ -46,17 +46,19 @@ def test_a_full_disk_leaves_the_earlier_checkpoint_and_no_trace_of_the_new_one(t
     checkpoints.save(1, STATE)
     with files_of_at_most(50_000), pytest.raises(LasgdError) as caught:
         checkpoints.save(2, STATE)
-    assert "checkpoints/000002/rank-0-of-3.pt could not be written: File too large" in str(caught.value)
+    assert "checkpoints/000002/rank-0-of-3.pt could not be written: File too large" in str(
+        caught.value
+    )
     assert "earlier checkpoints are kept" in str(caught.value)
     assert [path.name for path in checkpoints.folder.iterdir()] == ["000001"]
     assert torch.equal(checkpoints.load(1)["model"]["weight"], STATE["model"]["weight"])
 
 
-def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_its_shard(tmp_path, monkeypatch):
-    full, other = (
-        ShardStorage(tmp_path / "checkpoints", index=1, num_shards=3),
-        ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3),
-    )
+def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_its_shard(
+    tmp_path, monkeypatch
+):
+    full = ShardStorage(tmp_path / "checkpoints", index=1, num_shards=3)
+    other = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
     mkdir, disturbed = Path.mkdir, []
 
     def mkdir_just_before_the_other_gives_up(path, *arguments, **keywords):
@@ -74,7 +76,9 @@ def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_it
 
 
 def test_a_folder_that_disappears_during_mkdir_is_created_again(tmp_path, monkeypatch):
-    checkpoints, is_dir, asked = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3), Path.is_dir, []
+    checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
+    is_dir = Path.is_dir
+    asked = []
     checkpoints.path(2).parent.mkdir(parents=True)
 
     def gone_by_now(path):  # mkdir asks where the folder exists
@@ -163,7 +167,8 @@ def test_nothing_in_a_checkpoint_is_executed(tmp_path):
 
 
 def test_old_new_and_unfinished_shards_of_one_rank_are_removed_and_the_others_stay(tmp_path):
-    mine, theirs = ShardStorage(tmp_path / "checkpoints", 0, 3), ShardStorage(tmp_path / "checkpoints", 1, 3)
+    mine = ShardStorage(tmp_path / "checkpoints", 0, 3)
+    theirs = ShardStorage(tmp_path / "checkpoints", 1, 3)
     for number in (1, 2, 3):
         mine.save(number, {})
     theirs.save(3, {})
@@ -189,7 +194,9 @@ def test_old_new_and_unfinished_shards_of_one_rank_are_removed_and_the_others_st
     ],
     ids=["list_shards", "has_checkpoint", "prune"],
 )
-def test_another_rank_may_delete_a_checkpoint_during_a_search(tmp_path, monkeypatch, finds_the_newer_one):
+def test_another_rank_may_delete_a_checkpoint_during_a_search(
+    tmp_path, monkeypatch, finds_the_newer_one
+):
     storage, scandir = ShardStorage(tmp_path / "checkpoints", 0, 1), os.scandir
     storage.save(2, {"attempt": "", "averaging": {"agreed_samples": 0}})
     older = storage.path(1).parent
@@ -231,7 +238,11 @@ def test_shards_of_ranks_that_no_longer_exist_are_removed_with_the_others(tmp_pa
 
 
 def available(storage: ShardStorage) -> list[tuple[int, int]]:
-    return [(file.number, file.num_shards) for file in list_shards(storage.folder) if file.index == storage.index]
+    return [
+        (file.number, file.num_shards)
+        for file in list_shards(storage.folder)
+        if file.index == storage.index
+    ]
 
 
 def test_any_shard_counts_as_a_checkpoint(tmp_path):
@@ -242,13 +253,24 @@ def test_any_shard_counts_as_a_checkpoint(tmp_path):
 
 
 def test_a_shard_is_healthy_if_its_training_state_is_finite():
-    momentum = {"state": {0: {"momentum_buffer": torch.ones(2)}}, "param_groups": [{"lr": 0.1, "params": [0]}]}
-    state = {"model": {"w": torch.ones(2), "n": torch.tensor(3)}, "optimizer": momentum, "averaging": {}}
+    momentum = {
+        "state": {0: {"momentum_buffer": torch.ones(2)}},
+        "param_groups": [{"lr": 0.1, "params": [0]}],
+    }
+    state = {
+        "model": {"w": torch.ones(2), "n": torch.tensor(3)},
+        "optimizer": momentum,
+        "averaging": {},
+    }
     assert is_healthy(state)
     assert not is_healthy(state | {"averaging": {"is_recovering": True}})
     assert not is_healthy(state | {"model": {"w": torch.tensor([1.0, torch.nan])}})
-    assert not is_healthy(state | {"averaging": {"residual": torch.tensor(torch.inf, dtype=torch.bfloat16)}})
-    assert is_healthy(state | {"averaging": {"latest_mean": torch.full((2,), torch.nan)}}), "no mean so far"
+    assert not is_healthy(
+        state | {"averaging": {"residual": torch.tensor(torch.inf, dtype=torch.bfloat16)}}
+    )
+    assert is_healthy(state | {"averaging": {"latest_mean": torch.full((2,), torch.nan)}}), (
+        "no mean so far"
+    )
     assert not is_healthy(state | {"averaging": {"latest_mean": torch.tensor([1.0, torch.nan])}})
     momentum["state"][0]["momentum_buffer"][1] = -torch.inf
     assert not is_healthy(state)

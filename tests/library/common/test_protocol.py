@@ -1,4 +1,6 @@
-"""What another process sends is checked where it enters: bad input is dropped, or raises an error that names it."""
+"""What another process sends is checked where it enters: bad input is dropped, or raises an error
+that names it.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +27,19 @@ from lasgd.library.common.protocol import (
     encode,
 )
 from lasgd.library.communication.network.key_value_service import KeyValueService, RequestRejected
-from lasgd.library.communication.network.message_stream import MessageStream, OutgoingMessage, Priority
+from lasgd.library.communication.network.message_stream import (
+    MessageStream,
+    OutgoingMessage,
+    Priority,
+)
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
-from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField, check_header
+from lasgd.library.core.status_header import (
+    HEADER_COLUMNS,
+    RankMetricField,
+    RankStatusField,
+    check_header,
+)
 
 SOURCES = Path(lasgd.__file__).parent
 
@@ -52,17 +63,23 @@ SOURCES = Path(lasgd.__file__).parent
     ids=lambda value: repr(value)[:20],
 )
 def test_a_malformed_message_raises_an_error_that_names_its_sender(payload, schema):
-    with pytest.raises(MalformedMessageError, match=r"rank 3 has sent a malformed message \(its status\)"):
+    with pytest.raises(
+        MalformedMessageError, match=r"rank 3 has sent a malformed message \(its status\)"
+    ):
         decode(payload, "rank 3", "its status", schema=schema)
 
 
-@pytest.mark.parametrize("address", ["10.0.0.1:29600", "[fd00::1]:1", "[::ffff:10.0.0.1]:65535", "gpu_1.example.:80"])
+@pytest.mark.parametrize(
+    "address", ["10.0.0.1:29600", "[fd00::1]:1", "[::ffff:10.0.0.1]:65535", "gpu_1.example.:80"]
+)
 def test_ordinary_addresses_are_accepted(address):
     assert decode(encode(address), "rank 3", "its address", schema=Address) == address
 
 
 def test_text_from_a_peer_cannot_control_a_terminal():
-    assert decode(encode({"\x1b[2J": ["\ud800\x07"]}), "", "", schema=Any) == {"\\x1b[2J": ["\\ud800\\x07"]}
+    assert decode(encode({"\x1b[2J": ["\ud800\x07"]}), "", "", schema=Any) == {
+        "\\x1b[2J": ["\\ud800\\x07"]
+    }
     assert decode_text(b"\x1b]0;title\xff") == "\\x1b]0;title\ufffd"
     assert len(decode_text(b"x" * 10**6)) < 10**4
 
@@ -80,7 +97,13 @@ def test_an_elastic_run_does_not_repeat_an_exchange_whose_message_was_malformed(
 
 @pytest.mark.parametrize(
     ("column", "value"),
-    [("SAMPLES", math.nan), ("STEP_S", 5e-324), ("FRAGMENTS", 1e9), ("UNHEALTHY", 9), ("ELAPSED_S", math.inf)],
+    [
+        ("SAMPLES", math.nan),
+        ("STEP_S", 5e-324),
+        ("FRAGMENTS", 1e9),
+        ("UNHEALTHY", 9),
+        ("ELAPSED_S", math.inf),
+    ],
 )
 def test_a_status_header_that_is_out_of_range_names_the_rank_and_the_column(column, value):
     table = np.zeros((2, HEADER_COLUMNS))
@@ -101,7 +124,9 @@ def test_a_false_reservation_does_not_divide_epochs_for_ever(monkeypatch):
 def test_the_state_of_a_controller_cannot_replace_settings_or_methods():
     controller = CommunicationController("auto", "auto", 1, 1000, 4)
     before = set(vars(controller))
-    controller.load_state_dict(controller.state_dict() | {"record": 0, "_elements": 0, "fragments": 3})
+    controller.load_state_dict(
+        controller.state_dict() | {"record": 0, "_elements": 0, "fragments": 3}
+    )
     assert (set(vars(controller)), controller._elements, controller.fragments) == (before, 1000, 3)
 
 
@@ -118,7 +143,11 @@ def test_a_chunk_for_which_the_receiver_had_no_room_arrives_later():
     received = []
     for has_room in (False, False, False, True, True, True):
         for header, content in sender.packets(now_s, False, is_probe=True):
-            received += [(has_room, each) for each in [receiver.receive(header, [content], now_s, has_room)] if each]
+            received += [
+                (has_room, each)
+                for each in [receiver.receive(header, [content], now_s, has_room)]
+                if each
+            ]
         for header, content in receiver.packets(now_s, False, is_probe=False):
             sender.receive(header, [content], now_s)
     assert [(has_room, bytes(message)) for has_room, message in received] == [(True, b"content")]
@@ -136,7 +165,10 @@ def test_the_packages_that_talk_to_peers_parse_json_only_with_a_schema():
             for call in (node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call)):
                 name = ast.unparse(call.func)
                 has_schema = any(keyword.arg == "schema" for keyword in call.keywords)
-                if name in ("json.loads", "zlib.decompress") or (name.endswith(".wait_gather") and not has_schema):
+                if name in ("json.loads", "zlib.decompress") or (
+                    name.endswith(".wait_gather") and not has_schema
+                ):
                     unchecked.append(f"{path.name}: {name}")
-    # The first reads the header of a local file, and the second has its input from the same script on the same node.
+    # The first reads the header of a local file, and the second has its input from the same script
+    # on the same node.
     assert set(unchecked) <= {"transfer.py: json.loads", "multi_gpu_node.py: json.loads"}

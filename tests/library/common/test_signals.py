@@ -8,7 +8,12 @@ import threading
 
 import pytest
 
-from lasgd.library.common.signals import STOP_SIGNALS, exit_on_sigint, graceful_stop, raise_on_sigint
+from lasgd.library.common.signals import (
+    STOP_SIGNALS,
+    exit_on_sigint,
+    graceful_stop,
+    raise_on_sigint,
+)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])

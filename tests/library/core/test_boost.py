@@ -1,4 +1,6 @@
-"""The boost of the mean: what it adds, that every CPU gets the same bits, and that it does not diverge."""
+"""The boost of the mean: what it adds, that every CPU gets the same bits, and that it does not
+diverge.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ def booster(rows: int, columns: int):
     """A function that boosts the mean of one matrix, and the mean before it, in place."""
     (whole,) = FlatLayout(nn.Linear(columns, rows, bias=False)).cut(1)
     boost = BoostPreconditioner([whole], torch.device("cpu"))
-    return lambda mean, before: boost.add(whole, mean.view(-1), before.view(-1), strength=3.0, momentum=0.8)
+    return lambda mean, before: boost.add(
+        whole, mean.view(-1), before.view(-1), strength=3.0, momentum=0.8
+    )
 
 
 def boost_after(*movements: Tensor) -> Tensor:
@@ -28,7 +32,8 @@ def boost_after(*movements: Tensor) -> Tensor:
     for moved in movements:
         mean, before = moved.clone(), torch.zeros_like(moved)
         add(mean, before)
-        torch.testing.assert_close(mean - before, moved)  # both get it, so that momentum sees the same movement
+        # both get it, so that momentum sees the same movement
+        torch.testing.assert_close(mean - before, moved)
     return before
 
 
@@ -40,7 +45,8 @@ def test_a_steady_movement_is_boosted_with_its_singular_values_evened_out(rows, 
     moved = left * values @ right
     expected = 3.0 * values / (values**2 / (values.square().sum() / ROWS) + DAMPING).sqrt()
     found = left.T @ boost_after(moved, moved) @ right.T / expected
-    assert ((found.diagonal() > 0.89) & (found.diagonal() < 1.01)).all()  # the iteration ends up to a tenth short
+    # the iteration ends up to a tenth short
+    assert ((found.diagonal() > 0.89) & (found.diagonal() < 1.01)).all()
     assert (found - found.diagonal().diag()).abs().max() < 0.02  # movements are rounded to 13 bits
 
 
@@ -58,18 +64,32 @@ def test_weights_that_the_user_keeps_still_stay_where_they_are():
     assert found.any() and not found[is_kept].any()
 
 
-def test_the_bits_depend_neither_on_the_order_of_sums_nor_on_how_many_tiles_are_taken_at_once(monkeypatch):
-    movements = [noise(70, 2048) + 30 * noise(1, 2048) + noise(70, 2048, seed=seed) for seed in (1, 2, 3)]
+def test_the_bits_depend_neither_on_the_order_of_sums_nor_on_how_many_tiles_are_taken_at_once(
+    monkeypatch,
+):
+    movements = [
+        noise(70, 2048) + 30 * noise(1, 2048) + noise(70, 2048, seed=seed) for seed in (1, 2, 3)
+    ]
     usual, bmm, baddbmm = boost_after(*movements), torch.bmm, Tensor.baddbmm_
     monkeypatch.setattr(torch, "bmm", lambda a, b, out: bmm(a.flip(2), b.flip(1), out=out))
-    monkeypatch.setattr(Tensor, "baddbmm_", lambda out, a, b, **factors: baddbmm(out, a.flip(2), b.flip(1), **factors))
-    monkeypatch.setattr(boost_module, "tile_stacks", lambda fragment, elements, *_: tile_stacks(fragment, elements, 1))
+    monkeypatch.setattr(
+        Tensor,
+        "baddbmm_",
+        lambda out, a, b, **factors: baddbmm(out, a.flip(2), b.flip(1), **factors),
+    )
+    monkeypatch.setattr(
+        boost_module,
+        "tile_stacks",
+        lambda fragment, elements, *_: tile_stacks(fragment, elements, 1),
+    )
     assert usual.any() and torch.equal(boost_after(*movements), usual)
 
 
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
-    model = nn.Sequential(nn.Conv2d(3, 70, 3), nn.BatchNorm2d(70), nn.Linear(4099, 40), nn.Linear(15, 40))
+    model = nn.Sequential(
+        nn.Conv2d(3, 70, 3), nn.BatchNorm2d(70), nn.Linear(4099, 40), nn.Linear(15, 40)
+    )
     model.register_buffer("table", torch.zeros(40, 40))
     layout = FlatLayout(model)
     covered = torch.zeros(layout.size)
@@ -77,12 +97,17 @@ def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
         for stack in tile_stacks(fragment, 1 << 16, 4):
             stack.view(covered[fragment.begin : fragment.end]).add_(1)
     for place in layout.slots:
-        assert (covered[place.begin : place.end] == (place.name in ("0.weight", "2.weight"))).all(), place.name
+        assert (
+            covered[place.begin : place.end] == (place.name in ("0.weight", "2.weight"))
+        ).all(), place.name
 
 
 @pytest.mark.parametrize("steepness", [0.02, 0.06, 0.1, 0.4, 1.6])
 def test_the_mean_comes_to_rest_even_if_all_directions_are_equally_steep(steepness):
-    """Cycles of four steps, and means that are two steps late. With rho = 1 it would grow without end at 0.1."""
+    """Cycles of four steps, and means that are two steps late.
+
+    With rho = 1 it would grow without end at 0.1.
+    """
     add, x = booster(32, 64), noise(32, 64)
     before, two_steps = x.clone(), (1 - steepness) ** 2
     for _ in range(150):

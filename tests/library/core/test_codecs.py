@@ -41,13 +41,18 @@ def test_decoding_gives_what_encoding_has_left_behind(name, size, dtype, monkeyp
     codes, sent = encoded(name, values)
     codec_named(name).add_decoded(codes.unsqueeze(0), out)
     assert torch.equal(out, 7 + sent)
-    assert (values - sent).norm() < values.norm(), "error feedback converges only if every round reduces the error"
+    assert (values - sent).norm() < values.norm(), (
+        "error feedback converges only if every round reduces the error"
+    )
     assert codec_named(name).find_defect(codes.unsqueeze(0), size) is None
 
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_several_tensors_are_added_with_their_factors_even_if_they_select_the_same_elements(name):
-    (codes, sent), (other_codes, other) = encoded(name, randn(5000)), encoded(name, randn(5000).flip(0))
+    (codes, sent), (other_codes, other) = (
+        encoded(name, randn(5000)),
+        encoded(name, randn(5000).flip(0)),
+    )
     total = torch.zeros(5000)
     codec_named(name).add_decoded(torch.stack([codes, other_codes, codes]), total, [1.0, -2.0, 0.5])
     torch.testing.assert_close(total, 1.5 * sent - 2 * other)
@@ -70,7 +75,10 @@ def test_the_sparse_codec_sends_the_sign_of_each_columns_largest_element(bits):
     sparsity = 2**bits - 1
     values, expected = randn(sparsity, 32).clamp(-3, 3), torch.zeros(sparsity, 32)
     rows, signs = torch.linspace(0, sparsity - 1, 32).long(), torch.tensor([1.0, -1.0] * 16)
-    values[rows, range(32)], expected[rows, range(32)] = signs * torch.tensor([7.0] * 16 + [17.0] * 16), 13 * signs
+    values[rows, range(32)], expected[rows, range(32)] = (
+        signs * torch.tensor([7.0] * 16 + [17.0] * 16),
+        13 * signs,
+    )
     codes, sent = encoded(f"sparse{bits}", values.view(-1))
     assert torch.equal(sent.view_as(values), expected)
     assert 8 * codes.numel() == 16 + 32 * (bits + 1)
@@ -107,10 +115,14 @@ def test_a_round_conserves_the_weighted_sum_of_the_replicas(name, ranks, size, s
     models, weights = randn(ranks, size, dtype=torch.float64), weights[:ranks]
     before = torch.tensor(weights, dtype=torch.float64) @ models
     Ranks(name, ranks, size, torch.float64).average(models, weights, segments=segments)
-    torch.testing.assert_close(torch.tensor(weights, dtype=torch.float64) @ models, before, rtol=0, atol=1e-12)
+    torch.testing.assert_close(
+        torch.tensor(weights, dtype=torch.float64) @ models, before, rtol=0, atol=1e-12
+    )
 
 
-@pytest.mark.parametrize(("name", "rounds", "error"), [("bf16", 8, 1e-9), ("int8", 8, 1e-9), ("sparse3", 100, 0.05)])
+@pytest.mark.parametrize(
+    ("name", "rounds", "error"), [("bf16", 8, 1e-9), ("int8", 8, 1e-9), ("sparse3", 100, 0.05)]
+)
 def test_ranks_without_local_steps_converge_to_their_exact_mean(name, rounds, error):
     models, ranks = randn(4, 3000, dtype=torch.float64), Ranks(name, 4, 3000, torch.float64)
     mean = models.mean(0)
@@ -125,7 +137,9 @@ def test_ranks_without_local_steps_converge_to_their_exact_mean(name, rounds, er
 @pytest.mark.slow
 def test_the_gain_amplifies_each_run_of_parameters_as_its_outer_momentum_would():
     models, ranks = randn(3, 4000, dtype=torch.float64), Ranks("sparse4", 3, 4000, torch.float64)
-    expected = models.mean(0) * torch.tensor([2.0] * 700 + [1.0] * 2000 + [5.0] * 1300, dtype=torch.float64)
+    expected = models.mean(0) * torch.tensor(
+        [2.0] * 700 + [1.0] * 2000 + [5.0] * 1300, dtype=torch.float64
+    )
     for _ in range(150):
         ranks.average(models, momenta=[(700, 0.5), (2700, 0.0), (4000, 0.8)], segments=2)
     torch.testing.assert_close(ranks.latest, expected, rtol=0, atol=0.15)
@@ -135,7 +149,9 @@ def test_the_gain_amplifies_each_run_of_parameters_as_its_outer_momentum_would()
 def test_the_bytes_that_a_rank_sends_do_not_grow_with_the_number_of_ranks(name):
     def sent_bytes(count: int) -> int:
         (ranks := Ranks(name, count, 122_880)).average(randn(count, 122_880))
-        return sum(len(row) for row in (*ranks.segments[0][0].outgoing, *ranks.segments[0][0].gathered))
+        return sum(
+            len(row) for row in (*ranks.segments[0][0].outgoing, *ranks.segments[0][0].gathered)
+        )
 
     assert sent_bytes(2) == sent_bytes(16)
 
@@ -171,7 +187,9 @@ def scale_of(dtype: torch.dtype, value: float):
         ("bf16", scale_of(torch.bfloat16, -math.inf), "a value that is not finite"),
     ],
 )
-def test_an_invalid_payload_is_rejected_with_its_senders_name_and_changes_nothing(hop, name, damage, defect):
+def test_an_invalid_payload_is_rejected_with_its_senders_name_and_changes_nothing(
+    hop, name, damage, defect
+):
     ranks, models = Ranks(name, 3, 3 * 448 - 10), randn(3, 3 * 448 - 10)
     sender = 1 if hop == "scatter" else 2  # only the last chunk has a short block
     ranks.tamper = lambda *each: each[:2] == (hop, sender) and damage(each[2])

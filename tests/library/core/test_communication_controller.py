@@ -12,10 +12,17 @@ from lasgd.library.core.communication_controller import CommunicationController
 
 
 class Link:
-    """Runs rounds as ranks do: a duration is reported a round late, and a fragment count applies after a cycle."""
+    """Runs rounds as ranks do: a duration is reported a round late, and a fragment count applies
+    after a cycle.
+    """
 
     def __init__(
-        self, elements: int = 10**7, noise: float = 0.1, seed: int = 0, wire: str = "auto", min_fragments: int = 4
+        self,
+        elements: int = 10**7,
+        noise: float = 0.1,
+        seed: int = 0,
+        wire: str = "auto",
+        min_fragments: int = 4,
     ):
         self.controller = CommunicationController(wire, "auto", min_fragments, elements, 4)
         self.controller.probe()
@@ -23,18 +30,30 @@ class Link:
         self.wires: list[str] = []
 
     def run(self, latency: float, transfer: float, rounds: int, burst: float = 0.0) -> list[float]:
-        """Returns the durations of rounds. A rate limiter passes `burst` steps of payload at once."""
+        """Returns the durations of rounds.
+
+        A rate limiter passes `burst` steps of payload at once.
+        """
         controller, durations, tokens = self.controller, [], burst
         for _ in range(rounds):
             if not self._index:
                 self._fragments = controller.fragments
-            self._index, ratio = (self._index + 1) % self._fragments, controller.size_ratio(controller.codec)
+            self._index, ratio = (
+                (self._index + 1) % self._fragments,
+                controller.size_ratio(controller.codec),
+            )
             payload = transfer * ratio / self._fragments
-            durations.append((latency + max(0.0, payload - tokens)) * self._random.lognormvariate(0, self._noise))
+            durations.append(
+                (latency + max(0.0, payload - tokens)) * self._random.lognormvariate(0, self._noise)
+            )
             self.wires.append(controller.wire)
             if self._previous:
                 controller.record(*self._previous)
-            pause = 0.0 if controller.is_probing or controller.burst_bytes else max(0.0, 1 - durations[-1])
+            pause = (
+                0.0
+                if controller.is_probing or controller.burst_bytes
+                else max(0.0, 1 - durations[-1])
+            )
             tokens = min(burst, max(0.0, tokens - payload) + pause)
             self._previous = ratio, self._fragments, durations[-1]
         return durations
@@ -47,9 +66,18 @@ class Link:
 @pytest.mark.parametrize("elements", [400_000, 10**8])
 @pytest.mark.parametrize(
     ("latency", "transfer", "wire"),
-    [(0.05, 0.3, "fp32"), (0.1, 3, "fp32"), (3, 1, "fp32"), (0.1, 10, "int8"), (3, 40, "int8"), (0.1, 100, "sparse")],
+    [
+        (0.05, 0.3, "fp32"),
+        (0.1, 3, "fp32"),
+        (3, 1, "fp32"),
+        (0.1, 10, "int8"),
+        (3, 40, "int8"),
+        (0.1, 100, "sparse"),
+    ],
 )
-def test_the_format_has_the_least_compression_that_the_link_allows(latency, transfer, wire, elements, seed):
+def test_the_format_has_the_least_compression_that_the_link_allows(
+    latency, transfer, wire, elements, seed
+):
     link = Link(elements, seed=seed)
     link.run(latency, transfer, 500)
     assert link.share(wire, 450) > 0.95
@@ -93,7 +121,9 @@ def test_a_rate_limiter_that_passes_bursts_does_not_look_like_a_fast_link():
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("transfer", [2, 10, 100, 400])
-def test_rounds_are_back_at_their_length_within_ten_rounds_after_the_link_drops_and_recovers(transfer, seed):
+def test_rounds_are_back_at_their_length_within_ten_rounds_after_the_link_drops_and_recovers(
+    transfer, seed
+):
     link = Link(seed=seed)
     link.run(0.1, transfer, 100)
     wire = link.controller.wire
@@ -110,7 +140,14 @@ def test_a_recovered_link_is_used_again_although_latency_then_takes_most_of_a_ro
         link.run(0.5, 400, 200)
         index_bits = link.controller.index_bits
         link.run(0.5, 4000, 100 + seed)
-        return next((n for n in range(99) if link.run(0.5, 400, 1) and link.controller.index_bits <= index_bits), 99)
+        return next(
+            (
+                n
+                for n in range(99)
+                if link.run(0.5, 400, 1) and link.controller.index_bits <= index_bits
+            ),
+            99,
+        )
 
     assert statistics.median(map(rounds_until_as_dense_as_before, range(30))) <= 10
 

@@ -1,4 +1,6 @@
-"""When a drift counts as divergence: by what the same rank's was, whatever steps and networks do meanwhile."""
+"""When a drift counts as divergence: by what the same rank's was, whatever steps and networks do
+meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,8 @@ def test_a_network_that_stalls_makes_no_divergence_then_nor_afterwards(momentum,
     watch, velocity, at = DivergenceDetector(), 0.0, 0
     for cycle in range(200):
         steps = stalled if cycle in (5, 50) else 10
-        velocity = momentum * velocity + steps  # of the mean: what a correction brings, beside the own steps
+        # of the mean: what a correction brings, beside the own steps
+        velocity = momentum * velocity + steps
         at += steps
         assert not watch.has_diverged(0, steps + momentum * velocity, at), cycle
 
@@ -116,5 +119,8 @@ def test_a_fragment_that_had_hardly_moved_may_come_to_drift_as_all_usually_do():
 def test_noise_in_weights_that_have_converged_to_zero_is_no_divergence():
     watch = DivergenceDetector()
     drifts = [0.8**cycle for cycle in range(60)]
-    drifts.append(10 * 0.9**60)  # sudden, and larger than the weights, but far below the drift at the start
-    assert not any(watch.has_diverged(0, drift, cycle, lambda: 1e-5) for cycle, drift in enumerate(drifts))
+    # sudden, and larger than the weights, but far below the drift at the start
+    drifts.append(10 * 0.9**60)
+    assert not any(
+        watch.has_diverged(0, drift, cycle, lambda: 1e-5) for cycle, drift in enumerate(drifts)
+    )

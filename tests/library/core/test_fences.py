@@ -1,7 +1,9 @@
-"""On a GPU, events alone keep the two threads' operations in order. An adversary runs it, see tests/fake_gpu.py.
+"""On a GPU, events alone keep the two threads' operations in order.
 
-Every local step adds 1 to each parameter, and every mean lies one more STRIDE above its snapshot than the last. So a
-value tells which steps and which corrections are in it, exactly.
+An adversary runs it, see tests/fake_gpu.py.
+
+Every local step adds 1 to each parameter, and every mean lies one more STRIDE above its snapshot
+than the last. So a value tells which steps and which corrections are in it, exactly.
 """
 
 from __future__ import annotations
@@ -65,7 +67,8 @@ REDUNDANT = {
     ("snapshot", "after_residual_access"),
     ("snapshot_of_copy", "after_residual_access"),
 }
-"""The other fences. In these schedules, a nearby copy to the host or another fence orders the same accesses."""
+"""The other fences. In these schedules, a nearby copy to the host or another fence orders the same
+accesses."""
 
 NEEDED_ON_HOST = {
     ("_copy", "after_merge"),
@@ -76,15 +79,20 @@ NEEDED_ON_HOST = {
     ("step", "after_training"),
     ("wait_state", "before_saving"),
 }
-"""Those that are needed if the averages lie in the host's memory. The others do nothing there, or too much."""
+"""Those that are needed if the averages lie in the host's memory. The others do nothing there, or
+too much."""
 
 
 class Model(nn.Module):
-    """With `mixed_precision`, some parameters have less precision than the vector, whose residual keeps the error."""
+    """With `mixed_precision`, some parameters have less precision than the vector, whose residual
+    keeps the error.
+    """
 
     def __init__(self, mixed_precision: bool = False) -> None:
         super().__init__()
-        self.first = nn.Parameter(torch.zeros(2, dtype=torch.float64 if mixed_precision else torch.float32))
+        self.first = nn.Parameter(
+            torch.zeros(2, dtype=torch.float64 if mixed_precision else torch.float32)
+        )
         self.second = nn.Parameter(torch.zeros(SIZE - 2))
 
 
@@ -98,8 +106,11 @@ class Run:
         self.corrections, self.arrived = gpu.host_zeros(SIZE), gpu.host_zeros(SIZE)
         self.above = 0  # how far the latest mean lies above its snapshot
         self.cuts, self.communicator_is = (1, 2, 3), "between"
-        self.haste = dict.fromkeys(("between", "reading", "correcting"), gpu.random.choice((0.0, 0.1, 0.5)))
-        if gpu.random.random() < 0.3:  # what has arrived is applied just when it is read, or when the next mean arrives
+        self.haste = dict.fromkeys(
+            ("between", "reading", "correcting"), gpu.random.choice((0.0, 0.1, 0.5))
+        )
+        # what has arrived is applied just when it is read, or when the next mean arrives
+        if gpu.random.random() < 0.3:
             self.cuts, busy = (1,), gpu.random.choice(("reading", "correcting"))
             self.haste = {place: 0.5 * (place == busy) for place in self.haste}
         gpu.meanwhile = self.train
@@ -108,7 +119,11 @@ class Run:
         """What the training thread may do at any moment: a local step, or a checkpoint."""
         if self.gpu.random.random() < self.haste[self.communicator_is]:
             self.step()
-        elif self.gpu.random.random() < 0.2 and not self.replica._lock.locked() and not self.replica.is_frozen:
+        elif (
+            self.gpu.random.random() < 0.2
+            and not self.replica._lock.locked()
+            and not self.replica.is_frozen
+        ):
             self.check_state()
 
     def step(self) -> None:
@@ -139,7 +154,9 @@ class Run:
 
     def mean_of(self, sent: AllReduceInput) -> AllReduceResult:
         self.above += STRIDE
-        return AllReduceResult(torch.add(sent.values, self.above, out=self.arrived[: sent.values.numel()]))
+        return AllReduceResult(
+            torch.add(sent.values, self.above, out=self.arrived[: sent.values.numel()])
+        )
 
     def check_state(self) -> None:
         """At a step boundary, x and what a checkpoint holds beside it are complete."""
@@ -147,7 +164,9 @@ class Run:
         whole = self.replica.parameters() + state["residual"]
         corrections = whole - self.counters.local_steps - self.corrections
         self.gpu.synchronize()
-        assert set(corrections.tolist()) <= ({0, self.above} if self.communicator_is == "correcting" else {0})
+        assert set(corrections.tolist()) <= (
+            {0, self.above} if self.communicator_is == "correcting" else {0}
+        )
 
     def end(self) -> None:
         """The final average replaces x."""
@@ -157,7 +176,11 @@ class Run:
         for _ in self.replica.fragments:
             fragment = self.replica.next_fragment(self.replica.cycle_position[0])
             sent = self.replica.snapshot(fragment)
-            assert (sent.values - self.corrections[fragment.begin : fragment.end]).eq(self.counters.local_steps).all()
+            assert (
+                (sent.values - self.corrections[fragment.begin : fragment.end])
+                .eq(self.counters.local_steps)
+                .all()
+            )
             mean = self.mean_of(sent)
             means.append((fragment, mean.values.clone()))
             self.replica.adopt(fragment, mean)
@@ -277,9 +300,15 @@ OnDevice, OnHost = watched(_CudaFences), watched(_OffloadFences)
 def run(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[TracedFences] = OnDevice) -> None:
     gpu = FakeGpu(seed)
     gpu.installed(monkeypatch)
-    monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
+    monkeypatch.setattr(
+        replica_module, "create_fences", lambda device, averages_on_host: kind(device)
+    )
     with gpu:
-        one = WaitingRun(gpu) if gpu.random.random() < 0.3 else Run(gpu, keeps_mean=gpu.random.random() < 0.5)
+        one = (
+            WaitingRun(gpu)
+            if gpu.random.random() < 0.3
+            else Run(gpu, keeps_mean=gpu.random.random() < 0.5)
+        )
         for _ in range(gpu.random.choice((1, 2, 5))):
             one.round()
         one.end()
@@ -321,7 +350,9 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
     for seed in range(SCHEDULES // 2):
         gpu = FakeGpu(seed)
         gpu.installed(monkeypatch)
-        monkeypatch.setattr(replica_module, "create_fences", lambda device, averages_on_host: kind(device))
+        monkeypatch.setattr(
+            replica_module, "create_fences", lambda device, averages_on_host: kind(device)
+        )
         header = gpu.host_zeros(HEADER_COLUMNS).view(1, -1)
         header[0, RankStatusField.WEIGHT] = 1.0
         run_state = SharedRunState(1, 100, wire=gpu.random.choice(("int8", "bf16", "sparse")))
@@ -340,13 +371,18 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
             gpu.meanwhile = lambda: None
             gpu.settle()
             values = torch.cat([p.detach().flatten() for p in one.model.parameters()])
-            torch.testing.assert_close(values, torch.full((SIZE,), float(one.counters.local_steps)).to(values))
+            torch.testing.assert_close(
+                values, torch.full((SIZE,), float(one.counters.local_steps)).to(values)
+            )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, place",
-    [*((OnDevice, place) for place in sorted(NEEDED)), *((OnHost, place) for place in sorted(NEEDED_ON_HOST))],
+    [
+        *((OnDevice, place) for place in sorted(NEEDED)),
+        *((OnHost, place) for place in sorted(NEEDED_ON_HOST)),
+    ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else value.__name__,
 )
 def test_without_any_one_of_the_fences_something_is_learnt_wrongly(kind, place, monkeypatch):
@@ -362,7 +398,11 @@ def test_the_hooks_mark_each_local_step(monkeypatch):
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     averaging = lasgd.attach(
-        model, optimizer, samples=100, batch_size=1, group=ScriptedNetwork(1, deliver_at_once=True).group(0)
+        model,
+        optimizer,
+        samples=100,
+        batch_size=1,
+        group=ScriptedNetwork(1, deliver_at_once=True).group(0),
     )
     before = len(marks)
     for _ in range(3):

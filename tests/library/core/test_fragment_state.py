@@ -19,7 +19,9 @@ EVENTS = {event for _, event in MOVES}
 def record(holds: WeightMergeMode = WeightMergeMode.EMPTY) -> FragmentState:
     layout = FlatLayout(Point([0.0]))
     [fragment] = layout.cut(1)
-    return FragmentState(FragmentViews(fragment, torch.zeros(1), torch.zeros(0), torch.zeros(1)), state=holds)
+    return FragmentState(
+        FragmentViews(fragment, torch.zeros(1), torch.zeros(0), torch.zeros(1)), state=holds
+    )
 
 
 @pytest.mark.parametrize("holds, event", sorted(product(WeightMergeMode, EVENTS), key=str))
@@ -29,7 +31,9 @@ def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
         one.move(event)
         assert one.state is MOVES[holds, event]
     else:
-        with pytest.raises(InternalError, match=f"{event!r} cannot happen when its residual is {holds.name}"):
+        with pytest.raises(
+            InternalError, match=f"{event!r} cannot happen when its residual is {holds.name}"
+        ):
             one.move(event)
         assert one.state is holds
 

@@ -1,4 +1,6 @@
-"""Allocations, kernel launches and stream waits of a replica on a GPU, observed with tests/fake_gpu.py."""
+"""Allocations, kernel launches and stream waits of a replica on a GPU, observed with
+tests/fake_gpu.py.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ def gpu(monkeypatch) -> FakeGpu:
     gpu.haste = 0.0
     gpu.installed(monkeypatch)
     fences = {False: _CudaFences, True: _OffloadFences}
-    monkeypatch.setattr(replica_module, "create_fences", lambda device, offload: fences[offload](device))
+    monkeypatch.setattr(
+        replica_module, "create_fences", lambda device, offload: fences[offload](device)
+    )
     return gpu
 
 
@@ -85,7 +89,9 @@ def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
 
 
 def foreach_operands(model: nn.Module, monkeypatch) -> list[list[torch.Tensor]]:
-    """Returns every tensor list that a snapshot, a merge and a final average pass to a foreach operation."""
+    """Returns every tensor list that a snapshot, a merge and a final average pass to a foreach
+    operation.
+    """
     operands = []
     for name in ("_foreach_copy_", "_foreach_add_"):
         original = getattr(torch, name)
@@ -105,11 +111,16 @@ def foreach_operands(model: nn.Module, monkeypatch) -> list[list[torch.Tensor]]:
 
 def test_no_foreach_operand_mixes_dtypes(monkeypatch):
     model = nn.Sequential(nn.BatchNorm1d(2), nn.BatchNorm1d(2).bfloat16(), nn.BatchNorm1d(2).half())
-    assert {len({tensor.dtype for tensor in tensors}) for tensors in foreach_operands(model, monkeypatch)} == {1}
+    assert {
+        len({tensor.dtype for tensor in tensors})
+        for tensors in foreach_operands(model, monkeypatch)
+    } == {1}
 
 
 def test_channels_last_weights_do_not_take_other_tensors_off_the_foreach_fast_path(monkeypatch):
-    model = nn.Sequential(nn.Conv2d(2, 2, 3), nn.BatchNorm2d(2)).to(memory_format=torch.channels_last)
+    model = nn.Sequential(nn.Conv2d(2, 2, 3), nn.BatchNorm2d(2)).to(
+        memory_format=torch.channels_last
+    )
     operands = foreach_operands(model, monkeypatch)
     assert {len({tensor.is_contiguous() for tensor in tensors}) for tensors in operands} == {1}
 
@@ -127,13 +138,17 @@ def test_a_snapshot_of_a_million_elements_launches_no_more_kernels_than_a_small_
 
 
 def test_a_correction_becomes_pending_only_after_its_boost_has_run(gpu, monkeypatch):
-    """A merge waits for an event on the side stream, and thus for every kernel that is queued before that event."""
+    """A merge waits for an event on the side stream, and thus for every kernel that is queued
+    before that event.
+    """
     model, was_pending = nn.Linear(16, 4), []
 
     def boost_kernel():
         was_pending.append(replica._states[0].is_pending)
 
-    monkeypatch.setattr(BoostPreconditioner, "add", lambda *args, **kwargs: gpu.current.queue.append(boost_kernel))
+    monkeypatch.setattr(
+        BoostPreconditioner, "add", lambda *args, **kwargs: gpu.current.queue.append(boost_kernel)
+    )
     with gpu:
         replica = Replica(model, RankCounters(1), keeps_mean=True)
         for _ in range(2):

@@ -72,16 +72,23 @@ def test_every_floating_dtype_is_averaged_and_kept(dtype):
 @pytest.mark.parametrize("fragments", [1, 2, 5])
 def test_mixed_dtypes_share_one_vector_of_the_finest(fragments):
     def model(v):
-        return nn.Sequential(filled(nn.Linear(3, 2).bfloat16(), v), filled(nn.Linear(2, 2), v), nn.BatchNorm1d(2))
+        return nn.Sequential(
+            filled(nn.Linear(3, 2).bfloat16(), v), filled(nn.Linear(2, 2), v), nn.BatchNorm1d(2)
+        )
 
     models = [model(1.0), model(1.0078125)]  # neighbours in bf16: their mean is not a bf16 number
     ranks = averaged(models, fragments)
     assert ranks.replicas[0].layout.dtype == torch.float32
     for rank in range(2):
         z = ranks.z(rank)
-        within = torch.cat([torch.zeros(e.end - e.begin) + (e.name < "2") for e in ranks.replicas[0].layout.slots])
+        within = torch.cat(
+            [torch.zeros(e.end - e.begin) + (e.name < "2") for e in ranks.replicas[0].layout.slots]
+        )
         assert z[within.bool()].unique().tolist() == [1.00390625]
-    assert FlatLayout(nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2).double()])).dtype == torch.float64
+    assert (
+        FlatLayout(nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2).double()])).dtype
+        == torch.float64
+    )
 
 
 def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
@@ -122,12 +129,17 @@ def test_one_huge_row_is_never_cut_and_costs_fragments_instead():
             self.small, self.row = nn.Parameter(torch.zeros(4)), nn.Parameter(torch.zeros(1, 1000))
 
     fragments = FlatLayout(Huge()).cut(10)
-    assert [f.size for f in fragments if any(p.slot.name == "row" for p in f.rows)] in ([1000], [1004])
+    assert [f.size for f in fragments if any(p.slot.name == "row" for p in f.rows)] in (
+        [1000],
+        [1004],
+    )
     assert sum(f.size for f in fragments) == 1004
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.lists(st.lists(st.integers(1, 5), max_size=3), min_size=1, max_size=6), st.integers(1, 40))
+@given(
+    st.lists(st.lists(st.integers(1, 5), max_size=3), min_size=1, max_size=6), st.integers(1, 40)
+)
 def test_every_cut_covers_every_element_once_along_rows(shapes, fragments):
     model = nn.ParameterList([nn.Parameter(torch.zeros(shape)) for shape in shapes])
     layout = FlatLayout(model)
@@ -176,18 +188,24 @@ def test_a_buffer_whose_value_is_not_known_yet_is_not_averaged():
 
 @settings(max_examples=40, deadline=None)
 @given(
-    st.lists(st.tuples(st.sampled_from(["forward", "begin", "deliver", "recut"]), st.integers(0, 2)), max_size=40),
+    st.lists(
+        st.tuples(st.sampled_from(["forward", "begin", "deliver", "recut"]), st.integers(0, 2)),
+        max_size=40,
+    ),
     st.integers(0, 100),
 )
 def test_batchnorm_variance_is_never_negative(schedule, seed):
-    # As a correction (x + m - s) a stale variance could go below zero; buffers take the mean itself.
+    # As a correction (x + m - s) a stale variance could go below zero; buffers take the mean
+    # itself.
     generator = torch.Generator().manual_seed(seed)
     models = [nn.BatchNorm1d(2, momentum=0.9) for _ in range(3)]
     ranks = Ranks(models, fragments=2)
     under_way = False
     for what, rank in schedule:
         if what == "forward":
-            models[rank](torch.randn(4, 2, generator=generator) * torch.rand((), generator=generator) ** 4)
+            models[rank](
+                torch.randn(4, 2, generator=generator) * torch.rand((), generator=generator) ** 4
+            )
             ranks.step(rank)
         elif what == "begin" and not under_way:
             ranks.begin_round()
@@ -208,7 +226,9 @@ def test_nan_in_a_buffer_does_not_return_with_a_later_correction_that_has_no_buf
 
     def correct(has_buffers: bool) -> None:
         sent = replica.snapshot(fragment)
-        replica.correct(fragment, sent, AllReduceResult(sent.values.clone(), has_buffers=has_buffers))
+        replica.correct(
+            fragment, sent, AllReduceResult(sent.values.clone(), has_buffers=has_buffers)
+        )
 
     correct(has_buffers=True)
     model.running_var.fill_(torch.nan)
@@ -243,9 +263,15 @@ def test_buffers_replaced_by_the_model_itself_are_followed():
 def test_what_cannot_be_averaged_is_refused_by_name():
     for model, words in (
         (nn.LazyLinear(3), "'weight' is lazy"),
-        (nn.Sequential(nn.LazyBatchNorm1d(affine=False), nn.Linear(1, 1)), "'0.running_mean' is lazy"),
+        (
+            nn.Sequential(nn.LazyBatchNorm1d(affine=False), nn.Linear(1, 1)),
+            "'0.running_mean' is lazy",
+        ),
         (nn.Linear(2, 2, device="meta"), "device meta"),
-        (nn.ModuleList([nn.Linear(2, 2, device="meta"), nn.Linear(2, 2)]), r"2 devices \(cpu, meta\)"),
+        (
+            nn.ModuleList([nn.Linear(2, 2, device="meta"), nn.Linear(2, 2)]),
+            r"2 devices \(cpu, meta\)",
+        ),
         (nn.ReLU(), "no trainable"),
         (nn.Linear(2, 2).requires_grad_(False), "no trainable"),
     ):
@@ -358,8 +384,11 @@ def test_the_residual_survives_saving_and_loading():
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_no_round_allocates_after_the_first_cycle(fragments):
     torch.manual_seed(0)
-    # Torch casts a lower-precision parameter in a temporary of that tensor's size; with one dtype there is none.
-    models = [nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.Conv2d(16, 32, 3)) for _ in range(2)]
+    # Torch casts a lower-precision parameter in a temporary of that tensor's size; with one dtype
+    # there is none.
+    models = [
+        nn.Sequential(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.Conv2d(16, 32, 3)) for _ in range(2)
+    ]
     ranks = Ranks(models, fragments=fragments)
     replica = ranks.replicas[0]
     ranks.cycle()
@@ -369,7 +398,9 @@ def test_no_round_allocates_after_the_first_cycle(fragments):
         for _ in range(2 * fragments):
             fragment = replica.next_fragment(fragments)
             sent = replica.snapshot(fragment)
-            replica.correct(fragment, sent, AllReduceResult(mean[fragment.begin : fragment.end], torch.zeros(1)))
+            replica.correct(
+                fragment, sent, AllReduceResult(mean[fragment.begin : fragment.end], torch.zeros(1))
+            )
             replica.merge()
     largest = max((e.self_cpu_memory_usage for e in profile.events()), default=0)
     assert largest <= 64  # a flag and a norm, no tensor of the model's size (35 kB)
@@ -381,7 +412,8 @@ def test_extra_memory_is_the_residual_and_two_buffers_of_a_fragment():
     for fragments in (1, 5):
         replica = Replica(model, RankCounters(1), fragments)
         held = replica._residual.nbytes + replica._states[0].views.sent.untyped_storage().nbytes()
-        largest = max(f.size for f in replica.fragments) * 4  # the communicator holds one more of these
+        # the communicator holds one more of these
+        largest = max(f.size for f in replica.fragments) * 4
         parameters = sum(parameter.nbytes for parameter in model.parameters())
         assert held + largest <= (1 + 2 / fragments) * parameters * 1.01
 
@@ -436,7 +468,9 @@ def test_parameters_that_are_the_same_memory_are_tied_and_averaged_once():
     layout = FlatLayout(model)
     assert [(place.name, place.begin, place.end) for place in layout.slots] == [("first", 0, 6)]
     state = layout.state_dict(model, torch.full((6,), 7.0))
-    assert torch.equal(state["second"], torch.full((2, 3), 7.0)) and state["second"] is state["first"]
+    assert (
+        torch.equal(state["second"], torch.full((2, 3), 7.0)) and state["second"] is state["first"]
+    )
 
 
 def test_parameters_that_lie_side_by_side_in_one_memory_are_two():
@@ -447,7 +481,9 @@ def test_parameters_that_lie_side_by_side_in_one_memory_are_two():
 @pytest.mark.parametrize("second", [slice(1, 4), slice(0, 2)], ids=["shifted", "shorter"])
 def test_parameters_that_share_a_part_of_their_memory_are_refused(second):
     memory = torch.arange(6.0)
-    with pytest.raises(ConfigurationError, match=r"'(first|second)' and '(first|second)' share a part"):
+    with pytest.raises(
+        ConfigurationError, match=r"'(first|second)' and '(first|second)' share a part"
+    ):
         FlatLayout(Pair(memory[:3], memory[second]))
 
 
@@ -488,7 +524,9 @@ def test_a_parameter_that_changes_its_shape_is_named_in_the_error(fragments):
     model = nn.Linear(2, 2)
     replica = Replica(model, RankCounters(1), fragments)
     model.bias.data = torch.zeros(8)
-    with pytest.raises(ConfigurationError, match=r"'bias' has changed its shape .* from \(2,\) to \(8,\)"):
+    with pytest.raises(
+        ConfigurationError, match=r"'bias' has changed its shape .* from \(2,\) to \(8,\)"
+    ):
         for _ in replica.fragments:
             replica.snapshot(replica.next_fragment(fragments))
 
@@ -509,7 +547,10 @@ class Mixed(nn.Module):
 
 def test_gradients_are_sent_whole_with_zeros_for_missing_ones_and_the_buffers_behind():
     model = Mixed()
-    model.fine.grad, model.coarse.grad = torch.tensor([0.5, -0.5]), torch.tensor([2.0], dtype=torch.bfloat16)
+    model.fine.grad, model.coarse.grad = (
+        torch.tensor([0.5, -0.5]),
+        torch.tensor([2.0], dtype=torch.bfloat16),
+    )
     replica = Replica(model, RankCounters(1))
     sent = replica.gradient()
     assert sent.is_gradient and sent.weight == 1.0

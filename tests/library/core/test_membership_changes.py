@@ -18,17 +18,27 @@ from lasgd.library.core.run_state import EndReason, HealthIncident, MembershipCh
 # The agreement
 
 
-def set_members(run_states: list[SharedRunState], members: tuple[int, ...], has_joining_ranks: bool = False) -> None:
+def set_members(
+    run_states: list[SharedRunState], members: tuple[int, ...], has_joining_ranks: bool = False
+) -> None:
     for run_state in run_states:
         run_state.set_members(members, has_joining_ranks)
 
 
 def round_of(
-    run_states: list[SharedRunState], members: tuple[int, ...], samples: tuple[int, ...], unhealthy=()
+    run_states: list[SharedRunState],
+    members: tuple[int, ...],
+    samples: tuple[int, ...],
+    unhealthy=(),
 ) -> None:
     headers = [
         run_state.header(
-            rank, counters(done, step_s=0.1), 1.0, unhealthy.get(rank, 0) if unhealthy else 0, 0.05, 4
+            rank,
+            counters(done, step_s=0.1),
+            1.0,
+            unhealthy.get(rank, 0) if unhealthy else 0,
+            0.05,
+            4,
         ).clone()
         for run_state, rank, done in zip(run_states, members, samples, strict=True)
     ]
@@ -60,7 +70,13 @@ def test_one_that_comes_back_is_counted_once():
 def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
     def new() -> SharedRunState:
         return SharedRunState(
-            2, samples=1000, fragments="auto", min_fragments=4, wire="auto", checkpoints=10, evaluations=5
+            2,
+            samples=1000,
+            fragments="auto",
+            min_fragments=4,
+            wire="auto",
+            checkpoints=10,
+            evaluations=5,
         )
 
     members, newcomer = [new(), new()], new()

@@ -14,7 +14,9 @@ from lasgd.library.core.replica_health import Health
 
 
 def test_ranks_with_equal_state_continue_unchanged():
-    assert plan_transition([MemberSyncState(rank, "a", 7) for rank in (1, 4)]) == MembershipTransition(1, {}, {})
+    assert plan_transition(
+        [MemberSyncState(rank, "a", 7) for rank in (1, 4)]
+    ) == MembershipTransition(1, {}, {})
 
 
 def test_a_returning_majority_adopts_the_model_of_the_ranks_that_have_trained_on():
@@ -37,7 +39,9 @@ def test_a_round_that_only_one_rank_has_completed_is_kept():
 
 
 def test_with_equal_training_the_larger_set_wins():
-    members = [MemberSyncState(rank, generation, 7, samples=70) for rank, generation in enumerate("abb")]
+    members = [
+        MemberSyncState(rank, generation, 7, samples=70) for rank, generation in enumerate("abb")
+    ]
     assert plan_transition(members).source == 1
 
 
@@ -63,36 +67,54 @@ def test_a_source_that_was_catching_up_gives_its_mean_also_to_ranks_with_the_sam
 
 
 def test_a_rank_that_knows_of_the_end_wins_over_the_majority():
-    members = [MemberSyncState(0, "a", 7), MemberSyncState(1, "a", 7), MemberSyncState(2, "a", 8, has_ended=True)]
+    members = [
+        MemberSyncState(0, "a", 7),
+        MemberSyncState(1, "a", 7),
+        MemberSyncState(2, "a", 8, has_ended=True),
+    ]
     assert plan_transition(members).source == 2
 
 
 def test_a_healthy_rank_is_preferred_as_the_source():
-    assert plan_transition([MemberSyncState(0, "a", 7, Health.NOT_FINITE), MemberSyncState(1, "a", 7)]).source == 1
+    assert (
+        plan_transition(
+            [MemberSyncState(0, "a", 7, Health.NOT_FINITE), MemberSyncState(1, "a", 7)]
+        ).source
+        == 1
+    )
 
 
 def test_a_rank_that_is_catching_up_is_the_source_only_if_no_other_is_as_far_and_then_contributes():
     returning, behind = MemberSyncState(0, "a", 8, Health.RETURNING), MemberSyncState(1, "a", 7)
     assert plan_transition([returning, behind]).health == {0: Health.RETURNING}
-    assert plan_transition([returning, MemberSyncState(1, "", 0)]).health == {0: Health.HEALTHY, 1: Health.JOINING}
+    assert plan_transition([returning, MemberSyncState(1, "", 0)]).health == {
+        0: Health.HEALTHY,
+        1: Health.JOINING,
+    }
 
 
-@pytest.mark.parametrize("finite", [MemberSyncState(1, "a", 7), MemberSyncState(1, "a", 8, Health.RETURNING)])
+@pytest.mark.parametrize(
+    "finite", [MemberSyncState(1, "a", 7), MemberSyncState(1, "a", 8, Health.RETURNING)]
+)
 def test_a_rank_with_nan_copies_the_model_of_a_rank_that_is_behind(finite):
     transition = plan_transition([MemberSyncState(0, "a", 8, Health.NOT_FINITE), finite])
     assert transition.source == 1 and transition.health[0] is Health.JOINING
 
 
 @pytest.mark.parametrize(
-    ("steps", "health"), [(MAX_STEPS_ALONE, Health.RETURNING), (MAX_STEPS_ALONE + 1, Health.JOINING)]
+    ("steps", "health"),
+    [(MAX_STEPS_ALONE, Health.RETURNING), (MAX_STEPS_ALONE + 1, Health.JOINING)],
 )
 def test_a_rank_keeps_its_progress_only_after_a_short_absence(steps, health):
-    assert plan_transition([MemberSyncState(0, "a", 3, steps_alone=steps), MemberSyncState(1, "b", 9)]).rejoining == {
-        0: health
-    }
+    assert plan_transition(
+        [MemberSyncState(0, "a", 3, steps_alone=steps), MemberSyncState(1, "b", 9)]
+    ).rejoining == {0: health}
 
 
 def test_new_ranks_are_never_the_source():
     new = [MemberSyncState(rank, "", 0) for rank in (1, 2)]
     assert plan_transition(new) is None
-    assert plan_transition([MemberSyncState(0, "a", 5), *new]).rejoining == {1: Health.JOINING, 2: Health.JOINING}
+    assert plan_transition([MemberSyncState(0, "a", 5), *new]).rejoining == {
+        1: Health.JOINING,
+        2: Health.JOINING,
+    }

@@ -52,7 +52,9 @@ def test_adams_steps_grow_with_the_ranks_and_its_decay_stays(ranks):
 
 
 def test_a_group_that_has_no_momentum_to_give_does_not_take_that_of_the_others():
-    assert default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"lr": 0.1}], 4, "auto") == 0.8
+    assert (
+        default_outer_momentum([{"momentum": 0.9, "dampening": 0}, {"lr": 0.1}], 4, "auto") == 0.8
+    )
     assert max_outer_momentum({"lr": 0.1}, 4) == 0
     assert local_hyperparameters({"lr": 0.1, "momentum": 0.9}, 4, 0, is_decoupled=False) == {}
 
@@ -60,14 +62,18 @@ def test_a_group_that_has_no_momentum_to_give_does_not_take_that_of_the_others()
 def test_muon_is_scaled_like_adam_and_keeps_its_momentum():
     muon = {"lr": 0.02, "momentum": 0.95, "ns_steps": 5}
     assert default_outer_momentum([muon], 4, "auto") == 0.65
-    assert local_hyperparameters(muon, 4, 0.65, is_decoupled=True) == {"lr": pytest.approx(0.02 * 4**0.375 * 0.35)}
+    assert local_hyperparameters(muon, 4, 0.65, is_decoupled=True) == {
+        "lr": pytest.approx(0.02 * 4**0.375 * 0.35)
+    }
 
 
 @pytest.mark.parametrize("ranks", [2, 8, 64])
 @pytest.mark.parametrize("group", [{"betas": (0.9, 0.999)}, {"momentum": 0.9, "dampening": 0}])
 def test_local_steps_of_bfloat16_parameters_are_not_shortened(group, ranks):
     group = group | {"lr": 1.0, "params": [torch.ones(3, dtype=torch.bfloat16, requires_grad=True)]}
-    local = group | local_hyperparameters(group, ranks, default_outer_momentum([group], ranks, "auto"), True)
+    local = group | local_hyperparameters(
+        group, ranks, default_outer_momentum([group], ranks, "auto"), True
+    )
     assert local["lr"] > 0.999
     assert local.get("momentum") == group.get("momentum")
 

@@ -39,7 +39,9 @@ def agree(
     """One round: the headers' sum reaches every rank."""
     weights = weights or [1.0] * len(run_states)
     headers = [
-        run_state.header(rank, tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments).clone()
+        run_state.header(
+            rank, tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments
+        ).clone()
         for rank, run_state in enumerate(run_states)
     ]
     total = torch.stack(headers).sum(0)
@@ -67,7 +69,8 @@ def test_a_first_step_that_has_compiled_the_model_does_not_put_off_the_next_roun
 
 def test_rounds_far_apart_come_sooner_where_a_milestone_or_the_end_is_near():
     ranks = run_states(2, samples=1000, steps_per_round=1e6, evaluations=4)
-    agree(ranks, [counters(100, step_s=0.1), counters(50, step_s=0.2)])  # 15 samples a second, the next mark at 250
+    # 15 samples a second, the next mark at 250
+    agree(ranks, [counters(100, step_s=0.1), counters(50, step_s=0.2)])
     assert ranks[0].due_s == pytest.approx(100 / 15)
     agree(ranks, [counters(125, step_s=0.1), counters(124, step_s=0.2)])  # one sample short
     assert ranks[0].due_s == pytest.approx(0.1), "but never oftener than every local step"
@@ -94,7 +97,10 @@ def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
     assert ranks[0].due_s == 3.0
 
 
-@given(st.lists(st.lists(st.integers(0, 40), min_size=3, max_size=3), min_size=1, max_size=20), st.integers(0, 4))
+@given(
+    st.lists(st.lists(st.integers(0, 40), min_size=3, max_size=3), min_size=1, max_size=20),
+    st.integers(0, 4),
+)
 def test_all_ranks_see_every_milestone_and_the_end_in_the_same_round(rounds, marks):
     ranks = run_states(3, samples=100, evaluations=marks, checkpoints=marks)
     tallies = [counters(), counters(), counters()]
@@ -102,7 +108,12 @@ def test_all_ranks_see_every_milestone_and_the_end_in_the_same_round(rounds, mar
         for one, more in zip(tallies, steps, strict=True):
             one.samples += more
         agree(ranks, tallies)
-        assert len({(p.end, p.checkpoint, p.evaluation, p.samples, p.round, p.progress) for p in ranks}) == 1
+        assert (
+            len(
+                {(p.end, p.checkpoint, p.evaluation, p.samples, p.round, p.progress) for p in ranks}
+            )
+            == 1
+        )
         total = sum(t.samples for t in tallies)
         assert (ranks[0].end is EndReason.SAMPLES) == (total >= 100)
         assert ranks[0].progress == min(1.0, total / 100)
@@ -192,7 +203,12 @@ def test_a_failed_round_changes_nothing():
 def test_resume_resumes_from_the_agreement_of_the_checkpoint():
     (run_state,) = run_states(1, samples=100, checkpoints=10)
     run_state.resume(round_=7, samples=40, checkpoint=4, evaluation=2)
-    assert (run_state.round, run_state.progress, run_state.checkpoint, run_state.durable_checkpoint) == (7, 0.4, 4, 4)
+    assert (
+        run_state.round,
+        run_state.progress,
+        run_state.checkpoint,
+        run_state.durable_checkpoint,
+    ) == (7, 0.4, 4, 4)
     agree([run_state], [counters(41, saved_checkpoint=4)])
     assert (run_state.round, run_state.checkpoint, run_state.evaluation) == (8, 4, 2)
 
@@ -227,11 +243,16 @@ def test_staleness_before_the_first_merge_is_zero():
 
 
 class SimulatedLink:
-    """Rounds over a network where one of F fragments takes latency + bandwidth/F local steps, as ranks run it: what is
-    asked for takes effect when a cycle is complete, and a round tells how long the one before it took."""
+    """Rounds over a network where one of F fragments takes latency + bandwidth/F local steps, as
+    ranks run it: what is asked for takes effect when a cycle is complete, and a round tells how
+    long the one before it took.
+    """
 
     def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, most_parts=1000, seed=0, least=1):
-        self.latency, self.bandwidth, self.noise, self.most_parts = latency, bandwidth, noise, most_parts
+        self.latency = latency
+        self.bandwidth = bandwidth
+        self.noise = noise
+        self.most_parts = most_parts
         self.run_state = SharedRunState(1, 10**9, fragments="auto", min_fragments=least)
         self.num_fragments, self.cycle_position, self.latest = 1, -1, (0.0, 0)
         self.random = random.Random(seed)
@@ -242,8 +263,15 @@ class SimulatedLink:
             self.cycle_position = (self.cycle_position + 1) % self.num_fragments
             if self.cycle_position == 0:
                 self.num_fragments = min(self.run_state.fragments, self.most_parts)
-            agree([self.run_state], [counters(step_s=0.5)], round_s=self.latest[0], num_fragments=self.latest[1])
-            steps = (self.latency + self.bandwidth / self.num_fragments) * self.random.lognormvariate(0, self.noise)
+            agree(
+                [self.run_state],
+                [counters(step_s=0.5)],
+                round_s=self.latest[0],
+                num_fragments=self.latest[1],
+            )
+            steps = (
+                self.latency + self.bandwidth / self.num_fragments
+            ) * self.random.lognormvariate(0, self.noise)
             self.latest = (0.5 * steps, self.num_fragments)
             self.asked.append(self.run_state.fragments)
         return self.run_state.fragments
@@ -252,7 +280,9 @@ class SimulatedLink:
         return sum(a != b for a, b in zip(self.asked, self.asked[1:], strict=False))
 
 
-@pytest.mark.parametrize("delay, fragments", [(0.2, 1), (1.0, 1), (2.5, 3), (4.2, 5), (9.7, 10), (17, 17), (35, 20)])
+@pytest.mark.parametrize(
+    "delay, fragments", [(0.2, 1), (1.0, 1), (2.5, 3), (4.2, 5), (9.7, 10), (17, 17), (35, 20)]
+)
 def test_on_pure_bandwidth_the_fragments_are_the_delay_in_steps_rounded_up(delay, fragments):
     wire = SimulatedLink(bandwidth=delay)
     assert wire.run(60) == fragments
@@ -267,12 +297,16 @@ def test_on_pure_latency_the_vector_is_whole_again_once_cutting_has_won_nothing(
 
 
 def age(fragments: int, latency: float, bandwidth: float) -> float:
-    """Mean age, in local steps, of what a rank knows of the others: rounds back to back, but one a step at most."""
+    """Mean age, in local steps, of what a rank knows of the others: rounds back to back, but one a
+    step at most.
+    """
     round_steps = latency + bandwidth / fragments
     return fragments * max(1.0, round_steps) / 2 + round_steps
 
 
-@pytest.mark.parametrize("latency, bandwidth", [(1, 9), (3, 3), (0.2, 6), (0.5, 4), (2, 15), (6, 1)])
+@pytest.mark.parametrize(
+    "latency, bandwidth", [(1, 9), (3, 3), (0.2, 6), (0.5, 4), (2, 15), (6, 1)]
+)
 def test_of_both_the_number_is_the_one_with_the_freshest_averages(latency, bandwidth):
     wire = SimulatedLink(latency, bandwidth)
     best = min(range(1, MAX_FRAGMENTS + 1), key=lambda f: age(f, latency, bandwidth))
@@ -282,7 +316,9 @@ def test_of_both_the_number_is_the_one_with_the_freshest_averages(latency, bandw
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("latency, bandwidth, least, most", [(0, 10, 6, 16), (0.5, 4, 3, 7), (4, 0, 1, 2)])
+@pytest.mark.parametrize(
+    "latency, bandwidth, least, most", [(0, 10, 6, 16), (0.5, 4, 3, 7), (4, 0, 1, 2)]
+)
 def test_noise_does_not_make_it_flap(latency, bandwidth, least, most, seed):
     wire = SimulatedLink(latency, bandwidth, noise=0.2, seed=seed)
     wire.run(600)
@@ -291,11 +327,14 @@ def test_noise_does_not_make_it_flap(latency, bandwidth, least, most, seed):
     assert least <= min(late) and max(late) <= most
 
 
-@pytest.mark.parametrize("before, after, fragments", [((8, 0), (0, 8), 8), ((0, 8), (8, 0), 1), ((4, 0), (1, 19), 7)])
+@pytest.mark.parametrize(
+    "before, after, fragments", [((8, 0), (0, 8), 8), ((0, 8), (8, 0), 1), ((4, 0), (1, 19), 7)]
+)
 def test_a_network_that_becomes_another_one_is_learnt_again(before, after, fragments):
     wire = SimulatedLink(*before)
     wire.run(100)
-    wire.latency, wire.bandwidth = 3 * after[0], 3 * after[1]  # and three times slower, or nothing tells it
+    # and three times slower, or nothing tells it
+    wire.latency, wire.bandwidth = 3 * after[0], 3 * after[1]
     wire.run(200)
     wire.latency, wire.bandwidth = after
     assert abs(wire.run(300) - fragments) <= 1
@@ -311,7 +350,9 @@ def test_one_slow_round_changes_nothing():
     assert set(wire.asked[10:]) == {5}
 
 
-@pytest.mark.parametrize("before, after, fragments", [(4, 16, 16), (16, 4, 4), (5, 7, 7), (12, 0.5, 1), (0.5, 12, 12)])
+@pytest.mark.parametrize(
+    "before, after, fragments", [(4, 16, 16), (16, 4, 4), (5, 7, 7), (12, 0.5, 1), (0.5, 12, 12)]
+)
 def test_a_link_that_changes_its_speed_mid_run_is_followed(before, after, fragments):
     wire = SimulatedLink(bandwidth=before)
     wire.run(100)
@@ -330,7 +371,12 @@ def test_rows_too_long_for_the_fragments_asked_for_end_in_a_stable_number():
 def test_it_is_the_same_on_all_ranks():
     ranks = run_states(3, fragments="auto")
     for round_ in range(30):
-        agree(ranks, [counters(step_s=s) for s in (0.1, 0.2, 0.7)], round_s=1.0 + 0.1 * (round_ % 3), num_fragments=1)
+        agree(
+            ranks,
+            [counters(step_s=s) for s in (0.1, 0.2, 0.7)],
+            round_s=1.0 + 0.1 * (round_ % 3),
+            num_fragments=1,
+        )
         assert len({p.fragments for p in ranks}) == 1
     assert ranks[0].fragments > 1
 
@@ -342,7 +388,9 @@ def test_a_given_number_of_fragments_is_never_changed():
     assert ranks[0].fragments == 3
 
 
-@pytest.mark.parametrize("latency, bandwidth, fragments", [(0, 0, 4), (0.1, 0.1, 4), (8, 0, 4), (0, 3, 4), (0, 8, 8)])
+@pytest.mark.parametrize(
+    "latency, bandwidth, fragments", [(0, 0, 4), (0.1, 0.1, 4), (8, 0, 4), (0, 3, 4), (0, 8, 8)]
+)
 def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidth, fragments):
     wire = SimulatedLink(latency, bandwidth, least=4)
     assert abs(wire.run(200) - fragments) <= (fragments > 4)
@@ -394,7 +442,9 @@ def test_checkpoints_are_due_by_time_too_and_at_first_sooner():
 
 
 def test_a_checkpoint_by_time_is_due_only_where_the_budget_has_brought_none_and_never_at_the_end():
-    run_state = SharedRunState(1, samples=None, seconds=1000.0, checkpoints=10, checkpoint_every_s=150.0)
+    run_state = SharedRunState(
+        1, samples=None, seconds=1000.0, checkpoints=10, checkpoint_every_s=150.0
+    )
     due = []
     for second in range(1, 1001):
         before = run_state.checkpoint

@@ -1,4 +1,6 @@
-"""The sample schedule and the ranks' cursors in virtual time: every sample once, and nobody without data."""
+"""The sample schedule and the ranks' cursors in virtual time: every sample once, and nobody without
+data.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,18 @@ class Rank:
     joins_s: float = 0.0
     dies_s: float = math.inf
     hangs_s: float = math.inf
-    batches: list[tuple[int, list[int]]] = field(default_factory=list)  # the loop's epoch, and the positions
+    # the loop's epoch, and the positions
+    batches: list[tuple[int, list[int]]] = field(default_factory=list)
     waited_s: float = 0.0  # for samples that it then got
     done_s: float = 0.0
 
 
-def simulate(ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(), stops_s=math.inf, window=0):
-    """Returns the last schedule and the time at which the run ended. No round begins or ends during `outage_s`.
+def simulate(
+    ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(), stops_s=math.inf, window=0
+):
+    """Returns the last schedule and the time at which the run ended.
+
+    No round begins or ends during `outage_s`.
 
     `round_s` is the duration of all rounds, or a function of the time at which one begins.
     """
@@ -50,7 +57,9 @@ def simulate(ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(
             rank, cursor = ranks[index], cursors[index]
             if index in steps and steps[index][0] <= now_s + 1e-9:
                 drawn = steps.pop(index)[1]
-                rank.batches.append((loop_epochs[index], [p for begin, end in drawn for p in range(begin, end)]))
+                rank.batches.append(
+                    (loop_epochs[index], [p for begin, end in drawn for p in range(begin, end)])
+                )
                 counters[index].count_step(now_s)
                 cursor.mark_trained(count(drawn))
                 rank.done_s = now_s
@@ -60,11 +69,15 @@ def simulate(ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(
                 loop_epochs[index] = max(loop_epochs[index], position // size)
                 rank.waited_s, idle_s[index] = rank.waited_s + idle_s[index], 0.0
                 counters[index].start_clock(now_s)
-                steps[index] = now_s + rank.step_s, cursor.draw(rank.batch_size, (loop_epochs[index] + 1) * size)
+                steps[index] = (
+                    now_s + rank.step_s,
+                    cursor.draw(rank.batch_size, (loop_epochs[index] + 1) * size),
+                )
         if outage_s[0] <= now_s < outage_s[1]:
             reports = None
         elif reports is None:
-            reports, arrives_s = {index: cursors[index].report(now_s) for index in alive}, now_s + duration_s(now_s)
+            reports = {index: cursors[index].report(now_s) for index in alive}
+            arrives_s = now_s + duration_s(now_s)
         elif now_s >= arrives_s:
             latest[0], reports = latest[0].updated(reports), None
             if count(latest[0].trained) == size * epochs or now_s >= stops_s:
@@ -73,7 +86,9 @@ def simulate(ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(
 
 
 def seen(ranks) -> Counter[int]:
-    return Counter(position for rank in ranks for _, positions in rank.batches for position in positions)
+    return Counter(
+        position for rank in ranks for _, positions in rank.batches for position in positions
+    )
 
 
 def ideal_s(ranks, samples) -> float:
@@ -93,7 +108,8 @@ def test_every_sample_is_trained_on_once_and_all_ranks_finish_together(cluster, 
     ranks = CLUSTERS[cluster]()
     simulate(ranks, 3203, epochs=3, round_s=round_s)
     assert seen(ranks) == Counter(range(3 * 3203))
-    assert max(rank.done_s for rank in ranks) <= ideal_s(ranks, 3 * 3203) + 0.1  # a few steps of the slowest rank
+    # a few steps of the slowest rank
+    assert max(rank.done_s for rank in ranks) <= ideal_s(ranks, 3 * 3203) + 0.1
     assert sum(rank.waited_s for rank in ranks) == 0
 
 
@@ -101,7 +117,9 @@ def test_every_sample_is_trained_on_once_and_all_ranks_finish_together(cluster, 
 def test_each_epoch_of_the_loop_has_exactly_the_samples_of_one_pass(cluster):
     ranks = CLUSTERS[cluster]()
     simulate(ranks, 1000, epochs=5)
-    assert all(p // 1000 == epoch for rank in ranks for epoch, positions in rank.batches for p in positions)
+    assert all(
+        p // 1000 == epoch for rank in ranks for epoch, positions in rank.batches for p in positions
+    )
 
 
 @pytest.mark.parametrize("round_s", [0.004, 0.1])
@@ -109,16 +127,25 @@ def test_with_windows_the_ranks_together_follow_the_order(round_s):
     ranks = [Rank(8, 0.01), Rank(8, 0.04)]
     simulate(ranks, 3203, epochs=2, round_s=round_s, window=128)
     assert seen(ranks) == Counter(range(2 * 3203))
-    assert Counter(len(positions) for rank in ranks for _, positions in rank.batches) == {8: 800, 3: 2}
+    assert Counter(len(positions) for rank in ranks for _, positions in rank.batches) == {
+        8: 800,
+        3: 2,
+    }
     for rank in ranks:  # all ranks together take 1,000 samples a second
-        lags = [positions[0] - 1000 * step * rank.step_s for step, (_, positions) in enumerate(rank.batches)]
+        lags = [
+            positions[0] - 1000 * step * rank.step_s
+            for step, (_, positions) in enumerate(rank.batches)
+        ]
         assert max(map(abs, lags)) < 400 + 3000 * round_s  # speeds are unknown in the first rounds
 
 
 def test_only_one_batch_per_epoch_is_incomplete():
     ranks = CLUSTERS["straggler"]()
     simulate(ranks, 1003, epochs=4)
-    assert Counter(len(positions) for rank in ranks for _, positions in rank.batches) == {8: 500, 3: 4}
+    assert Counter(len(positions) for rank in ranks for _, positions in rank.batches) == {
+        8: 500,
+        3: 4,
+    }
 
 
 def test_ranks_neither_wait_nor_repeat_during_an_outage_of_many_epochs():
@@ -131,7 +158,9 @@ def test_ranks_neither_wait_nor_repeat_during_an_outage_of_many_epochs():
 @pytest.mark.parametrize("seed", range(12))
 def test_no_sample_is_repeated_while_no_round_takes_twice_as_long_as_the_previous_ones(seed):
     rng = random.Random(seed)
-    ranks = [Rank(rng.randint(1, 16), rng.choice([0.002, 0.01, 0.05])) for _ in range(rng.randint(2, 4))]
+    ranks = [
+        Rank(rng.randint(1, 16), rng.choice([0.002, 0.01, 0.05])) for _ in range(rng.randint(2, 4))
+    ]
     size, epochs, round_s = rng.randint(4, 400), rng.randint(1, 6), rng.choice([0.01, 0.03, 0.2])
     simulate(ranks, size, epochs, lambda _: round_s * rng.uniform(1.0, 1.8))
     assert seen(ranks) == Counter(range(size * epochs))
@@ -141,10 +170,20 @@ def test_a_late_round_skips_nothing_and_repeats_only_samples_that_were_drawn_dur
     repeats = []
     for begin_s in (0.01, 0.02, 0.1, 0.15, 0.2, 0.25, 0.3):
         ranks = [Rank(8, 0.01), Rank(8, 0.04)]
-        simulate(ranks, 200, 6, lambda now_s, begin_s=begin_s: 0.5 if 0 <= now_s - begin_s < 0.012 else 0.01)
+        simulate(
+            ranks,
+            200,
+            6,
+            lambda now_s, begin_s=begin_s: 0.5 if 0 <= now_s - begin_s < 0.012 else 0.01,
+        )
         assert seen(ranks).keys() == set(range(1200))
-        steps = [rank.batches[int(begin_s / rank.step_s) : math.ceil((begin_s + 0.52) / rank.step_s)] for rank in ranks]
-        drawn_meanwhile = {position for batches in steps for _, positions in batches for position in positions}
+        steps = [
+            rank.batches[int(begin_s / rank.step_s) : math.ceil((begin_s + 0.52) / rank.step_s)]
+            for rank in ranks
+        ]
+        drawn_meanwhile = {
+            position for batches in steps for _, positions in batches for position in positions
+        }
         repeats.append({position for position, times in seen(ranks).items() if times > 1})
         assert repeats[-1] <= drawn_meanwhile
     assert any(repeats)  # the price of never waiting, which the documentation states
@@ -165,7 +204,9 @@ def test_the_others_train_on_the_rest_of_a_lost_rank_and_repeat_only_its_last_st
     simulate(ranks, 9600, outage_s=(0.5, 2.0))
     assert seen(ranks).keys() == set(range(9600))
     repeated = {position for position, times in seen(ranks).items() if times > 1}
-    assert repeated <= {position for _, positions in ranks[2].batches[-3:] for position in positions}
+    assert repeated <= {
+        position for _, positions in ranks[2].batches[-3:] for position in positions
+    }
 
 
 def test_the_rest_of_a_lost_rank_is_trained_on_before_any_later_epoch():
@@ -173,7 +214,8 @@ def test_the_rest_of_a_lost_rank_is_trained_on_before_any_later_epoch():
     simulate(ranks, 400, epochs=14, outage_s=(0.5, 2.5))
     late = {epoch for epoch, positions in ranks[0].batches if positions[0] // 400 < epoch}
     assert len(late) == 1 and seen(ranks).keys() == set(range(400 * 14))
-    assert max(late) <= 7  # the epoch that the survivor has reached with its old share when the outage ends
+    # the epoch that the survivor has reached with its old share when the outage ends
+    assert max(late) <= 7
 
 
 def test_a_joining_rank_takes_over_its_part():
@@ -207,14 +249,20 @@ def test_a_dataset_smaller_than_a_batch_keeps_every_rank_busy():
 
 @settings(max_examples=25)
 @given(
-    st.lists(st.tuples(st.integers(1, 16), st.sampled_from([0.002, 0.01, 0.05])), min_size=1, max_size=4),
+    st.lists(
+        st.tuples(st.integers(1, 16), st.sampled_from([0.002, 0.01, 0.05])), min_size=1, max_size=4
+    ),
     st.integers(4, 300),
     st.integers(1, 4),
     st.sampled_from([0.002, 0.03, 0.5]),
     st.floats(0.01, 1.0),
 )
 def test_no_sample_is_ever_skipped(speeds, size, epochs, round_s, event_s):
-    ranks = [*(Rank(*each) for each in speeds), Rank(4, 0.01, dies_s=event_s), Rank(3, 0.01, joins_s=event_s / 2)]
+    ranks = [
+        *(Rank(*each) for each in speeds),
+        Rank(4, 0.01, dies_s=event_s),
+        Rank(3, 0.01, joins_s=event_s / 2),
+    ]
     simulate(ranks, size, epochs, round_s, outage_s=(event_s, event_s + 0.2))
     assert seen(ranks).keys() == set(range(size * epochs))
 
@@ -226,14 +274,20 @@ def test_a_joining_rank_gets_an_equal_schedule_through_json():
 
 @pytest.mark.parametrize(
     "other, words",
-    [((99, 7), "100 samples, and rank 1 one of 99"), ((100, 8), "different seeds"), ((0, 0), "only one of")],
+    [
+        ((99, 7), "100 samples, and rank 1 one of 99"),
+        ((100, 8), "different seeds"),
+        ((0, 0), "only one of"),
+    ],
 )
 def test_ranks_with_different_datasets_are_named(other, words):
     with pytest.raises(DataError, match=words):
         check_datasets({"rank 0": (100, 7), "rank 1": other})
 
 
-RANGES = st.lists(st.tuples(st.integers(0, 30), st.integers(1, 8)).map(lambda r: (r[0], r[0] + r[1])), max_size=5)
+RANGES = st.lists(
+    st.tuples(st.integers(0, 30), st.integers(1, 8)).map(lambda r: (r[0], r[0] + r[1])), max_size=5
+)
 
 
 @given(RANGES, RANGES, st.integers(0, 40))
@@ -245,4 +299,6 @@ def test_range_operations_agree_with_those_on_lists(a, b, n):
     assert expand(union(b)) == sorted(others)
     assert expand(subtract(a, union(b))) == [item for item in items if item not in others]
     assert list(map(expand, split(tuple(a), n))) == [items[:n], items[n:]]
-    assert covered_prefix(tuple(a), union(b)) == next((i for i, x in enumerate(items) if x not in others), len(items))
+    assert covered_prefix(tuple(a), union(b)) == next(
+        (i for i, x in enumerate(items) if x not in others), len(items)
+    )

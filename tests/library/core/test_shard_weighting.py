@@ -22,11 +22,15 @@ from quadratics import Descent
 from scripted_driver import Point
 
 
-def count(weighting: ShardWeighting, speeds: dict[int, float], rounds: range, left: tuple[int, ...] = ()) -> list:
+def count(
+    weighting: ShardWeighting, speeds: dict[int, float], rounds: range, left: tuple[int, ...] = ()
+) -> list:
     table = np.zeros((len(speeds), len(RankStatusField)))
     table[:, RankStatusField.LEFT] = [rank in left for rank in speeds]
     for round_ in rounds:
-        table[:, RankStatusField.LOCAL_STEPS] = [math.floor(speed * round_) for speed in speeds.values()]
+        table[:, RankStatusField.LOCAL_STEPS] = [
+            math.floor(speed * round_) for speed in speeds.values()
+        ]
         weighting.update(list(speeds), table)
     return [weighting.scale(rank) for rank in speeds]
 
@@ -35,7 +39,9 @@ def count(weighting: ShardWeighting, speeds: dict[int, float], rounds: range, le
 
 
 def test_the_factors_are_the_mean_speed_divided_by_each_rank_s_speed():
-    assert count(ShardWeighting(True), {0: 1, 1: 0.25}, range(200)) == pytest.approx([0.625, 2.5], rel=0.05)
+    assert count(ShardWeighting(True), {0: 1, 1: 0.25}, range(200)) == pytest.approx(
+        [0.625, 2.5], rel=0.05
+    )
     assert count(ShardWeighting(False), {0: 1, 1: 0.25}, range(200)) == [None, None]
 
 
@@ -55,16 +61,25 @@ def test_ranks_that_have_left_or_joined_do_not_distort_the_factors():
 @pytest.mark.slow
 @pytest.mark.parametrize(("wire", "outer_momentum"), [("fp32", 0.0), ("int8", 0.5)])
 @pytest.mark.parametrize(("is_active", "optimum"), [(True, 3.0), (False, 0.0)])
-def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(wire, outer_momentum, is_active, optimum):
+def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(
+    wire, outer_momentum, is_active, optimum
+):
     algorithm = registry.find("lasgd", {"outer_momentum": outer_momentum})
     run_state = SharedRunState(2, 600, fragments=1, wire=wire)
     run_state.shard_weighting = ShardWeighting(is_active)
     models, ranks = [Point([10.0] * 4, torch.float32) for _ in range(2)], []
-    for rank, (model, target, step_s) in enumerate(zip(models, (-2.0, 8.0), (1.0, 4.0), strict=True)):
-        work = Descent(model, torch.full((4,), target), lambda _, rank=rank: 0.02 * (run_state.lr_scale(rank) or 1))
+    for rank, (model, target, step_s) in enumerate(
+        zip(models, (-2.0, 8.0), (1.0, 4.0), strict=True)
+    ):
+        work = Descent(
+            model,
+            torch.full((4,), target),
+            lambda _, rank=rank: 0.02 * (run_state.lr_scale(rank) or 1),
+        )
         replica = Replica(model, RankCounters(1, rank), keeps_mean=algorithm.keeps_mean)
         ranks.append(SimulatedRank(replica, repeat(step_s), work))
     communication = CommunicationModel(lambda *_: 0.1, 16, NetworkModel(2, math.inf))
     SimulatedCluster(algorithm, ranks, [run_state], communication).run()
     assert torch.equal(models[0].x, models[1].x)
-    assert models[0].x.tolist() == pytest.approx([optimum] * 4, abs=0.3)  # about one step of the slow rank
+    # about one step of the slow rank
+    assert models[0].x.tolist() == pytest.approx([optimum] * 4, abs=0.3)

@@ -1,4 +1,6 @@
-"""A rank with a thin uplink sends less, loses no progress, and gets its share back when the link recovers."""
+"""A rank with a thin uplink sends less, loses no progress, and gets its share back when the link
+recovers.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +16,29 @@ from lasgd.library.core.upload_shares import HOLD_S, RoundShares, UploadShares
 BLOCK = 256
 
 
-def periods_after(shares: UploadShares, *uploads_s: float, now_s: float = 0.0, harmless_s: float = 0.0) -> dict:
+def periods_after(
+    shares: UploadShares, *uploads_s: float, now_s: float = 0.0, harmless_s: float = 0.0
+) -> dict:
     shares.update(dict(enumerate(uploads_s)), harmless_s, now_s)
     return shares.periods
 
 
 def test_shares_stay_equal_on_equal_links_with_noisy_measurements():
     shares, noise = UploadShares(), random.Random(0)
-    assert not any(periods_after(shares, *(noise.uniform(1, 2.5) for _ in range(4)), now_s=t) for t in range(200))
+    assert not any(
+        periods_after(shares, *(noise.uniform(1, 2.5) for _ in range(4)), now_s=t)
+        for t in range(200)
+    )
 
 
 def test_the_period_is_the_factor_by_which_a_rank_is_late_and_ignores_small_changes():
     shares = UploadShares()
     assert periods_after(shares, 1, 1, 1, 10) == {3: 10}
-    assert periods_after(shares, 1, 1, 1, 12, now_s=10) == periods_after(shares, 1, 1, 1, 8, now_s=20) == {3: 10}
+    assert (
+        periods_after(shares, 1, 1, 1, 12, now_s=10)
+        == periods_after(shares, 1, 1, 1, 8, now_s=20)
+        == {3: 10}
+    )
     assert periods_after(shares, 1, 1, 1, 20, now_s=20) == {3: 20}
     assert periods_after(shares, 1, 1, 1, 2, now_s=30) == {3: 10}
 
@@ -58,14 +69,19 @@ def test_a_joining_rank_takes_the_same_decisions():
     periods_after(shares, 1, 1, 12, now_s=100)
     copy = UploadShares(json.loads(json.dumps(shares.state_dict())))
     for now_s in range(100, 110):
-        assert periods_after(copy, 1, 1, 1, now_s=now_s) == periods_after(shares, 1, 1, 1, now_s=now_s)
+        assert periods_after(copy, 1, 1, 1, now_s=now_s) == periods_after(
+            shares, 1, 1, 1, now_s=now_s
+        )
 
 
 @pytest.mark.parametrize("name", ["int8", "bf16"])
 @pytest.mark.parametrize("size", [1, 3 * BLOCK + 7, 40 * BLOCK + 1])
 @pytest.mark.parametrize("periods", [(0, 0, 0, 5), (5, 0, 3, 0), (0, 1, 0, 0)])
-def test_the_progress_of_a_thin_rank_reaches_all_ranks_once_with_its_usual_weight(name, size, periods):
-    ranks, models = Ranks(name, 4, size), torch.randn(4, size, generator=torch.Generator().manual_seed(0))
+def test_the_progress_of_a_thin_rank_reaches_all_ranks_once_with_its_usual_weight(
+    name, size, periods
+):
+    ranks = Ranks(name, 4, size)
+    models = torch.randn(4, size, generator=torch.Generator().manual_seed(0))
     is_thin = torch.tensor(periods) > 1
     expected = models[~is_thin].mean(0) + models[is_thin].sum(0) / 4
     for turn in range(15):  # each repetition leaves 1/127 of the quantization error

@@ -1,4 +1,6 @@
-"""Which changes of a model count as external writes, and what the ranks conclude from their reports."""
+"""Which changes of a model count as external writes, and what the ranks conclude from their
+reports.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,8 @@ def survey(*reports: TensorReport) -> SurveyResult:
 
 
 def test_initial_weights_are_sent_only_if_some_rank_has_others():
-    loaded, different = TensorReport(initialized=["a"], digest=6), TensorReport(initialized=["a"], digest=7)
+    loaded = TensorReport(initialized=["a"], digest=6)
+    different = TensorReport(initialized=["a"], digest=7)
     assert survey(loaded, loaded, loaded).written == {}
     assert survey(loaded, loaded, different).written == {"a": 1.0}
     assert survey(loaded, TensorReport()).written == {"a": 0.5}
@@ -74,7 +77,11 @@ def test_one_rank_that_writes_repeatedly_ends_the_amplification_for_all():
 
 
 def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ignored():
-    reports = TensorReport(exponents={"a": 9.0, "b": 2.0}), TensorReport(exponents={"a": 11.0}), TensorReport()
+    reports = (
+        TensorReport(exponents={"a": 9.0, "b": 2.0}),
+        TensorReport(exponents={"a": 11.0}),
+        TensorReport(),
+    )
     assert survey(*reports).treatment.exponents == {"a": 10}
 
 

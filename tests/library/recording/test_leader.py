@@ -67,11 +67,16 @@ def test_a_rank_that_fails_ends_the_record_only_if_it_is_the_last_one(tmp_path, 
 
 
 def test_the_ranks_of_a_run_share_its_folder_and_other_runs_are_refused(tmp_path):
-    first, second = raise_any(wait_all([lambda r=rank: RankFolderLock(tmp_path, r, "here:1") for rank in (0, 1)]))
+    first, second = raise_any(
+        wait_all([lambda r=rank: RankFolderLock(tmp_path, r, "here:1") for rank in (0, 1)])
+    )
     for rank, run_id in ((0, "here:1"), (5, "here:2")):
         with pytest.raises(ConfigurationError, match="another lasgd process is using"):
             RankFolderLock(tmp_path, rank, run_id)
-    with pytest.raises(ConfigurationError, match="another lasgd process is using"), lock_folder(tmp_path):
+    with (
+        pytest.raises(ConfigurationError, match="another lasgd process is using"),
+        lock_folder(tmp_path),
+    ):
         pass
     first.close()
     assert not first.is_last()
@@ -102,12 +107,18 @@ def test_each_folder_is_written_by_the_lowest_rank_that_shares_it(tmp_path):
     def train(rank: int) -> bool:
         model, recorder = small_model(), lasgd.Recorder(tmp_path / "abb"[rank])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with lasgd.attach(model, optimizer, samples=30, batch_size=1, run=recorder, group=network.group(rank)) as run:
+        with lasgd.attach(
+            model, optimizer, samples=30, batch_size=1, run=recorder, group=network.group(rank)
+        ) as run:
             run.log(top1=float(rank))
             until_finished(rank, model, run, optimizer)
         return recorder.is_leader()
 
-    assert raise_any(wait_all([lambda r=rank: train(r) for rank in range(3)])) == [True, True, False]
+    assert raise_any(wait_all([lambda r=rank: train(r) for rank in range(3)])) == [
+        True,
+        True,
+        False,
+    ]
     for leader, folder in enumerate([tmp_path / "a", tmp_path / "b"]):
         assert (read_run(folder).status, read_run(folder).world_size) == ("finished", 3)
         assert [line["top1"] for line in read_metrics(folder / "metrics.jsonl")] == [leader]
@@ -118,7 +129,9 @@ def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
     state: Any = SimpleNamespace(members=())
     group: Any = SimpleNamespace(rank=1, is_joining=False)
     averaging: Any = SimpleNamespace(leadership=Leadership(group, state, node=None))
-    tracker: Any = SimpleNamespace(log=lambda _, samples: calls.append(samples), close=lambda: calls.append("closed"))
+    tracker: Any = SimpleNamespace(
+        log=lambda _, samples: calls.append(samples), close=lambda: calls.append("closed")
+    )
     state.members = (0, 1)
     sink = TrackerSink(tracker, averaging, None, {"model": "net"})
     for samples, members in enumerate([(0, 1), (1,), (0, 1)]):
@@ -130,9 +143,16 @@ def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
 
 
 def test_a_returning_rank_is_distinguished_from_a_joining_one():
-    changes = [MembershipChange(5, joined=(), lost=(1,)), MembershipChange(9, joined=(1, 4), lost=())]
+    changes = [
+        MembershipChange(5, joined=(), lost=(1,)),
+        MembershipChange(9, joined=(1, 4), lost=()),
+    ]
     events = member_events(SimpleNamespace(changes=changes))  # type: ignore[arg-type]
-    assert [(e.rank, e.round, e.what) for e in events] == [(1, 5, "gone"), (1, 9, "returned"), (4, 9, "joined")]
+    assert [(e.rank, e.round, e.what) for e in events] == [
+        (1, 5, "gone"),
+        (1, 9, "returned"),
+        (4, 9, "joined"),
+    ]
 
 
 def test_a_restarted_run_does_not_inherit_the_reports_of_the_previous_attempt(tmp_path):

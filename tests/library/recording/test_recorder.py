@@ -39,12 +39,21 @@ def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
     out = tmp_path / "runs" / "mine"
     found = raise_any(run_attached(3, "lasgd", loop, samples=60, run=out))
     run = read_run(out)
-    assert (run.status, run.error, run.replicas_identical, run.notes) == ("finished", None, True, [])
-    assert [rank.local_steps for rank in run.ranks] == [averaging.counters.local_steps for _, averaging in found]
+    assert (run.status, run.error, run.replicas_identical, run.notes) == (
+        "finished",
+        None,
+        True,
+        [],
+    )
+    assert [rank.local_steps for rank in run.ranks] == [
+        averaging.counters.local_steps for _, averaging in found
+    ]
     assert run.samples == found[0][1].run_state.samples and run.settings["optimizer"] == "SGD"
     saved = safetensors.torch.load((out / "model.safetensors").read_bytes())
     for _, averaging in found:
-        assert all(torch.equal(saved[name], value) for name, value in averaging.mean_weights().items())
+        assert all(
+            torch.equal(saved[name], value) for name, value in averaging.mean_weights().items()
+        )
     assert {event["pid"] for event in read_chrome_trace(out / "timeline.json.gz")} == {0, 1, 2}
     assert [line["loss"] for line in read_metrics(out / "metrics.jsonl")] == [2.0]
     assert read_progress(out)[-1]["ranks"]["state"] == ["left"] * 3
@@ -61,8 +70,12 @@ def test_a_run_that_fails_says_why_and_what_its_ranks_had_done(tmp_path):
     assert isinstance(first, ValueError)
     run = read_run(tmp_path)
     assert (run.status, run.error) == ("failed", "ValueError: too many bananas")
-    assert [rank.rank for rank in run.ranks] == [0, 1] and all(rank.local_steps for rank in run.ranks)
-    assert (tmp_path / "timeline.json.gz").exists() and not (tmp_path / "model.safetensors").exists()
+    assert [rank.rank for rank in run.ranks] == [0, 1] and all(
+        rank.local_steps for rank in run.ranks
+    )
+    assert (tmp_path / "timeline.json.gz").exists() and not (
+        tmp_path / "model.safetensors"
+    ).exists()
 
 
 def test_a_run_that_is_stopped_early_is_interrupted_and_has_no_mean(tmp_path):
@@ -85,7 +98,9 @@ def test_a_folder_with_a_finished_run_or_other_things_is_refused_before_training
     finished, foreign = tmp_path / "finished", tmp_path / "foreign"
     with attach(finished) as averaging:
         averaging.stop()
-    (finished / "run.json").write_text(json.dumps(read_run(finished).model_dump() | {"status": "finished"}))
+    (finished / "run.json").write_text(
+        json.dumps(read_run(finished).model_dump() | {"status": "finished"})
+    )
     with pytest.raises(ConfigurationError, match=r"run: .*finished holds a finished run"):
         attach(finished)
     foreign.mkdir()
@@ -121,7 +136,8 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
             train_step(model, optimizer, 0)
         averaging.log(top1=0.1)
         state = averaging.state_dict()
-        while averaging.run_state.samples <= state["samples"]:  # a round later than all that the checkpoint counts
+        # a round later than all that the checkpoint counts
+        while averaging.run_state.samples <= state["samples"]:
             train_step(model, optimizer, 0)
         averaging.log(top1=0.2)
         raise KeyboardInterrupt
@@ -137,9 +153,14 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
 
 @pytest.mark.parametrize(
     ("lost_topic", "identical", "warning"),
-    [("timeline", True, "timeline.json.gz contains only this rank"), ("report", None, "could not gather the reports")],
+    [
+        ("timeline", True, "timeline.json.gz contains only this rank"),
+        ("report", None, "could not gather the reports"),
+    ],
 )
-def test_a_failed_exchange_at_the_end_keeps_the_other_results(tmp_path, monkeypatch, lost_topic, identical, warning):
+def test_a_failed_exchange_at_the_end_keeps_the_other_results(
+    tmp_path, monkeypatch, lost_topic, identical, warning
+):
     exchange = lasgd.RankGroup.wait_exchange
 
     def fail(group: lasgd.RankGroup, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
@@ -151,6 +172,8 @@ def test_a_failed_exchange_at_the_end_keeps_the_other_results(tmp_path, monkeypa
     raise_any(run_attached(2, "lasgd", until_finished, samples=20, run=tmp_path))
     run = read_run(tmp_path)
     assert (run.status, run.replicas_identical, run.world_size) == ("finished", identical, 2)
-    assert run.notes[0].startswith(f"rank 0: {warning}") and run.notes[0].endswith("the link is too slow")
+    assert run.notes[0].startswith(f"rank 0: {warning}") and run.notes[0].endswith(
+        "the link is too slow"
+    )
     assert {event["pid"] for event in read_chrome_trace(tmp_path / "timeline.json.gz")} == {0}
     assert (tmp_path / "model.safetensors").exists()

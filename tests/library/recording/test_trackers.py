@@ -69,7 +69,9 @@ def test_a_failing_tracker_is_named_and_training_continues(caplog):
 
     train(trackers=[Full()])
     [said] = caplog.messages
-    assert said == "the tracker Full has failed (OSError: No space left on device); training continues"
+    assert (
+        said == "the tracker Full has failed (OSError: No space left on device); training continues"
+    )
 
 
 @pytest.mark.parametrize(

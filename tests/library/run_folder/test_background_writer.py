@@ -22,7 +22,8 @@ def test_a_full_queue_rejects_jobs_unless_the_caller_waits():
     is_free, reported, done = threading.Event(), [], []
     writer = BackgroundWriter(reported.append, capacity=1)
     writer.submit(is_free.wait)
-    assert writer.wait_submit(lambda: done.append("second"), 10)  # takes the place of the first, which has begun
+    # takes the place of the first, which has begun
+    assert writer.wait_submit(lambda: done.append("second"), 10)
     assert not writer.submit(lambda: done.append("left out"))
     assert not writer.wait_submit(lambda: done.append("left out"), 0.01)
     assert not writer.wait_written(0.01)

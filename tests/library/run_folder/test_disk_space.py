@@ -34,7 +34,10 @@ def test_low_disk_space_warns_once_before_and_once_during_the_run(disk, tmp_path
     disk.free = 500 * MB
     room = DiskSpaceMonitor(tmp_path, PLANNED, notes.append)
     assert len(notes) == 1
-    assert "has 500 MB left, and this run may need 100 MB for the model, 800 MB for checkpoints. Free space" in notes[0]
+    assert (
+        "has 500 MB left, and this run may need 100 MB for the model, 800 MB for checkpoints. Free "
+        "space" in notes[0]
+    )
     room.add(None)
     assert len(notes) == 1
     disk.free = 90 * MB
@@ -76,8 +79,8 @@ def test_results_fall_back_to_the_home_directory(tmp_path, monkeypatch):
     assert elsewhere.name.startswith("lasgd-run-")
     assert (elsewhere / "result").read_text() == "xx"
     assert notes == [
-        f"{out / 'result'} could not be written: No space left on device. It is in {elsewhere} instead, and so are all "
-        "results written after it"
+        f"{out / 'result'} could not be written: No space left on device. It is in {elsewhere} "
+        "instead, and so are all results written after it"
     ]
 
 

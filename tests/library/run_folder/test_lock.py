@@ -34,7 +34,9 @@ def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
         "sys.stdin.read()\n"
     )
     process = subprocess.Popen(
-        [sys.executable, "-c", program, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-c", program, str(tmp_path)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
     )
     assert process.stdout is not None
     child = int(process.stdout.readline())
@@ -52,7 +54,11 @@ def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
 
 def test_two_runs_that_start_together_do_not_both_take_an_empty_folder(tmp_path):
     in_use = pytest.raises(ConfigurationError, match="is using")
-    with prepare_run_folder(tmp_path / "run", None), in_use, prepare_run_folder(tmp_path / "run", None):
+    with (
+        prepare_run_folder(tmp_path / "run", None),
+        in_use,
+        prepare_run_folder(tmp_path / "run", None),
+    ):
         pass
     with prepare_run_folder(tmp_path / "run", None):
         pass

@@ -11,7 +11,11 @@ from lasgd.library.run_folder.progress import PROGRESS_FILE, ProgressWriter, rea
 
 
 def line(elapsed_s: float, **said) -> dict:
-    return {"elapsed_s": elapsed_s, "samples": round(10 * elapsed_s), "ranks": {"rank": [0, 1]}} | said
+    return {
+        "elapsed_s": elapsed_s,
+        "samples": round(10 * elapsed_s),
+        "ranks": {"rank": [0, 1]},
+    } | said
 
 
 def test_the_file_ends_with_the_newest_state_and_only_that_has_the_ranks(tmp_path):

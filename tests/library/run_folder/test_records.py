@@ -83,7 +83,10 @@ def test_a_run_record_is_read_back_as_it_was_written(tmp_path):
 def test_run_json_has_the_fields_that_others_rely_on(tmp_path):
     write_run(tmp_path, record())
     run = json.loads((tmp_path / "run.json").read_text())
-    promised = "status algorithm condition settings environment world_size samples wall_s start_s finish_s final "
+    promised = (
+        "status algorithm condition settings environment world_size samples wall_s start_s "
+        "finish_s final "
+    )
     promised += "replicas_identical link_emulation padding_overrun ranks"
     assert set(promised.split()) <= set(run)
     assert set(run["final"]) == {"top1", "top5", "loss"}
@@ -104,7 +107,9 @@ def test_a_full_disk_is_named_and_keeps_the_earlier_file(tmp_path):
     write_json_atomically(path, {"samples": 1})
     with (
         full_disk(1000),
-        pytest.raises(LasgdError, match=r"run\.json could not be written: .*earlier file is untouched"),
+        pytest.raises(
+            LasgdError, match=r"run\.json could not be written: .*earlier file is untouched"
+        ),
     ):
         write_json_atomically(path, {"settings": "x" * 5000})
     assert json.loads(path.read_text()) == {"samples": 1}
@@ -125,7 +130,9 @@ def test_a_crash_between_writing_and_renaming_keeps_the_earlier_file(tmp_path, m
 
 
 @pytest.mark.parametrize(("number", "is_written"), [(errno.EINVAL, True), (errno.EIO, False)])
-def test_a_folder_that_cannot_be_synchronised_is_used_all_the_same(tmp_path, monkeypatch, number, is_written):
+def test_a_folder_that_cannot_be_synchronised_is_used_all_the_same(
+    tmp_path, monkeypatch, number, is_written
+):
     sync = os.fsync
 
     def refuse_folders(descriptor: int) -> None:
@@ -134,19 +141,29 @@ def test_a_folder_that_cannot_be_synchronised_is_used_all_the_same(tmp_path, mon
         sync(descriptor)
 
     monkeypatch.setattr(os, "fsync", refuse_folders)
-    with contextlib.nullcontext() if is_written else pytest.raises(LasgdError, match="Input/output error"):
+    with (
+        contextlib.nullcontext()
+        if is_written
+        else pytest.raises(LasgdError, match="Input/output error")
+    ):
         write_json_atomically(tmp_path / "a.json", 1)
 
 
 def test_any_error_while_replacing_leaves_no_temporary_file(tmp_path):
-    with pytest.raises(ValueError, match="stop"), atomic_write(tmp_path / "model.safetensors") as temporary:
+    with (
+        pytest.raises(ValueError, match="stop"),
+        atomic_write(tmp_path / "model.safetensors") as temporary,
+    ):
         temporary.write_bytes(b"half")
         raise ValueError("stop")
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_missing_folder_is_named(tmp_path):
-    with pytest.raises(LasgdError, match=r"missing/a\.json could not be written: No such file or directory; no file"):
+    with pytest.raises(
+        LasgdError,
+        match=r"missing/a\.json could not be written: No such file or directory; no file",
+    ):
         write_json_atomically(tmp_path / "missing" / "a.json", {})
 
 
@@ -165,7 +182,10 @@ def test_a_full_disk_takes_back_the_half_line_and_names_the_file(tmp_path):
     path = tmp_path / "metrics.jsonl"
     append_metrics(path, wall_s=1.0, samples=100, top1=0.5, loss=1.5)
     before = path.read_bytes()
-    with full_disk(len(before) + 10), pytest.raises(LasgdError, match=r"metrics\.jsonl could not be appended to"):
+    with (
+        full_disk(len(before) + 10),
+        pytest.raises(LasgdError, match=r"metrics\.jsonl could not be appended to"),
+    ):
         append_metrics(path, wall_s=2.0, samples=200, top1=0.6, loss=1.0)
     assert path.read_bytes() == before
 
@@ -177,7 +197,10 @@ def test_reading_an_invalid_run_folder_raises(tmp_path):
     with pytest.raises(ConfigurationError, match=r"run\.json, line 2: not JSON"):
         read_run(tmp_path)
     (tmp_path / "run.json").write_text('{"status": "finished"}')
-    with pytest.raises(ConfigurationError, match=r"run\.json is not the run\.json of this version .* Field required"):
+    with pytest.raises(
+        ConfigurationError,
+        match=r"run\.json is not the run\.json of this version .* Field required",
+    ):
         read_run(tmp_path)
     (tmp_path / "metrics.jsonl").write_text('{}\n{"wall')
     with pytest.raises(ConfigurationError, match=r"metrics\.jsonl, line 2: not JSON"):
@@ -206,7 +229,16 @@ def test_a_failed_attempt_records_its_error_and_keeps_the_earlier_counters(tmp_p
     write_run(tmp_path, reached)
     after = unfinished(tmp_path, "rank 1 was killed")
     assert (after.status, after.error, after.settings["lr"]) == ("failed", "rank 1 was killed", 0.2)
-    for name in ("samples", "wall_s", "final", "ranks", "health", "skipped_images", "fragments", "replicas_identical"):
+    for name in (
+        "samples",
+        "wall_s",
+        "final",
+        "ranks",
+        "health",
+        "skipped_images",
+        "fragments",
+        "replicas_identical",
+    ):
         assert getattr(after, name) == getattr(reached, name)
     (tmp_path / "run.json").write_text("half a fi")
     assert unfinished(tmp_path, "again").samples == 0

@@ -28,7 +28,10 @@ def age(path, seconds: float) -> None:
 
 def test_a_run_that_writes_is_running_and_one_that_has_ended_says_how(tmp_path):
     write_line(tmp_path)
-    assert read_status(tmp_path).status == "running" and read_status(tmp_path).silent_s < HEARTBEAT_TIMEOUT_S
+    assert (
+        read_status(tmp_path).status == "running"
+        and read_status(tmp_path).silent_s < HEARTBEAT_TIMEOUT_S
+    )
     (tmp_path / "run.json").write_text(json.dumps({"status": "failed"}))
     assert read_status(tmp_path).status == "failed"
 

@@ -17,11 +17,19 @@ def read(path) -> dict:
 
 
 def intervals_of(trace: dict) -> list[tuple]:
-    return [(e["pid"], e["tid"], e["name"], e["ts"], e["dur"]) for e in trace["traceEvents"] if e["ph"] == "X"]
+    return [
+        (e["pid"], e["tid"], e["name"], e["ts"], e["dur"])
+        for e in trace["traceEvents"]
+        if e["ph"] == "X"
+    ]
 
 
 def names_of(trace: dict, what: str) -> dict:
-    return {(e["pid"], e.get("tid")): e["args"]["name"] for e in trace["traceEvents"] if e["name"] == what}
+    return {
+        (e["pid"], e.get("tid")): e["args"]["name"]
+        for e in trace["traceEvents"]
+        if e["name"] == what
+    }
 
 
 def test_the_trace_has_a_process_per_rank_and_a_row_per_thread(tmp_path):
@@ -32,7 +40,9 @@ def test_the_trace_has_a_process_per_rank_and_a_row_per_thread(tmp_path):
     write_chrome_trace(tmp_path / "timeline.json.gz", timelines)
     trace = read(tmp_path / "timeline.json.gz")
     assert names_of(trace, "process_name") == {(0, None): "rank 0", (1, None): "rank 1"}
-    rows = {(pid, tid): name for pid in (0, 1) for tid, name in ((0, "compute"), (1, "communicate"))}
+    rows = {
+        (pid, tid): name for pid in (0, 1) for tid, name in ((0, "compute"), (1, "communicate"))
+    }
     assert names_of(trace, "thread_name") == rows
     assert intervals_of(trace) == [
         (0, 0, "compute", 0.0, 500_000.0),
@@ -48,7 +58,10 @@ def test_different_clocks_are_aligned_at_the_common_start(tmp_path):
     here.add("wait", 51.0, 51.5)
     there.add("wait", 90_001.0, 90_001.5)
     write_chrome_trace(tmp_path / "t.json.gz", [here, there])
-    assert [interval[3:] for interval in intervals_of(read(tmp_path / "t.json.gz"))] == [(1e6, 5e5), (1e6, 5e5)]
+    assert [interval[3:] for interval in intervals_of(read(tmp_path / "t.json.gz"))] == [
+        (1e6, 5e5),
+        (1e6, 5e5),
+    ]
 
 
 def test_serialization_is_accurate_to_a_microsecond():
@@ -60,7 +73,8 @@ def test_serialization_is_accurate_to_a_microsecond():
     assert (arrived.rank, arrived.capacity, arrived.start_s, arrived.dropped) == (3, 4, 12.5, 2)
     assert [kind for kind, _, _ in arrived.intervals] == ["round", "compute"] * 2
     for sent, got in zip(timeline.intervals, arrived.intervals, strict=True):
-        assert got[1:] == pytest.approx(sent[1:], abs=1.1e-6, rel=0)  # rounding of the begin and of the duration
+        # rounding of the begin and of the duration
+        assert got[1:] == pytest.approx(sent[1:], abs=1.1e-6, rel=0)
     assert Timeline.from_bytes(Timeline(0).to_bytes()).intervals == []
 
 

@@ -1,4 +1,6 @@
-"""Two ranks call torch.distributed collectives during several runs, and print what happened as JSON lines."""
+"""Two ranks call torch.distributed collectives during several runs, and print what happened as JSON
+lines.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,8 @@ def same_operation_after_the_epoch(averaging, step):
         for _ in averaging.batches([0]):
             step()
             if rank == 0:
-                dist.all_reduce(torch.ones(1), async_op=True).wait()  # same_operation_after_the_epoch
+                # same_operation_after_the_epoch
+                dist.all_reduce(torch.ones(1), async_op=True).wait()
         dist.all_reduce(torch.ones(1))
 
 
@@ -89,7 +92,9 @@ SCENARIOS = (
 for scenario, options in SCENARIOS:
     model = torch.nn.Linear(8, 8)
     optimizer = torch.optim.AdamW(model.parameters())
-    averaging = lasgd.attach(model, optimizer, batch_size=1, timeout_s=TIMEOUT_S, **{"samples": 200, **options})
+    averaging = lasgd.attach(
+        model, optimizer, batch_size=1, timeout_s=TIMEOUT_S, **{"samples": 200, **options}
+    )
     initial, message = model.bias.tolist(), ""
 
     def step(model=model, optimizer=optimizer):
@@ -103,9 +108,15 @@ for scenario, options in SCENARIOS:
         message = str(error)
     is_restored = dict(vars(dist.ProcessGroup)) == methods
     averaging.close()
-    result = {"error": message, "bias": model.bias.tolist(), "initial": initial, "is_restored": is_restored}
+    result = {
+        "error": message,
+        "bias": model.bias.tolist(),
+        "initial": initial,
+        "is_restored": is_restored,
+    }
     os.write(1, (json.dumps([scenario.__name__, rank, result]) + "\n").encode())
-    if rank == 0 and message and "run" not in options:  # two runs may end within the second that names the file
+    # two runs may end within the second that names the file
+    if rank == 0 and message and "run" not in options:
         os.rename(message.split(" and in ")[-1].split(" on rank")[0], f"{scenario.__name__}.pt")
     dist.barrier()
 

@@ -1,4 +1,7 @@
-"""One rank of a machine in an elastic run: node_script.py KIND SAMPLES. It appends what it does to PID.jsonl."""
+"""One rank of a machine in an elastic run: node_script.py KIND SAMPLES.
+
+It appends what it does to PID.jsonl.
+"""
 
 import hashlib
 import json
@@ -30,7 +33,9 @@ def whole(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def digest(tensors) -> str:
-    return hashlib.sha256(b"".join(whole(t).numpy().tobytes() for t in tensors if t.is_floating_point())).hexdigest()
+    return hashlib.sha256(
+        b"".join(whole(t).numpy().tobytes() for t in tensors if t.is_floating_point())
+    ).hexdigest()
 
 
 dist.init_process_group("gloo")
@@ -50,10 +55,17 @@ optimizer = torch.optim.AdamW([p for p in module.parameters() if p.requires_grad
 config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)
 if dist.get_rank() == 0:
-    assert averaging.replica.momentum_limit(averaging.replica.layout.slots[0].tensor()) > 0, "also for a copy"
+    assert averaging.replica.momentum_limit(averaging.replica.layout.slots[0].tensor()) > 0, (
+        "also for a copy"
+    )
 signal.signal(signal.SIGTERM, lambda *_: averaging.leave())
 moments = [state["exp_avg_sq"] for state in optimizer.state.values()]
-note(rank=averaging.rank, has_joined=averaging.has_joined, progress=averaging.progress, moments=digest(moments))
+note(
+    rank=averaging.rank,
+    has_joined=averaging.has_joined,
+    progress=averaging.progress,
+    moments=digest(moments),
+)
 note(weights=digest(module.parameters()), random=torch.rand(()).item())
 
 for x, y, indices in averaging.batches(loader):
@@ -69,8 +81,16 @@ for x, y, indices in averaging.batches(loader):
     time.sleep(0.005)
 
 moments = [state["exp_avg_sq"] for state in optimizer.state.values()]
-note(end=digest(module.state_dict().values()), last_moments=digest(moments), last=digest(module.parameters()))
-note(mean=digest(averaging.mean_weights().values()) if averaging.run_state.has_final_average else None)
+note(
+    end=digest(module.state_dict().values()),
+    last_moments=digest(moments),
+    last=digest(module.parameters()),
+)
+note(
+    mean=digest(averaging.mean_weights().values())
+    if averaging.run_state.has_final_average
+    else None
+)
 note(samples=averaging.run_state.samples)
 averaging.finish()
 note(is_leader=averaging.is_leader)

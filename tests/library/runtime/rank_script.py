@@ -1,4 +1,6 @@
-"""One rank of the process tests: python rank_script.py BEHAVIOUR; RANK and so on as torchrun sets them."""
+"""One rank of the process tests: python rank_script.py BEHAVIOUR; RANK and so on as torchrun sets
+them.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ averaging = lasgd.attach(
     samples=6_000 if behaviour == "train" else 10**9,
     batch_size=4,
     timeout_s=3.0 if behaviour.startswith("stop") else 60.0,
-    config=lasgd.AveragingConfig(fragments=3, start_timeout_s=float(os.environ.get("START_TIMEOUT_S", "60"))),
+    config=lasgd.AveragingConfig(
+        fragments=3, start_timeout_s=float(os.environ.get("START_TIMEOUT_S", "60"))
+    ),
 )
 
 

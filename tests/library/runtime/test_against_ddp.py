@@ -1,4 +1,6 @@
-"""Synchronous SGD three ways, two real ranks each: DistributedDataParallel, ours over it, and our text alone."""
+"""Synchronous SGD three ways, two real ranks each: DistributedDataParallel, ours over it, and our
+text alone.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +43,20 @@ def ours(rank: int, ddp: bool, norm: str = "group") -> tuple[torch.Tensor, lasgd
     model, optimizer = made(norm)
     samples = 16 * (STEPS - 1)  # the step that finds the budget reached is taken too
     with lasgd.attach(
-        model, optimizer, samples=samples, batch_size=8, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=ddp)
+        model,
+        optimizer,
+        samples=samples,
+        batch_size=8,
+        algorithm="sync_sgd",
+        config=lasgd.AveragingConfig(ddp=ddp),
     ) as averaging:
         assert (averaging.model is model) is not ddp
         values = trained(model, optimizer, averaging.model, rank, lambda _: averaging.finished)
         averaging.wait_end()
         assert averaging.wait_identical(30.0)
     averaging.model.eval()
-    assert torch.equal(averaging.model(torch.ones(1, 6)), model(torch.ones(1, 6)))  # once closed, the model alone
+    # once closed, the model alone
+    assert torch.equal(averaging.model(torch.ones(1, 6)), model(torch.ones(1, 6)))
     return values, averaging
 
 
@@ -63,13 +71,17 @@ def rank_main(rank: int, port: int, results) -> None:
             parallel = nn.parallel.DistributedDataParallel(model)
             theirs = trained(model, optimizer, parallel, rank, lambda step: step == STEPS)
             overlapped, averaging = ours(rank, True, norm)
-            found |= {f"{norm}: steps": averaging.counters.local_steps, f"{norm}: ddp": torch.equal(overlapped, theirs)}
+            found |= {
+                f"{norm}: steps": averaging.counters.local_steps,
+                f"{norm}: ddp": torch.equal(overlapped, theirs),
+            }
         alone, averaging_alone = ours(rank, False)
         overlapped, averaging = ours(rank, True)
         found["text"] = torch.equal(overlapped, alone)
         found["agreed"] = averaging.run_state.samples == averaging_alone.run_state.samples
         found["rounds"] = averaging.run_state.round == averaging_alone.run_state.round == STEPS
-        # Between two ranks the ring sends each once: the gradients in float32, and per step a header of two rows.
+        # Between two ranks the ring sends each once: the gradients in float32, and per step a
+        # header of two rows.
         sent = (4 * overlapped.numel() + 8 * 2 * HEADER_COLUMNS) * STEPS
         found["bytes"] = averaging.group.bytes_sent == averaging_alone.group.bytes_sent == sent
         found["values"] = overlapped.tolist()
@@ -82,9 +94,13 @@ def rank_main(rank: int, port: int, results) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_synchronous_sgd_gives_the_replicas_of_distributed_data_parallel_bit_for_bit():
-    # Two ranks: a sum of two is the same in either order, and halving it before or after adding rounds nothing.
+    # Two ranks: a sum of two is the same in either order, and halving it before or after adding
+    # rounds nothing.
     port, results = free_port(), server.Queue()
-    ranks = [server.Process(target=rank_main, args=(rank, port, results), daemon=True) for rank in range(2)]
+    ranks = [
+        server.Process(target=rank_main, args=(rank, port, results), daemon=True)
+        for rank in range(2)
+    ]
     for process in ranks:
         process.start()
     try:
@@ -94,7 +110,12 @@ def test_synchronous_sgd_gives_the_replicas_of_distributed_data_parallel_bit_for
             process.join(10)
             process.kill()
     values = [ended[rank].pop("values", None) for rank in range(2)]
-    expected = {"group: steps": STEPS, "group: ddp": True, "batch: steps": STEPS, "batch: ddp": True}
+    expected = {
+        "group: steps": STEPS,
+        "group: ddp": True,
+        "batch: steps": STEPS,
+        "batch: ddp": True,
+    }
     expected |= {"text": True, "agreed": True, "rounds": True, "bytes": True}
     assert ended == {0: expected, 1: expected}
     assert values[0] == values[1] is not None

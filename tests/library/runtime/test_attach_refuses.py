@@ -15,14 +15,19 @@ from scripted_driver import vector
 
 
 def attach_all(models, **options):
-    """attach on one thread per model; `options` may be callables of the rank. Results or exceptions."""
+    """attach on one thread per model; `options` may be callables of the rank.
+
+    Results or exceptions.
+    """
     network = ScriptedNetwork(len(models), deliver_at_once=True)
 
     def rank(r):
         chosen = {name: value(r) if callable(value) else value for name, value in options.items()}
         chosen = {"samples": 100, "batch_size": 4, "start_timeout_s": 1.0, **chosen}
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.1)
-        return lasgd.attach(models[r], optimizer, group=network.group(r), **attach_arguments(**chosen))
+        return lasgd.attach(
+            models[r], optimizer, group=network.group(r), **attach_arguments(**chosen)
+        )
 
     return wait_all([lambda r=r: rank(r) for r in range(len(models))])
 
@@ -82,7 +87,11 @@ def with_extra(name, tensor):
             torch.ones(8, dtype=torch.int32),
             r"'x' int64 \(4,\) on rank 0, 'x' int32 \(8,\)",
         ),
-        (torch.ones(2, dtype=torch.int64), None, r"'x' int64 \(2,\) on rank 0, nothing more on rank 1"),
+        (
+            torch.ones(2, dtype=torch.int64),
+            None,
+            r"'x' int64 \(2,\) on rank 0, nothing more on rank 1",
+        ),
         (
             torch.tensor(0.3),
             torch.tensor(torch.inf),
@@ -97,7 +106,10 @@ def with_extra(name, tensor):
     ids=["frozen", "reinterpreted", "missing", "infinite on one rank", "frozen on one rank"],
 )
 def test_what_is_only_broadcast_must_be_alike_too(ours, theirs, words):
-    models = [with_extra("x", ours), nn.Linear(3, 2, bias=False) if theirs is None else with_extra("x", theirs)]
+    models = [
+        with_extra("x", ours),
+        nn.Linear(3, 2, bias=False) if theirs is None else with_extra("x", theirs),
+    ]
     for error in attach_all(models):
         assert isinstance(error, ConfigurationError)
         with pytest.raises(ConfigurationError, match=words):
@@ -114,15 +126,23 @@ class Untouched:
 def test_an_optimizer_that_cannot_work_is_refused_before_any_other_rank_hears_of_it():
     model = small_model()
     with pytest.raises(ConfigurationError, match="LBFGS"):
-        lasgd.attach(model, torch.optim.LBFGS(model.parameters()), samples=9, batch_size=1, group=Untouched())
+        lasgd.attach(
+            model, torch.optim.LBFGS(model.parameters()), samples=9, batch_size=1, group=Untouched()
+        )
 
 
 @pytest.mark.parametrize(
     "other, words",
     [
         (lambda: nn.Linear(3, 3), r"rank 0 has 9 elements, rank 2 has 12.* First difference"),
-        (lambda: nn.Linear(1, 6), r"'weight' float32 \(2, 3\) on rank 0, 'weight' float32 \(6, 1\) on rank 2"),
-        (lambda: nn.Linear(3, 2).bfloat16(), r"weight' float32 \(2, 3\) on rank 0, 'weight' bfloat16 \(2, 3\)"),
+        (
+            lambda: nn.Linear(1, 6),
+            r"'weight' float32 \(2, 3\) on rank 0, 'weight' float32 \(6, 1\) on rank 2",
+        ),
+        (
+            lambda: nn.Linear(3, 2).bfloat16(),
+            r"weight' float32 \(2, 3\) on rank 0, 'weight' bfloat16 \(2, 3\)",
+        ),
         (lambda: nn.Sequential(nn.Linear(3, 3)), r"'0.weight' float32 \(3, 3\) on rank 2"),
     ],
     ids=["count", "shape", "dtype", "name"],
@@ -144,17 +164,26 @@ def test_a_model_with_one_tensor_less_is_told_so():
     assert "nothing more on rank 1" in str(errors[0])
 
 
-@pytest.mark.parametrize("option", ["samples", "steps_per_round", "fragments", "evaluations", "checkpoints"])
+@pytest.mark.parametrize(
+    "option", ["samples", "steps_per_round", "fragments", "evaluations", "checkpoints"]
+)
 def test_settings_that_differ_are_refused_on_all_ranks(option):
-    errors = attach_all([nn.Linear(1, 1) for _ in range(3)], **{option: lambda r: 7 if r == 1 else 5})
+    errors = attach_all(
+        [nn.Linear(1, 1) for _ in range(3)], **{option: lambda r: 7 if r == 1 else 5}
+    )
     for error in errors:
         assert isinstance(error, ConfigurationError)
         assert f"ranks disagree on {option}: rank 0 has 5, rank 1 has 7" in str(error)
 
 
 def test_settings_of_the_caller_can_be_made_to_match():
-    errors = attach_all([nn.Linear(1, 1) for _ in range(2)], must_match=lambda r: {"augment": "flip" if r else None})
-    assert all("ranks disagree on augment: rank 0 has None, rank 1 has 'flip'" in str(error) for error in errors)
+    errors = attach_all(
+        [nn.Linear(1, 1) for _ in range(2)], must_match=lambda r: {"augment": "flip" if r else None}
+    )
+    assert all(
+        "ranks disagree on augment: rank 0 has None, rank 1 has 'flip'" in str(error)
+        for error in errors
+    )
 
 
 def test_batch_sizes_may_differ():
@@ -163,12 +192,16 @@ def test_batch_sizes_may_differ():
 
 def test_rank_0s_parameters_and_buffers_reach_all_bit_for_bit_frozen_ones_too():
     def model(value):
-        module = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2), nn.Linear(2, 1).bfloat16(), nn.Conv2d(2, 2, 2))
+        module = nn.Sequential(
+            nn.Linear(3, 2), nn.BatchNorm1d(2), nn.Linear(2, 1).bfloat16(), nn.Conv2d(2, 2, 2)
+        )
         module[3].to(memory_format=torch.channels_last) if value else None
         module[0].weight.requires_grad_(False)
         with torch.no_grad():
             for tensor in module.state_dict().values():
-                tensor.copy_(torch.randn(tensor.shape) + value) if tensor.is_floating_point() else tensor.fill_(value)
+                tensor.copy_(
+                    torch.randn(tensor.shape) + value
+                ) if tensor.is_floating_point() else tensor.fill_(value)
         return module
 
     torch.manual_seed(0)
@@ -196,14 +229,19 @@ def test_a_rank_that_never_comes_is_a_peer_error():
 
 def test_a_wire_format_is_refused_where_what_it_rounds_off_would_be_lost():
     model = small_model()
-    with pytest.raises(ConfigurationError, match=r"local_sgd has no error feedback .* is for lasgd"):
-        alone(model, torch.optim.SGD(model.parameters(), lr=0.1), wire="int8", algorithm="local_sgd")
+    with pytest.raises(
+        ConfigurationError, match=r"local_sgd has no error feedback .* is for lasgd"
+    ):
+        alone(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), wire="int8", algorithm="local_sgd"
+        )
 
 
 def test_what_is_no_module_is_refused():
     optimizer = torch.optim.SGD(small_model().parameters(), lr=0.1)
     with pytest.raises(
-        ConfigurationError, match=r"model should be a torch\.nn\.Module or a list or dict of them, got str"
+        ConfigurationError,
+        match=r"model should be a torch\.nn\.Module or a list or dict of them, got str",
     ):
         lasgd.attach("model", optimizer, samples=100, batch_size=4)  # type: ignore[arg-type]
 
@@ -211,8 +249,9 @@ def test_what_is_no_module_is_refused():
 def test_a_budget_below_one_batch_on_every_rank_is_refused_on_all():
     for error in attach_all([nn.Linear(1, 1) for _ in range(3)], samples=11):
         assert isinstance(error, ConfigurationError)
-        assert "samples: 11 is less than one batch on every rank: 3 ranks times a batch of 4 need at least 12" in str(
-            error
+        assert (
+            "samples: 11 is less than one batch on every rank: 3 ranks times a batch of 4 need at "
+            "least 12" in str(error)
         )
 
 
@@ -227,12 +266,20 @@ class FullyShardedDataParallel(nn.Module):
 @pytest.mark.parametrize(
     "wrapped, words",
     [
-        (nn.DataParallel, r"model is wrapped by DataParallel, .* Use model\.module instead of model"),
-        (lambda m: nn.Sequential(nn.DataParallel(m)), r"model\.0 is wrapped .* Use model\.0\.module instead"),
+        (
+            nn.DataParallel,
+            r"model is wrapped by DataParallel, .* Use model\.module instead of model",
+        ),
+        (
+            lambda m: nn.Sequential(nn.DataParallel(m)),
+            r"model\.0 is wrapped .* Use model\.0\.module instead",
+        ),
         (FullyShardedDataParallel, "no rank holds all of it"),
     ],
 )
-def test_a_model_within_another_way_of_training_in_parallel_is_refused_with_what_to_pass(wrapped, words):
+def test_a_model_within_another_way_of_training_in_parallel_is_refused_with_what_to_pass(
+    wrapped, words
+):
     model = small_model()
     with pytest.raises(ConfigurationError, match=words):
         alone(wrapped(model), torch.optim.SGD(model.parameters(), lr=0.1))

@@ -1,4 +1,6 @@
-"""The real Averaging and Communicator over the scripted network: forced interleavings, ends, errors, state."""
+"""The real Averaging and Communicator over the scripted network: forced interleavings, ends,
+errors, state.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,12 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
-from lasgd.library.common.errors import ConfigurationError, DivergenceError, InternalError, PeerError
+from lasgd.library.common.errors import (
+    ConfigurationError,
+    DivergenceError,
+    InternalError,
+    PeerError,
+)
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
@@ -23,12 +30,20 @@ from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from scripted_driver import Point, vector
 
-pytestmark = pytest.mark.filterwarnings("ignore:the run has ended after")  # many ranks here leave when they have enough
+# many ranks here leave when they have enough
+pytestmark = pytest.mark.filterwarnings("ignore:the run has ended after")
 
 
 def attach(model, group, lr=0.1, **options) -> tuple[lasgd.Averaging, torch.optim.Optimizer]:
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
-    options = {"samples": 10**6, "batch_size": 1, "fragments": 1, "wire": "fp32", "timeout_s": LIMIT_S, **options}
+    options = {
+        "samples": 10**6,
+        "batch_size": 1,
+        "fragments": 1,
+        "wire": "fp32",
+        "timeout_s": LIMIT_S,
+        **options,
+    }
     return lasgd.attach(model, optimizer, group=group, **attach_arguments(**options)), optimizer
 
 
@@ -38,7 +53,9 @@ def attach_points(values, network=None, **options):
     models = [Point([0.0]) for _ in values]
     network.deliver_at_once = True
     attached = raise_any(
-        wait_all([lambda r=r: attach(models[r], network.group(r), **options) for r in range(len(values))])
+        wait_all(
+            [lambda r=r: attach(models[r], network.group(r), **options) for r in range(len(values))]
+        )
     )
     for model, value in zip(models, values, strict=True):
         with torch.no_grad():
@@ -71,7 +88,9 @@ class Stepwise:
             averaging.start()
 
     def begin(self):
-        """Lets the rounds begin before the first step, so that its snapshots are of what the test has put there."""
+        """Lets the rounds begin before the first step, so that its snapshots are of what the test
+        has put there.
+        """
         for averaging in self.averagings:
             averaging.runtime.communicator.begin()
         self.network.wait_joined()
@@ -88,7 +107,9 @@ class Stepwise:
     def deliver(self):
         rounds = [a.run_state.round for a in self.averagings]
         self.network.deliver()
-        wait_until(lambda: all(a.run_state.round > r for a, r in zip(self.averagings, rounds, strict=True)))
+        wait_until(
+            lambda: all(a.run_state.round > r for a, r in zip(self.averagings, rounds, strict=True))
+        )
 
     def x(self):
         return [m.x.item() for m in self.models]
@@ -173,7 +194,9 @@ def test_every_planned_fault_fires_on_every_rank_and_its_error_names_rank_and_ro
     ranks.network.fail(PeerError("planned: silent: 1"))
     for rank, averaging in enumerate(ranks.averagings):
         wait_until(averaging.runtime.communicator.ended.is_set)
-        with pytest.raises(PeerError, match=rf"rank {rank} of 2: round {round_}: planned: silent: 1"):
+        with pytest.raises(
+            PeerError, match=rf"rank {rank} of 2: round {round_}: planned: silent: 1"
+        ):
             ranks.step(rank)
         assert averaging._lifecycle.phase is LifecyclePhase.FAILED
 
@@ -200,7 +223,9 @@ def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_th
         raise ZeroDivisionError("inside")
 
     replica.fences.before_reading = broken
-    with pytest.raises(InternalError, match="communicator stopped: ZeroDivisionError: inside") as caught:
+    with pytest.raises(
+        InternalError, match="communicator stopped: ZeroDivisionError: inside"
+    ) as caught:
         ranks.step_until_it_raises(0)
     assert held == [True] and not replica._lock.locked()
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
@@ -236,7 +261,9 @@ def train_to_the_end(r, models, attached, early=False, gradient=1.0):
 
 def test_all_replicas_are_equal_bit_for_bit_at_the_agreed_end():
     _, models, attached = attach_points([0.0, 1.0, 5.0], samples=300, lr=0.001)
-    ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(3)]))
+    ended = raise_any(
+        wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(3)])
+    )
     assert len({m.x.item() for m in models}) == 1
     assert {a.run_state.end for a in ended} == {EndReason.SAMPLES}
     assert len({a.run_state.round for a in ended}) == 1
@@ -267,8 +294,14 @@ def test_a_rank_whose_loader_ends_early_goes_on_answering():
 
 def test_when_all_loaders_end_early_that_is_the_end_and_every_rank_says_so():
     _, models, attached = attach_points([0.0, 8.0], samples=10**4, lr=0.0)
-    with pytest.warns(UserWarning, match=r"ended after 6 of 10,000 samples \(0.1% of the budget\)") as said:
-        ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)]))
+    with pytest.warns(
+        UserWarning, match=r"ended after 6 of 10,000 samples \(0.1% of the budget\)"
+    ) as said:
+        ended = raise_any(
+            wait_all(
+                [lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)]
+            )
+        )
     assert len(said) == 2
     assert {a.run_state.end for a in ended} == {EndReason.LEFT}
     assert models[0].x.item() == models[1].x.item() == 4.0
@@ -283,7 +316,8 @@ def test_the_end_agreed_while_a_rank_is_inside_a_long_step_discards_that_step(tw
     ranks.deliver()
     ranks.network.wait_joined()
     ranks.network.deliver_at_once = True
-    ranks.network.deliver()  # the round that finds the budget reached; the last exact average follows by itself
+    # the round that finds the budget reached; the last exact average follows by itself
+    ranks.network.deliver()
     wait_until(lambda: all(a.runtime.communicator.ended.is_set() for a in ranks.averagings))
     ranks.step(1, gradient=100.0)  # finishes after the end
     for averaging in ranks.averagings:
@@ -335,7 +369,9 @@ def test_waiting_for_the_end_counts_as_waiting_only_until_it_is_agreed(two):
     ranks.begin()
     begin_s = time.monotonic()
     ranks.network.deliver_at_once = True
-    raise_any(wait_all([averaging.wait_end for averaging in ranks.averagings] + [ranks.network.deliver]))
+    raise_any(
+        wait_all([averaging.wait_end for averaging in ranks.averagings] + [ranks.network.deliver])
+    )
     for averaging in ranks.averagings:
         assert 0 < averaging.counters.waited_s <= averaging.end_agreed_s - begin_s
 
@@ -350,16 +386,20 @@ def hasty_switches():
 
 
 @pytest.mark.parametrize("fragments", [1, 3, "auto"])
-def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(fragments, hasty_switches):
-    # Each rank adds known whole numbers, and leaves when it has shown a correction: the end must be the mean of
-    # everything, nothing missing.
+def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(
+    fragments, hasty_switches
+):
+    # Each rank adds known whole numbers, and leaves when it has shown a correction: the end must be
+    # the mean of everything, nothing missing.
     n, steps, size = 3, 150, 999
     network = ScriptedNetwork(n, deliver_at_once=True)
     models = [Point(torch.zeros(size), torch.float64) for _ in range(n)]
     attached = raise_any(
         wait_all(
             [
-                lambda r=r: attach(models[r], network.group(r), lr=1.0, fragments=fragments, steps_per_round=1e-9)
+                lambda r=r: attach(
+                    models[r], network.group(r), lr=1.0, fragments=fragments, steps_per_round=1e-9
+                )
                 for r in range(n)
             ]
         )
@@ -376,20 +416,28 @@ def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(fragme
     assert all(a.run_state.end is EndReason.LEFT for a in ended)
     assert all(torch.equal(m.x, models[0].x) for m in models)
     expected = sum((r + 1) * a.counters.local_steps for r, a in enumerate(ended)) / 3
-    # each of at most `rounds` means and corrections rounds values below twice the end to half an ulp, on three ranks
+    # each of at most `rounds` means and corrections rounds values below twice the end to half an
+    # ulp, on three ranks
     tolerance = 3 * 3 * ended[0].run_state.round * 2 * max(512, expected) * 2**-53
     assert (models[0].x - expected).abs().max() <= tolerance
 
 
 @pytest.mark.parametrize("wire", ["bf16", "int8"])
 @pytest.mark.parametrize("fragments", [1, 3])
-def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(wire, fragments, hasty_switches):
+def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(
+    wire, fragments, hasty_switches
+):
     n, steps, size = 3, 60, 999
     network = ScriptedNetwork(n, deliver_at_once=True)
     models = [Point(torch.zeros(size), torch.float64) for _ in range(n)]
-    pushes = [torch.randn(size, dtype=torch.float64, generator=torch.Generator().manual_seed(r)) for r in range(n)]
+    pushes = [
+        torch.randn(size, dtype=torch.float64, generator=torch.Generator().manual_seed(r))
+        for r in range(n)
+    ]
     options = {"lr": 1.0, "fragments": fragments, "steps_per_round": 1e-9, "wire": wire}
-    attached = raise_any(wait_all([lambda r=r: attach(models[r], network.group(r), **options) for r in range(n)]))
+    attached = raise_any(
+        wait_all([lambda r=r: attach(models[r], network.group(r), **options) for r in range(n)])
+    )
 
     def rank(r):
         averaging, optimizer = attached[r]
@@ -413,11 +461,14 @@ def test_a_resumed_rank_reckons_from_the_same_latest_mean_as_the_others():
     def attached_pair(wire):
         network = ScriptedNetwork(2, deliver_at_once=True)
         models = [Point([0.0] * 300) for _ in range(2)]
-        made = wait_all([lambda r=r: attach(models[r], network.group(r), wire=wire) for r in range(2)])
+        made = wait_all(
+            [lambda r=r: attach(models[r], network.group(r), wire=wire) for r in range(2)]
+        )
         return models, [averaging for averaging, _ in raise_any(made)]
 
     _, before = attached_pair("int8")
-    latest = [torch.full((300,), 1.0 + rank) for rank in range(2)]  # stored at different moments: of different rounds
+    # stored at different moments: of different rounds
+    latest = [torch.full((300,), 1.0 + rank) for rank in range(2)]
     states = [before[rank].state_dict() | {"latest_mean": latest[rank]} for rank in range(2)]
     _, after = attached_pair("int8")
     raise_any(wait_all([lambda r=r: after[r].load_state_dict(states[r]) for r in range(2)]))
@@ -432,7 +483,9 @@ def test_a_resumed_rank_goes_on_with_the_momentum_of_rank_0s_mean():
         network = ScriptedNetwork(2, deliver_at_once=True)
         models = [Point([0.0, 0.0]) for _ in range(2)]
         with_momentum = {"algorithm_settings": {"outer_momentum": 0.9}, "adapt_steps": False}
-        made = wait_all([lambda r=r: attach(models[r], network.group(r), **with_momentum) for r in range(2)])
+        made = wait_all(
+            [lambda r=r: attach(models[r], network.group(r), **with_momentum) for r in range(2)]
+        )
         return [averaging for averaging, _ in raise_any(made)]
 
     before = attached_pair()
@@ -441,7 +494,9 @@ def test_a_resumed_rank_goes_on_with_the_momentum_of_rank_0s_mean():
     states = [averaging.state_dict() for averaging in before]
     after = attached_pair()
     unknown = after[1].state_dict()
-    assert all(math.isnan(value) for value in unknown["latest_mean"].tolist()), "nothing is known yet"
+    assert all(math.isnan(value) for value in unknown["latest_mean"].tolist()), (
+        "nothing is known yet"
+    )
     assert is_healthy({"averaging": unknown})
     raise_any(wait_all([lambda r=r: after[r].load_state_dict(states[r]) for r in range(2)]))
     resumed = [averaging.state_dict()["latest_mean"].tolist() for averaging in after]
@@ -463,7 +518,8 @@ def test_momentum_of_coarse_averages_keeps_one_copy_of_the_mean_for_both():
 @pytest.mark.parametrize(("rows", "of_mean"), [(1, 0.0), (MIN_FRAGMENTS, 0.8)])
 def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_momentum(rows, of_mean):
     """With a single fragment it would diverge."""
-    network, models = ScriptedNetwork(2, deliver_at_once=True), [torch.nn.Linear(8, rows, bias=False) for _ in "ab"]
+    network = ScriptedNetwork(2, deliver_at_once=True)
+    models = [torch.nn.Linear(8, rows, bias=False) for _ in "ab"]
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9) for model in models]
     options = {"samples": 10**6, "batch_size": 1}
     made = raise_any(
@@ -548,7 +604,11 @@ def test_an_exception_in_the_loop_reaches_the_others_with_its_words():
             raise ValueError("a truncated image")
 
     results = wait_all(
-        [lambda: train_to_the_end(0, models, attached), raises, lambda: train_to_the_end(2, models, attached)]
+        [
+            lambda: train_to_the_end(0, models, attached),
+            raises,
+            lambda: train_to_the_end(2, models, attached),
+        ]
     )
     assert isinstance(results[1], ValueError)
     for rank in (0, 2):
@@ -558,12 +618,15 @@ def test_an_exception_in_the_loop_reaches_the_others_with_its_words():
 
 def test_the_first_step_starts_and_finish_ends():
     model = small_model()
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3)
+    averaging, optimizer = attach(
+        model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3
+    )
     with pytest.raises(ConfigurationError, match="call wait_end between start and close"):
         averaging.wait_end()
     while not averaging.finished:
         train_step(model, optimizer, 0)
-    assert averaging.mean_weights()["0.weight"].equal(model[0].weight)  # after the last exact average
+    # after the last exact average
+    assert averaging.mean_weights()["0.weight"].equal(model[0].weight)
     averaging.finish()
     averaging.finish()
     assert averaging._lifecycle.phase is LifecyclePhase.CLOSED
@@ -587,7 +650,9 @@ def test_finish_leaves_at_once_while_an_error_is_on_its_way_and_the_others_have_
 
 def test_finish_takes_the_last_average_though_the_whole_run_is_within_an_except():
     model = small_model()
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3)
+    averaging, optimizer = attach(
+        model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3
+    )
     try:
         raise FileNotFoundError("no checkpoint yet")
     except FileNotFoundError:
@@ -611,7 +676,9 @@ def test_finish_is_quiet_about_an_error_that_a_step_has_raised(two):
 
 def test_entering_after_an_explicit_start_does_not_start_twice():
     model = small_model()
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3)
+    averaging, optimizer = attach(
+        model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3
+    )
     averaging.start()
     with averaging:
         while not averaging.finished:
@@ -623,7 +690,9 @@ def test_entering_after_an_explicit_start_does_not_start_twice():
 def test_attach_sees_to_the_least_number_of_fragments_that_momentum_of_the_mean_needs():
     model = small_model()
     options = {"fragments": "auto", "algorithm_settings": {"outer_momentum": 0.8}}
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), **options)
+    averaging, optimizer = attach(
+        model, ScriptedNetwork(1, deliver_at_once=True).group(0), **options
+    )
     with averaging:
         while averaging.run_state.round < 12:
             train_step(model, optimizer, 0)
@@ -643,7 +712,12 @@ def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep,
         wait_all(
             [
                 lambda r=r: attach(
-                    models[r], network.group(r), lr=0.0, keep_mean=keep, fragments=fragments, steps_per_round=1e-9
+                    models[r],
+                    network.group(r),
+                    lr=0.0,
+                    keep_mean=keep,
+                    fragments=fragments,
+                    steps_per_round=1e-9,
                 )
                 for r in range(2)
             ]
@@ -706,9 +780,13 @@ def test_evaluations_get_whole_means_at_equal_parts_of_the_budget():
     with averaging:
         while not averaging.finished:
             step(model, optimizer)
-            rounds = averaging.run_state.round  # the second round from here has this step's sample in its header
-            wait_until(lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2)
-    assert [10 * (k.samples // 10) for k in delivered] == [10, 20, 30]  # the end of the last part is the run's
+            # the second round from here has this step's sample in its header
+            rounds = averaging.run_state.round
+            wait_until(
+                lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2
+            )
+    # the end of the last part is the run's
+    assert [10 * (k.samples // 10) for k in delivered] == [10, 20, 30]
     assert all(kept.vector.tolist() == [1.0] * 5 for kept in delivered)
     assert [k.samples for k in delivered] == sorted({k.samples for k in delivered})
 
@@ -720,12 +798,16 @@ def test_a_resumed_run_does_not_repeat_the_evaluation_before_its_checkpoint():
     averaging, optimizer = attach(model, network.group(0), **options)
     delivered = []
     averaging.on_evaluation(delivered.append)
-    averaging.load_state_dict(averaging.state_dict() | {"samples": 25, "agreed_samples": 25, "evaluation": 2})
+    averaging.load_state_dict(
+        averaging.state_dict() | {"samples": 25, "agreed_samples": 25, "evaluation": 2}
+    )
     with averaging:
         while not averaging.finished:
             step(model, optimizer)
             rounds = averaging.run_state.round
-            wait_until(lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2)
+            wait_until(
+                lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2
+            )
     assert [kept.evaluation for kept in delivered] == [3]
 
 
@@ -743,7 +825,9 @@ def test_a_resumed_run_goes_on_with_the_same_residual_and_counts(two):
     values = ranks.x()
     assert [s["residual"].tolist() for s in states] == [[2.0], [-2.0]]
     ranks.close()
-    _, models, attached = attach_points(values, lr=0.0, checkpoints=10, samples=10**4, steps_per_round=1e-9)
+    _, models, attached = attach_points(
+        values, lr=0.0, checkpoints=10, samples=10**4, steps_per_round=1e-9
+    )
     raise_any(wait_all([lambda r=r: attached[r][0].load_state_dict(states[r]) for r in range(2)]))
     for (averaging, _), state in zip(attached, states, strict=True):
         assert averaging.counters.local_steps == averaging.counters.samples == 1
@@ -752,7 +836,9 @@ def test_a_resumed_run_goes_on_with_the_same_residual_and_counts(two):
         assert torch.equal(again.pop("residual"), state["residual"])
         assert again == {k: v for k, v in state.items() if k != "residual"} | {"agreed_samples": 2}
 
-    ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)]))
+    ended = raise_any(
+        wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)])
+    )
     assert [m.x.item() for m in models] == [2.0, 2.0]
     assert ended[0].counters.local_steps == 4
 
@@ -785,7 +871,9 @@ def test_replicas_are_compared_by_digest_as_often_as_asked():
 
 def test_recorders_hear_of_every_round_and_step():
     model = small_model()
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=20)
+    averaging, optimizer = attach(
+        model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=20
+    )
     records = []
     averaging.on_record(lambda kind, begin_s, end_s: records.append((kind, end_s >= begin_s)))
     with averaging:
@@ -798,9 +886,13 @@ def test_recorders_hear_of_every_round_and_step():
 
 
 def test_independent_ranks_never_exchange_a_vector():
-    network, models, attached = attach_points([0.0, 4.0], algorithm="independent", samples=10, lr=0.0)
+    network, models, attached = attach_points(
+        [0.0, 4.0], algorithm="independent", samples=10, lr=0.0
+    )
     collectives = network.collectives
-    ended = raise_any(wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(2)]))
+    ended = raise_any(
+        wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(2)])
+    )
     assert network.collectives == collectives
     assert [m.x.item() for m in models] == [0.0, 4.0]
     assert [a.counters.local_steps for a in ended] == [5, 5]
@@ -820,7 +912,10 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
     averaging.replica.snapshot_of_copy = slow_snapshot
     headers = []
     agree = averaging.run_state.agree
-    averaging.run_state.agree = lambda outcome: (headers.append(outcome.header.clone()), agree(outcome))
+    averaging.run_state.agree = lambda outcome: (
+        headers.append(outcome.header.clone()),
+        agree(outcome),
+    )
     averaging.start()
     for _ in range(3):
         step(model, optimizer)
@@ -843,5 +938,8 @@ def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):
         second.stop()
         second.wait_end()
 
-    with pytest.warns(UserWarning, match=r"rank 0 of 2: .*its loop has ended at \d+\.\d% of the budget, so it is idle"):
+    with pytest.warns(
+        UserWarning,
+        match=r"rank 0 of 2: .*its loop has ended at \d+\.\d% of the budget, so it is idle",
+    ):
         raise_any(wait_all([first.wait_end, is_running, ranks.network.deliver]))

@@ -1,4 +1,6 @@
-"""`batches` and `epochs`: first by themselves, with progress that the test makes, then in whole runs."""
+"""`batches` and `epochs`: first by themselves, with progress that the test makes, then in whole
+runs.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,9 @@ def test_a_straggler_gets_every_epochs_number_once_though_it_has_no_batches_in_s
 
 
 @pytest.mark.parametrize("epoch_of_the_stop", [1, 2, 3])
-def test_after_an_early_end_all_ranks_have_had_the_same_epochs_however_far_each_was(epoch_of_the_stop):
+def test_after_an_early_end_all_ranks_have_had_the_same_epochs_however_far_each_was(
+    epoch_of_the_stop,
+):
     run = Run()
     had = []
     for epoch in run.loop.epochs(10):
@@ -155,7 +159,10 @@ def test_every_pass_has_a_number_of_its_own_for_samplers_and_data_sets():
     "loader, words",
     [
         (lambda: [], "the list holds no batch. With drop_last=True"),
-        (lambda: DataLoader(TensorDataset(torch.ones(3)), batch_size=4, drop_last=True), "the DataLoader holds no"),
+        (
+            lambda: DataLoader(TensorDataset(torch.ones(3)), batch_size=4, drop_last=True),
+            "the DataLoader holds no",
+        ),
         (lambda: iter([1, 2]), "the data has ended, and a list_iterator cannot be restarted"),
         (lambda: (number for number in range(2)), "a generator cannot be restarted"),
     ],
@@ -191,7 +198,9 @@ def test_a_loop_that_never_steps_or_no_longer_does_is_told_so(steps):
     with pytest.warns(UserWarning, match="1,000 batches without a step of the optimizer"):
         for _ in run.loop.batches([0]):
             run.counters.local_steps += run.counters.local_steps < steps
-            run.run_state.end = EndReason.STOP if len(run.begun) > steps + WARN_AFTER_BATCHES else None
+            run.run_state.end = (
+                EndReason.STOP if len(run.begun) > steps + WARN_AFTER_BATCHES else None
+            )
 
 
 # Whole runs
@@ -211,7 +220,9 @@ def attached(n: int, **options):
     options = {"samples": 40 * n, "batch_size": 1, "timeout_s": LIMIT_S, **options}
     made = wait_all(
         [
-            lambda r=r: lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
+            lambda r=r: lasgd.attach(
+                models[r], optimizers[r], group=network.group(r), **attach_arguments(**options)
+            )
             for r in range(n)
         ]
     )
@@ -222,7 +233,12 @@ def test_an_ordinary_loop_over_batches_needs_nothing_else_to_end_with_identical_
     models, optimizers, averagings = attached(3)
     loaders = [[batch(10 * r + k) for k in range(5)] for r in range(3)]
     raise_any(
-        wait_all([lambda r=r: train(models[r], optimizers[r], averagings[r].batches(loaders[r])) for r in range(3)])
+        wait_all(
+            [
+                lambda r=r: train(models[r], optimizers[r], averagings[r].batches(loaders[r]))
+                for r in range(3)
+            ]
+        )
     )
     assert all(averaging.run_state.end is EndReason.SAMPLES for averaging in averagings)
     assert len({vector(model).numpy().tobytes() for model in models}) == 1
@@ -239,7 +255,9 @@ def test_a_loop_may_ask_for_the_mean_before_any_of_its_steps():
             assert vector(averagings[rank].mean_model()).isfinite().all()
             yield x, y
 
-    raise_any(wait_all([lambda r=r: train(models[r], optimizers[r], evaluated(r)) for r in range(3)]))
+    raise_any(
+        wait_all([lambda r=r: train(models[r], optimizers[r], evaluated(r)) for r in range(3)])
+    )
     assert len({vector(model).numpy().tobytes() for model in models}) == 1
     for averaging in averagings:
         averaging.finish()
@@ -281,7 +299,11 @@ def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algor
     def rank(r: int) -> list[torch.Tensor]:
         means = []
         for _ in averagings[r].epochs(3):
-            train(models[r], optimizers[r], averagings[r].batches([batch(10 * r + k) for k in range(5)]))
+            train(
+                models[r],
+                optimizers[r],
+                averagings[r].batches([batch(10 * r + k) for k in range(5)]),
+            )
             means.append(vector(averagings[r].mean_model()))
         averagings[r].finish()
         return means

@@ -8,7 +8,16 @@ import pytest
 import torch
 
 import lasgd
-from helpers import LIMIT_S, batch, raise_any, run_attached, small_model, train_step, until_finished, values
+from helpers import (
+    LIMIT_S,
+    batch,
+    raise_any,
+    run_attached,
+    small_model,
+    train_step,
+    until_finished,
+    values,
+)
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.config.averaging_config import attach_arguments
@@ -19,7 +28,13 @@ WAITING = ["local_sgd", "sync_sgd"]
 
 def attach(model, group, algorithm, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    options = {"samples": 24, "batch_size": 1, "timeout_s": LIMIT_S, "algorithm": algorithm, **options}
+    options = {
+        "samples": 24,
+        "batch_size": 1,
+        "timeout_s": LIMIT_S,
+        "algorithm": algorithm,
+        **options,
+    }
     return lasgd.attach(model, optimizer, group=group, **attach_arguments(**options)), optimizer
 
 
@@ -40,7 +55,10 @@ def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
     reference = small_model(seed=0)
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.05, momentum=0.9)
     for step in range(steps):
-        losses = [torch.nn.functional.mse_loss(reference(x), y) for x, y in (batch(step), batch(100 + step))]
+        losses = [
+            torch.nn.functional.mse_loss(reference(x), y)
+            for x, y in (batch(step), batch(100 + step))
+        ]
         (sum(losses) / 2).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -52,8 +70,13 @@ def test_a_gradient_that_a_closure_computes_is_refused_where_it_has_to_be_averag
     def closure():
         raise AssertionError("never called")
 
-    for given in (lambda optimizer: optimizer.step(closure), lambda optimizer: optimizer.step(closure=closure)):
-        results = run_attached(1, "sync_sgd", lambda r, model, averaging, optimizer, given=given: given(optimizer))
+    for given in (
+        lambda optimizer: optimizer.step(closure),
+        lambda optimizer: optimizer.step(closure=closure),
+    ):
+        results = run_attached(
+            1, "sync_sgd", lambda r, model, averaging, optimizer, given=given: given(optimizer)
+        )
         assert isinstance(results[0], ConfigurationError)
         assert "Call backward() first" in str(results[0])
 
@@ -68,7 +91,11 @@ def test_local_sgd_averages_the_replicas_after_every_h_steps_and_not_between():
 
     raise_any(run_attached(2, "local_sgd", loop, steps_per_round=3, samples=12))
     assert sorted(step for r, step in seen if r == 0) == [1, 2, 3, 4, 5, 6]
-    assert [torch.equal(seen[0, step], seen[1, step]) for step in range(1, 7)] == [False, False, True] * 2
+    assert [torch.equal(seen[0, step], seen[1, step]) for step in range(1, 7)] == [
+        False,
+        False,
+        True,
+    ] * 2
 
 
 def test_a_rank_that_leaves_local_sgd_early_answers_for_its_replica_until_the_end():
@@ -92,7 +119,9 @@ def test_a_rank_that_leaves_synchronous_sgd_early_is_told_what_to_do_and_the_oth
 
     stays, leaves = run_attached(2, "sync_sgd", loop)
     assert isinstance(leaves, ConfigurationError)
-    with pytest.raises(ConfigurationError, match=r"rank 1 of 2: .*its loop has ended.*averaging.batches"):
+    with pytest.raises(
+        ConfigurationError, match=r"rank 1 of 2: .*its loop has ended.*averaging.batches"
+    ):
         raise leaves
     assert isinstance(stays, PeerError)
     with pytest.raises(PeerError, match=r"rank 0 of 2: .*Rank 1 left"):

@@ -20,7 +20,9 @@ from lasgd.library.runtime.membership.broadcast import PIECE_BYTES, wait_broadca
 
 @pytest.fixture
 def received(monkeypatch) -> Counter[int | str]:
-    """The bytes of tensors that each rank has received, and the number and the bytes of rank 0's exchanges."""
+    """The bytes of tensors that each rank has received, and the number and the bytes of rank 0's
+    exchanges.
+    """
     counts = Counter()
     broadcast, all_to_all = ScriptedTransport.wait_broadcast, ScriptedTransport.wait_all_to_all
     exchange = ScriptedTransport.wait_exchange
@@ -70,7 +72,14 @@ def test_each_rank_receives_only_the_pieces_that_it_lacks(received):
 def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_backward_pass():
     def make(seed: int) -> list[torch.Tensor]:
         x = torch.randn(600, 600, generator=torch.Generator().manual_seed(seed))
-        return [x.clone().t(), x[0, :3] > 0, x[0, 0].double(), x.bfloat16()[:1, 0], x[:0], x.clone()[::2, 1]]
+        return [
+            x.clone().t(),
+            x[0, :3] > 0,
+            x[0, 0].double(),
+            x.bfloat16()[:1, 0],
+            x[:0],
+            x.clone()[::2, 1],
+        ]
 
     tensors = [make(0), make(1)]
     loss = (torch.ones(1, requires_grad=True) * tensors[0][0]).sum()
@@ -84,7 +93,9 @@ def test_ranks_with_equal_weights_start_after_one_exchange_of_digests(received):
 
     def rank(group: lasgd.RankGroup) -> None:
         model = models[group.rank]
-        lasgd.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), samples=9, batch_size=1, group=group).close()
+        lasgd.attach(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), samples=9, batch_size=1, group=group
+        ).close()
 
     on_all_ranks(3, rank)
     assert received.keys() == {"exchanges", "exchanged"}
@@ -97,18 +108,24 @@ def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received
     models = [saved, adapted_model(0, 1), adapted_model(1, 1)]
 
     def rank(group: lasgd.RankGroup):
-        return wait_newest(group, None if group.rank else (1, path), tmp_path, LIMIT_S, [models[group.rank]])
+        return wait_newest(
+            group, None if group.rank else (1, path), tmp_path, LIMIT_S, [models[group.rank]]
+        )
 
     assert {copy.read_bytes() for copy in on_all_ranks(3, rank)} == {path.read_bytes()}
     assert 0 < received[1] < 5000 and received[2] == path.stat().st_size
 
 
-def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_rank_has(received, tmp_path):
+def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_rank_has(
+    received, tmp_path
+):
     def launch(folders: str, models: list[nn.Sequential], steps: int) -> list[torch.Tensor]:
         def rank(group: lasgd.RankGroup) -> torch.Tensor:
             model, run = models[group.rank], tmp_path / folders[group.rank]
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-            with lasgd.attach(model, optimizer, samples=10**9, batch_size=1, run=run, group=group) as averaging:
+            with lasgd.attach(
+                model, optimizer, samples=10**9, batch_size=1, run=run, group=group
+            ) as averaging:
                 at_start = values(model)
                 for seed in averaging.batches([group.rank]) if steps else ():
                     train_step(model, optimizer, seed)
@@ -121,7 +138,8 @@ def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_r
         return on_all_ranks(2, rank)
 
     first, _ = launch("aa", [adapted_model(0, 0), adapted_model(0, 0)], steps=3)
-    for folders, base_seed in (("aa", 1), ("ab", 0)):  # rank 1 has its shard, or else the frozen weights
+    # rank 1 has its shard, or else the frozen weights
+    for folders, base_seed in (("aa", 1), ("ab", 0)):
         _, resumed = launch(folders, [adapted_model(2, 2), adapted_model(base_seed, 1)], steps=0)
         assert torch.equal(resumed[:300_000], first[:300_000])
         assert received[1] < 50_000

@@ -12,7 +12,12 @@ import torch
 from helpers import raise_any, run_attached, train_step
 from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
-from lasgd.library.runtime.monitoring.checksum import PRIME, ChecksumVerifier, checksum, checksum_if_cheap
+from lasgd.library.runtime.monitoring.checksum import (
+    PRIME,
+    ChecksumVerifier,
+    checksum,
+    checksum_if_cheap,
+)
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])
@@ -26,7 +31,11 @@ def test_a_single_bit_changes_the_checksum(size):
 
 
 def test_a_checksum_fits_into_a_header_whatever_the_bytes_are():
-    for raw in (torch.full((80,), 255, dtype=torch.uint8), torch.zeros(0), torch.full((9,), torch.nan)):
+    for raw in (
+        torch.full((80,), 255, dtype=torch.uint8),
+        torch.zeros(0),
+        torch.full((9,), torch.nan),
+    ):
         number = checksum(raw)
         assert 0 <= number < PRIME < 2**53 and float(number) == number
 
@@ -64,7 +73,9 @@ class Network(ScriptedNetwork):
         def received(collective, *arguments):
             times = collective(*arguments)
             if next(rounds) == 3 and rank == self.faulty:
-                (arguments[1][0] if isinstance(arguments[1], list) else arguments[1]).view(torch.uint8)[0] ^= 1
+                (arguments[1][0] if isinstance(arguments[1], list) else arguments[1]).view(
+                    torch.uint8
+                )[0] ^= 1
             return times
 
         for name in ("wait_all_reduce", "wait_all_gather"):
@@ -86,7 +97,9 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
 
     raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=10**9))
     found = [note.partition(":")[0] for note in notes[0]]
-    assert found == ([] if faulty is None else ["rank 2 received a different average from the others"])
+    assert found == (
+        [] if faulty is None else ["rank 2 received a different average from the others"]
+    )
     assert notes[1] == [] and notes[2] == notes[0]
 
 

@@ -1,4 +1,6 @@
-"""A script's own collectives either work or end in an error that names them, and the model survives."""
+"""A script's own collectives either work or end in an error that names them, and the model
+survives.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +25,21 @@ WRONG = {
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
-def test_unmatched_collectives_raise_on_all_ranks_after_saving_the_average_and_matched_ones_work(tmp_path):
+def test_unmatched_collectives_raise_on_all_ranks_after_saving_the_average_and_matched_ones_work(
+    tmp_path,
+):
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     with running(Command(str(SCRIPT), command=torchrun, cwd=tmp_path)) as command:
         assert command.wait(180) == 0, command.err
-    results = {(name, rank): result for name, rank, result in map(json.loads, command.out.splitlines())}
+    results = {
+        (name, rank): result for name, rank, result in map(json.loads, command.out.splitlines())
+    }
     lines = SCRIPT.read_text().splitlines()
     for name, file in WRONG.items():
         [line] = [number for number, text in enumerate(lines, 1) if text.endswith(f"# {name}")]
-        saved = (torch.load if file.endswith(".pt") else safetensors.torch.load_file)(tmp_path / file)
+        saved = (torch.load if file.endswith(".pt") else safetensors.torch.load_file)(
+            tmp_path / file
+        )
         for result in (results[name, 0], results[name, 1]):
             assert f"inside the training loop at {SCRIPT}, line {line}:" in result["error"], name
             assert "averaging.all_reduce" in result["error"]

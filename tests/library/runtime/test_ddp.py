@@ -18,7 +18,12 @@ import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, wait_all
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
-from lasgd.library.common.errors import ConfigurationError, DivergenceError, InternalError, PeerError
+from lasgd.library.common.errors import (
+    ConfigurationError,
+    DivergenceError,
+    InternalError,
+    PeerError,
+)
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.library.core.rank_counters import RankCounters
@@ -43,10 +48,20 @@ def until_finished(r, averaging, model, optimizer):
 
 
 def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
-    """Every rank in its own thread; (model, averaging) of each, or what it raised. `slow` goes to EmulatedLink."""
+    """Every rank in its own thread; (model, averaging) of each, or what it raised.
+
+    `slow` goes to EmulatedLink.
+    """
     store = dist.HashStore()
     models = [make() for _ in range(n)]
-    options = {"samples": 24, "batch_size": 1, "timeout_s": 5.0, "algorithm": "sync_sgd", "ddp": True, **options}
+    options = {
+        "samples": 24,
+        "batch_size": 1,
+        "timeout_s": 5.0,
+        "algorithm": "sync_sgd",
+        "ddp": True,
+        **options,
+    }
 
     def rank(r):
         group = GlooTransport(dist.PrefixStore("run", store), r, n, LIMIT_S)
@@ -54,7 +69,9 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
             vector_bytes = 4 * sum(p.numel() for p in models[r].parameters())
             group = DelayedTransport(group, EmulatedLink(ClusterSpec(**slow), n, vector_bytes))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
-        with lasgd.attach(models[r], optimizer, group=group, **attach_arguments(**options)) as averaging:
+        with lasgd.attach(
+            models[r], optimizer, group=group, **attach_arguments(**options)
+        ) as averaging:
             loop(r, averaging, models[r], optimizer)
         return models[r], averaging
 
@@ -77,7 +94,13 @@ def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
             if r == 0:
                 run_state = averaging.run_state
                 seen[ddp].append(
-                    (run_state.samples, run_state.round, run_state.checkpoint, run_state.evaluation, run_state.end)
+                    (
+                        run_state.samples,
+                        run_state.round,
+                        run_state.checkpoint,
+                        run_state.evaluation,
+                        run_state.end,
+                    )
                 )
 
     for ddp in (True, False):
@@ -127,7 +150,9 @@ def test_the_rank_is_told_when_a_bucket_is_full_before_its_all_reduce_begins():
     averagings, finished_steps, everybody = {}, [], threading.Barrier(2, timeout=LIMIT_S)
     raise_any(run_ranks(loop, samples=8))
     assert len(finished_steps) == 5
-    assert all(steps <= index for index, steps in enumerate(finished_steps)), "rank 0 cannot finish that step yet"
+    assert all(steps <= index for index, steps in enumerate(finished_steps)), (
+        "rank 0 cannot finish that step yet"
+    )
 
 
 def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once():
@@ -157,7 +182,9 @@ def test_nan_and_inf_are_found_wherever_they_are(sick):
     for place in range(5):
         flat = torch.arange(5.0)
         flat[place] = sick
-        assert with_gradients(flat[:2], flat[2:].view(1, 3), torch.empty(0)).gradient().weight == 0.0
+        assert (
+            with_gradients(flat[:2], flat[2:].view(1, 3), torch.empty(0)).gradient().weight == 0.0
+        )
     assert with_gradients(torch.full((3,), 3e38)).gradient().weight == 1.0
 
 
@@ -173,9 +200,12 @@ def test_to_look_for_nan_takes_no_longer_than_to_read_the_gradients_a_few_times(
             spent_s.append(time.perf_counter() - begin_s)
         return min(spent_s)
 
-    # One pass; the largest absolute value, by torch's norm, takes as long as 25 of them. Who is busy beside us may slow
-    # one of the two down, but not every time.
-    assert any(shortest_s(replica.gradient) < 8 * shortest_s(lambda: torch.aminmax(gradient)) for _ in range(20))
+    # One pass; the largest absolute value, by torch's norm, takes as long as 25 of them. Who is
+    # busy beside us may slow one of the two down, but not every time.
+    assert any(
+        shortest_s(replica.gradient) < 8 * shortest_s(lambda: torch.aminmax(gradient))
+        for _ in range(20)
+    )
 
 
 class Normed(nn.Sequential):
@@ -190,7 +220,9 @@ def test_buffers_are_rank_0s_at_the_end():
         before.append((r, model[1].running_mean.clone()))
 
     before: list = []
-    (first, _), (second, _) = raise_any(run_ranks(loop, Normed, slow={"bandwidth_bytes_per_s": 1e6}))
+    (first, _), (second, _) = raise_any(
+        run_ranks(loop, Normed, slow={"bandwidth_bytes_per_s": 1e6})
+    )
     own = dict(before)
     assert not torch.equal(own[0], own[1])
     for mine, theirs in zip(first.buffers(), second.buffers(), strict=True):
@@ -276,7 +308,9 @@ def test_a_rank_that_fails_is_named_and_why_at_the_others_next_step_boundary():
     stays, fails = run_ranks(loop, samples=10**6)
     assert isinstance(fails, ValueError)
     assert isinstance(stays, PeerError)
-    with pytest.raises(PeerError, match=r"rank 0 of 2: round 4: .*Rank 1 left: ValueError: too many bananas"):
+    with pytest.raises(
+        PeerError, match=r"rank 0 of 2: round 4: .*Rank 1 left: ValueError: too many bananas"
+    ):
         raise stays
 
 
@@ -288,10 +322,15 @@ def test_a_rank_that_leaves_early_is_told_what_to_do_and_the_others_why():
 
     begin_s = time.monotonic()
     stays, leaves = run_ranks(loop, timeout_s=50.0)
-    assert time.monotonic() - begin_s < 40  # sooner than timeout_s, though DDP broadcasts in the second forward pass
+    # sooner than timeout_s, though DDP broadcasts in the second forward pass
+    assert time.monotonic() - begin_s < 40
     assert isinstance(leaves, ConfigurationError)
     with pytest.raises(
-        PeerError, match=r"rank 0 of 2: round 2: .*Rank 1 left: ConfigurationError: rank 1 of 2: round 2: its loop has"
+        PeerError,
+        match=(
+            r"rank 0 of 2: round 2: .*Rank 1 left: ConfigurationError: rank 1 of 2: round 2: its "
+            r"loop has"
+        ),
     ):
         raise stays
 
@@ -341,8 +380,12 @@ def test_a_recorder_that_raises_on_the_reducers_thread_is_heard_of_and_nobody_wa
 def test_only_algorithms_that_average_gradients_take_it():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    with pytest.raises(ConfigurationError, match="ddp=True is for algorithms that average gradients, and lasgd"):
-        lasgd.attach(model, optimizer, samples=10, batch_size=1, config=lasgd.AveragingConfig(ddp=True))
+    with pytest.raises(
+        ConfigurationError, match="ddp=True is for algorithms that average gradients, and lasgd"
+    ):
+        lasgd.attach(
+            model, optimizer, samples=10, batch_size=1, config=lasgd.AveragingConfig(ddp=True)
+        )
 
 
 def test_a_group_without_a_lane_is_refused():

@@ -1,4 +1,6 @@
-"""With weighting by shard, Adam reaches the optimum of the mean loss although each rank has another one."""
+"""With weighting by shard, Adam reaches the optimum of the mean loss although each rank has another
+one.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.core.status_header import header_row
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 
-# Each element is steep on one rank and flat on the other, which Adam's own normalization cannot see.
+# Each element is steep on one rank and flat on the other, which Adam's own normalization cannot
+# see.
 CURVATURES = torch.tensor([[3.0, 1.0, 0.0], [1.0, 3.0, 0.0]])
 TARGETS = (1.0, -1.0)
 
@@ -28,7 +31,9 @@ def sgd(parameters):
     return torch.optim.SGD(parameters, lr=0.02, momentum=0.5)
 
 
-def train(is_active: bool, step, create=adam, rounds=300, before_round=lambda *_: None) -> torch.Tensor:
+def train(
+    is_active: bool, step, create=adam, rounds=300, before_round=lambda *_: None
+) -> torch.Tensor:
     models = [nn.ParameterList([torch.zeros(3)]) for _ in TARGETS]
     replicas = [Replica(model, RankCounters(1, rank)) for rank, model in enumerate(models)]
     optimizers = [create(model.parameters()) for model in models]
@@ -36,10 +41,17 @@ def train(is_active: bool, step, create=adam, rounds=300, before_round=lambda *_
     for optimizer, replica, weighting in zip(optimizers, replicas, weightings, strict=True):
         DriftCorrection([optimizer], replica, weighting)
     for round_ in range(rounds):
-        for model, optimizer, curvature, target in zip(models, optimizers, CURVATURES, TARGETS, strict=True):
-            step(optimizer, lambda x=model[0], a=curvature, b=target: setattr(x, "grad", a * (x.detach() - b)))
+        for model, optimizer, curvature, target in zip(
+            models, optimizers, CURVATURES, TARGETS, strict=True
+        ):
+            step(
+                optimizer,
+                lambda x=model[0], a=curvature, b=target: setattr(x, "grad", a * (x.detach() - b)),
+            )
         before_round(round_, *(replica.counters for replica in replicas))
-        table = np.array([header_row(replica.counters, 1.0, Health.HEALTHY, 0.0, 1) for replica in replicas])
+        table = np.array(
+            [header_row(replica.counters, 1.0, Health.HEALTHY, 0.0, 1) for replica in replicas]
+        )
         for replica, weighting in zip(replicas, weightings, strict=True):
             replica.counters.local_steps += 1
             weighting.update((0, 1), table)
@@ -61,7 +73,8 @@ STEPS = {
 @pytest.mark.parametrize("step", STEPS)
 def test_corrected_adam_reaches_the_optimum_of_the_mean_loss_and_leaves_unused_elements_alone(step):
     x = train(True, STEPS[step])
-    assert x[:2].tolist() == pytest.approx([0.5, -0.5], abs=0.1)  # the decay of the control variate leaves a small bias
+    # the decay of the control variate leaves a small bias
+    assert x[:2].tolist() == pytest.approx([0.5, -0.5], abs=0.1)
     assert x[2] == 0
 
 

@@ -17,7 +17,9 @@ from lasgd.library.config.averaging_config import attach_arguments
 
 
 def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[str]:
-    """Trains a rank for each seed, which says what its batches are; returns the warnings of all of them."""
+    """Trains a rank for each seed, which says what its batches are; returns the warnings of all of
+    them.
+    """
     n = len(seeds)
     network = ScriptedNetwork(n, deliver_at_once=True)
     models = [small_model() for _ in range(n)]
@@ -26,7 +28,9 @@ def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[s
     compared: set[int] = set()
 
     def rank(r: int) -> None:
-        averaging = lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
+        averaging = lasgd.attach(
+            models[r], optimizers[r], group=network.group(r), **attach_arguments(**options)
+        )
         data = [batch(100 * seeds[r] + k) for k in range(3)]
         while not averaging.finished:
             for x, y in data if by_hand else averaging.batches(data):
@@ -95,11 +99,15 @@ class Net(nn.Module):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's own, of its compiler
-@pytest.mark.parametrize("way", ["torch.compile(model)", "model.compile()", "attached after torch.compile"])
+@pytest.mark.parametrize(
+    "way", ["torch.compile(model)", "model.compile()", "attached after torch.compile"]
+)
 def test_a_model_may_be_compiled_as_one_graph(way):
     torch._dynamo.reset()
     model = Net()
-    called = torch.compile(model, backend="eager", fullgraph=True) if way != "model.compile()" else model
+    called = (
+        torch.compile(model, backend="eager", fullgraph=True) if way != "model.compile()" else model
+    )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     averaging = alone(called if way.startswith("attached") else model, optimizer, samples=10)
     if way == "model.compile()":

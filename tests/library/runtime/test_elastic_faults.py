@@ -12,7 +12,9 @@ from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
 
 
-def run(ranks: tuple[int, ...], *faults: Fault, workload: dict[str, Any] | None = None, **options: Any) -> Outcome:
+def run(
+    ranks: tuple[int, ...], *faults: Fault, workload: dict[str, Any] | None = None, **options: Any
+) -> Outcome:
     settings = Workload(**{"samples": 80, "saves": False} | (workload or {}))
     outcome = simulate(Schedule(ranks, faults, settings, step_s=(0.5,), **options))
     assert outcome.violation is None, outcome.trace()
@@ -20,20 +22,28 @@ def run(ranks: tuple[int, ...], *faults: Fault, workload: dict[str, Any] | None 
 
 
 def events(outcome: Outcome, kind: str, process: int) -> list[dict[str, Any]]:
-    return [event.details for event in outcome.events if (event.kind, event.process) == (kind, process)]
+    return [
+        event.details for event in outcome.events if (event.kind, event.process) == (kind, process)
+    ]
 
 
 def test_a_majority_that_has_slept_does_not_roll_the_run_back():
-    outcome = run((2, 3), Fault("freeze", (1,), at_s=3.0, duration_s=6.0), workload={"samples": 180})
+    outcome = run(
+        (2, 3), Fault("freeze", (1,), at_s=3.0, duration_s=6.0), workload={"samples": 180}
+    )
     sizes = [len(each["members"]) for each in events(outcome, "round", 0)]
-    assert [size for size, previous in zip(sizes, [0, *sizes], strict=False) if size != previous] == [5, 2, 5]
+    assert [
+        size for size, previous in zip(sizes, [0, *sizes], strict=False) if size != previous
+    ] == [5, 2, 5]
     held = [each["certain"].bit_count() for each in events(outcome, "stepped", 0)]
     assert held == sorted(held)
 
 
 def test_a_first_machine_that_has_slept_does_not_replace_a_model_that_has_trained_on_alone():
     asleep, slow_to_return = Fault("freeze", (0,), 3.0, 8.0), Fault("partition", (1,), 10.0, 3.0)
-    outcome = run((1, 1), asleep, slow_to_return, workload={"shares_data": False}, max_steps_alone=8)
+    outcome = run(
+        (1, 1), asleep, slow_to_return, workload={"shares_data": False}, max_steps_alone=8
+    )
     assert any(each["members"] == [0] for each in events(outcome, "round", 0))
     held = [each["certain"].bit_count() for each in events(outcome, "stepped", 1)]
     assert held == sorted(held)
@@ -45,16 +55,20 @@ def test_a_rank_that_leaves_gives_the_others_all_its_steps(wire):
     (final,) = events(outcome, "finished", 0)
     weights = [final["weights"].get(each["step"], 0.0) for each in events(outcome, "stepped", 1)]
     assert len(weights) > 5
-    assert weights == pytest.approx([0.5] * len(weights), abs=0.01)  # the mean of two ranks, rounded to int8
+    # the mean of two ranks, rounded to int8
+    assert weights == pytest.approx([0.5] * len(weights), abs=0.01)
 
 
 def test_a_rank_leaves_a_link_that_is_too_slow_for_that_after_a_deadline_and_says_so():
     workload = {"wire": "sparse", "samples": 200, "shares_data": False, "max_steps": 1024}
     outcome = run((1, 1), Fault("leave", (1,), at_s=15.0), workload=workload, bytes_per_s=500)
-    (warning,) = [each["message"] for each in events(outcome, "warning", 1) if "leaves" in each["message"]]
+    (warning,) = [
+        each["message"] for each in events(outcome, "warning", 1) if "leaves" in each["message"]
+    ]
     assert "too slow to carry it within 20 s" in warning
     times_s = {event.kind: event.time_s for event in outcome.events if event.process == 1}
-    assert 20 < times_s["left"] - times_s["sigterm"] < 35  # a few rounds of 3 s precede and follow the deadline
+    # a few rounds of 3 s precede and follow the deadline
+    assert 20 < times_s["left"] - times_s["sigterm"] < 35
 
 
 def test_the_only_rank_with_the_model_leaves_only_after_a_joining_rank_has_it():
@@ -65,25 +79,44 @@ def test_the_only_rank_with_the_model_leaves_only_after_a_joining_rank_has_it():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_joining_rank_has_the_model_after_attach_even_if_its_communicator_is_preempted_in_every_lock(seed):
-    outcome = run((1,), Fault("join", (1,), at_s=4.0), workload={"samples": 30}, preemption_rate=1.0, seed=seed)
+def test_a_joining_rank_has_the_model_after_attach_even_if_its_communicator_is_preempted_in_every_lock(
+    seed,
+):
+    outcome = run(
+        (1,),
+        Fault("join", (1,), at_s=4.0),
+        workload={"samples": 30},
+        preemption_rate=1.0,
+        seed=seed,
+    )
     (attached,) = events(outcome, "attached", 1)
     assert attached["has_joined"] and attached["origin"] == 0 and attached["certain"]
 
 
 def test_a_run_does_not_end_before_it_has_the_progress_of_a_rank_whose_samples_complete_the_budget():
-    outcome = run((1, 1), Fault("partition", (1,), at_s=4.0, duration_s=9.0), workload={"shares_data": False})
+    outcome = run(
+        (1, 1), Fault("partition", (1,), at_s=4.0, duration_s=9.0), workload={"shares_data": False}
+    )
     (final,) = events(outcome, "finished", 0)
     steps = [each["step"] for each in events(outcome, "stepped", 1) if not each["is_late"]]
     assert len(steps) > 20 and all(step in final["weights"] for step in steps)
 
 
 def test_a_rank_that_leaves_while_it_catches_up_does_not_overwrite_its_checkpoint():
-    cut_off, leave = Fault("partition", (1,), at_s=7.5, duration_s=2.0), Fault("leave", (1,), at_s=10.6)
+    cut_off = Fault("partition", (1,), at_s=7.5, duration_s=2.0)
+    leave = Fault("leave", (1,), at_s=10.6)
     inspections = [Fault("full disk", (1,), at_s, duration_s=0.01) for at_s in (9.0, 15.0)]
-    outcome = run((1, 1), cut_off, leave, *inspections, workload={"saves": True, "samples": 160, "fragments": 4})
+    outcome = run(
+        (1, 1),
+        cut_off,
+        leave,
+        *inspections,
+        workload={"saves": True, "samples": 160, "fragments": 4},
+    )
     assert not events(outcome, "stepped", 1)[-1]["is_healthy"]
-    assert [each["samples"] for each in events(outcome, "disk", None) if each["machine"] == 1][-1] > 0
+    assert [each["samples"] for each in events(outcome, "disk", None) if each["machine"] == 1][
+        -1
+    ] > 0
 
 
 def test_the_first_machine_can_rejoin_after_a_power_loss_before_the_first_round():

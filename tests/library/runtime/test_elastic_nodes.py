@@ -1,4 +1,7 @@
-"""Machines with several ranks die, join, leave and resume as one member of an elastic run. Real processes."""
+"""Machines with several ranks die, join, leave and resume as one member of an elastic run.
+
+Real processes.
+"""
 
 from __future__ import annotations
 
@@ -49,23 +52,30 @@ with lasgd.attach(model, optimizer, samples=200, batch_size=1, adapt_steps=False
 assert all((parameter.to_local() <= -95).all() for parameter in model.parameters()), list(model.parameters())
 dist.destroy_process_group()
 """
-"""Every step subtracts 1 from every weight. As the only member, the node gets corrections of zero."""
+"""Every step subtracts 1 from every weight. As the only member, the node gets corrections of zero.
+"""
 
 
 class Machine:
     """The ranks of one machine, with the environment that `torchrun --standalone` gives them."""
 
-    def __init__(self, folder: Path, environment: dict[str, str], kind: str, size: int, samples: int):
+    def __init__(
+        self, folder: Path, environment: dict[str, str], kind: str, size: int, samples: int
+    ):
         folder.mkdir(exist_ok=True)
         port, self.folder = free_port(), folder
-        environment = environment | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1"}
+        environment = environment | {
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(port),
+            "OMP_NUM_THREADS": "1",
+        }
         environment |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
-        self._log, arguments = (
-            folder / f"{port}.log",
-            ("-c", COUNTING) if kind == "counting" else (SCRIPT, kind, str(samples)),
-        )
+        self._log = folder / f"{port}.log"
+        arguments = ("-c", COUNTING) if kind == "counting" else (SCRIPT, kind, str(samples))
         self.ranks = [
-            Python(*arguments, cwd=folder, environment=environment | {"RANK": str(rank)}, out=self._log)
+            Python(
+                *arguments, cwd=folder, environment=environment | {"RANK": str(rank)}, out=self._log
+            )
             for rank in range(size)
         ]
 
@@ -81,17 +91,23 @@ class Machine:
     def wait_until(self, is_done: Callable[[], object]) -> None:
         deadline_s = time.monotonic() + TIMEOUT_S
         while not is_done():
-            assert time.monotonic() < deadline_s and self.ranks[0].wait(0.1) is None, self._log.read_text()
+            assert time.monotonic() < deadline_s and self.ranks[0].wait(0.1) is None, (
+                self._log.read_text()
+            )
 
     def wait_steps(self, steps: int, members: int) -> None:
         """Waits until the latest `steps` steps have been taken in a run with so many members."""
         self.wait_until(lambda: self.values("members")[0][-steps:] == [members] * steps)
 
     def wait_succeeded(self) -> None:
-        assert [rank.wait(TIMEOUT_S) for rank in self.ranks] == [0] * len(self.ranks), self._log.read_text()
+        assert [rank.wait(TIMEOUT_S) for rank in self.ranks] == [0] * len(self.ranks), (
+            self._log.read_text()
+        )
 
     def assert_synchronous(self) -> None:
-        """Asserts that all ranks had the same weights after every step, and different batches and random numbers."""
+        """Asserts that all ranks had the same weights after every step, and different batches and
+        random numbers.
+        """
         assert all(len(set(step)) == 1 for step in zip(*self.values("after"), strict=True))
         assert len({tuple(each[0]) for each in self.values("indices")}) == len(self.ranks)
         assert len(set(self.only("random"))) == len(self.ranks)
@@ -99,12 +115,16 @@ class Machine:
 
 @pytest.fixture
 def new_run(tmp_path):
-    """Starts a lighthouse that waits for so many members, and returns the function that starts a machine."""
+    """Starts a lighthouse that waits for so many members, and returns the function that starts a
+    machine.
+    """
     with ExitStack() as stack:
 
         def start_run(members: int, samples: int = 10**9) -> Callable[[str, str, int], Machine]:
             secret = Secret.generate()
-            server = stack.enter_context(StoreServer("127.0.0.1", 0, secret, [MembershipService(members, is_new=True)]))
+            server = stack.enter_context(
+                StoreServer("127.0.0.1", 0, secret, [MembershipService(members, is_new=True)])
+            )
             environment = {**os.environ, **secret.environment(), "LASGD_LIGHTHOUSE": server.address}
 
             def start(name: str, kind: str, size: int) -> Machine:
@@ -136,7 +156,9 @@ def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new
     second.assert_synchronous()
     assert second.only("has_joined") == [True, True]
     assert second.only("is_leader") + other.only("is_leader") == [False, False, True]
-    assert len(set(second.only("weights")) - set(first.only("weights"))) == 1, "all start from the run's model"
+    assert len(set(second.only("weights")) - set(first.only("weights"))) == 1, (
+        "all start from the run's model"
+    )
     assert len(set(second.only("end") + other.only("end") + second.only("mean"))) == 1
     assert len(set(second.only("samples") + other.only("samples"))) == 1
     assert len(set(first.only("rank") + second.only("rank") + other.only("rank"))) == 5
@@ -144,7 +166,9 @@ def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
-def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sample(new_run, tmp_path, kind):
+def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sample(
+    new_run, tmp_path, kind
+):
     epochs = 2
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "preempt").touch()
@@ -159,10 +183,14 @@ def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sa
     assert second.only("weights") == first.only("last")[:1] * 3
     assert second.only("moments") == first.only("last_moments")[:1] * 3
     assert second.only("samples") == [epochs * SIZE] * 3
-    batches = [batch for machine in (first, second) for rank in machine.values("indices") for batch in rank]
+    batches = [
+        batch for machine in (first, second) for rank in machine.values("indices") for batch in rank
+    ]
     seen = Counter(index for batch in batches for index in batch)
     assert len(seen) == SIZE and min(seen.values()) == epochs
-    assert seen.total() <= epochs * (SIZE + 5), "an epoch's last step is padded to two samples on each of three ranks"
+    assert seen.total() <= epochs * (SIZE + 5), (
+        "an epoch's last step is padded to two samples on each of three ranks"
+    )
     assert (second.folder / "run" / "model.safetensors").exists()
 
 

@@ -1,6 +1,9 @@
-"""What a script does to its weights between two steps has the effect that it has under DDP. In virtual time.
+"""What a script does to its weights between two steps has the effect that it has under DDP.
 
-The gradient is constant, so every step moves each weight by a known amount, and any amplified write would show.
+In virtual time.
+
+The gradient is constant, so every step moves each weight by a known amount, and any amplified write
+would show.
 """
 
 from __future__ import annotations
@@ -16,9 +19,14 @@ import lasgd
 from shared.faults.schedule import Fault
 from shared.faults.scripts import Machine, run_script
 
-WIRES = ("sparse", pytest.param("fp32", marks=pytest.mark.slow), pytest.param("int8", marks=pytest.mark.slow))
+WIRES = (
+    "sparse",
+    pytest.param("fp32", marks=pytest.mark.slow),
+    pytest.param("int8", marks=pytest.mark.slow),
+)
 STEPS, LR = 60, 1e-3
-"""The steps of the average rank, and a learning rate at which SGD with momentum moves a weight by 0.01 per step."""
+"""The steps of the average rank, and a learning rate at which SGD with momentum moves a weight by
+0.01 per step."""
 TRAINED = 0.01 * STEPS
 """An upper bound on how far a run moves a weight."""
 
@@ -59,13 +67,18 @@ def train(
     step_s: tuple[float, ...] = (0.4, 0.5),
     **options,
 ):
-    """Returns the final model of the run, after checking that it is identical on all ranks, and the warnings."""
+    """Returns the final model of the run, after checking that it is identical on all ranks, and the
+    warnings.
+    """
 
     def script(machine: Machine) -> Model:
         model = create_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
-        config, run = lasgd.AveragingConfig(wire=wire, transport="zeromq"), machine.folder if saves else None
-        averaging = lasgd.attach(model, optimizer, samples=steps * len(step_s), batch_size=1, config=config, run=run)
+        config = lasgd.AveragingConfig(wire=wire, transport="zeromq")
+        run = machine.folder if saves else None
+        averaging = lasgd.attach(
+            model, optimizer, samples=steps * len(step_s), batch_size=1, config=config, run=run
+        )
         rank = Rank(machine, model, optimizer, averaging)
         started(rank)
         with averaging:
@@ -92,7 +105,8 @@ def train(
 
 def assert_trained_from(tensor: torch.Tensor, start: float, bound: float = TRAINED) -> None:
     assert start < tensor.mean() < start + bound
-    assert start - bound / 10 < tensor.min() and tensor.max() < start + 2 * bound  # sparse rounds are uneven
+    # sparse rounds are uneven
+    assert start - bound / 10 < tensor.min() and tensor.max() < start + 2 * bound
 
 
 @pytest.mark.parametrize("wire", WIRES)
@@ -134,7 +148,9 @@ def test_asking_for_the_mean_while_other_weights_are_swapped_in_keeps_the_final_
 
 @pytest.mark.parametrize("wire", WIRES)
 def test_weights_that_are_loaded_after_attach_are_where_training_starts(wire):
-    model, warnings = train(started=lambda rank: nn.init.constant_(rank.model.weight, 100.0), wire=wire)
+    model, warnings = train(
+        started=lambda rank: nn.init.constant_(rank.model.weight, 100.0), wire=wire
+    )
     assert_trained_from(model.weight, 100.0)
     assert not warnings
 
@@ -151,13 +167,19 @@ def test_equal_weights_that_are_loaded_before_the_first_step_are_not_sent():
         train(started=load, steps=20)
         return averagings[0].bytes_sent
 
-    assert bytes_sent(lambda rank: 5.0 + rank.machine.index) - bytes_sent(lambda rank: 5.0) > 3 * 32 * 32
+    assert (
+        bytes_sent(lambda rank: 5.0 + rank.machine.index) - bytes_sent(lambda rank: 5.0)
+        > 3 * 32 * 32
+    )
 
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.slow
 def test_different_initializations_from_data_give_their_mean(wire):
-    model, _ = train(started=lambda rank: nn.init.constant_(rank.model.weight, 100.0 * rank.machine.index), wire=wire)
+    model, _ = train(
+        started=lambda rank: nn.init.constant_(rank.model.weight, 100.0 * rank.machine.index),
+        wire=wire,
+    )
     assert_trained_from(model.weight, 50.0)
 
 
@@ -194,8 +216,14 @@ def test_a_write_that_keeps_the_norm_is_not_amplified():
 
 @pytest.mark.slow
 def test_the_boost_does_not_amplify_a_write():
-    model, _ = train(epoch_done=lambda rank: rank.model.weight.fill_(-100.0), wire="fp32", step_s=(0.4,) * 5, steps=40)
-    assert_trained_from(model.weight, -100.0, bound=4 * TRAINED)  # the boost adds three times the update
+    model, _ = train(
+        epoch_done=lambda rank: rank.model.weight.fill_(-100.0),
+        wire="fp32",
+        step_s=(0.4,) * 5,
+        steps=40,
+    )
+    # the boost adds three times the update
+    assert_trained_from(model.weight, -100.0, bound=4 * TRAINED)
 
 
 @pytest.mark.slow
@@ -214,7 +242,9 @@ def test_masked_weights_end_as_zeros_and_the_others_learn_at_full_speed(wire):
     mask = torch.arange(32) % 4 == 0
     model, _ = train(stepped=lambda rank: rank.model.weight.data.mul_(mask), wire=wire, steps=100)
     assert not model.weight[:, ~mask].any()
-    assert model.weight[:, mask].mean() - 1 == pytest.approx(model.other.mean().item() - 1, rel=0.25)
+    assert model.weight[:, mask].mean() - 1 == pytest.approx(
+        model.other.mean().item() - 1, rel=0.25
+    )
 
 
 @pytest.mark.parametrize("wire", WIRES)
@@ -224,7 +254,9 @@ def test_masks_and_clamps_hold_in_the_final_model_although_one_loop_has_ended_ea
     def script(machine: Machine) -> Model:
         model, generator = Model(), torch.Generator().manual_seed(machine.index)
         optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
-        with lasgd.attach(model, optimizer, samples=STEPS, batch_size=1, config=lasgd.AveragingConfig(wire=wire)):
+        with lasgd.attach(
+            model, optimizer, samples=STEPS, batch_size=1, config=lasgd.AveragingConfig(wire=wire)
+        ):
             for _ in range((25, STEPS - 25)[machine.index]):
                 machine.compute()
                 for parameter in model.parameters():
@@ -250,8 +282,12 @@ def test_weight_decay_that_the_script_applies_itself_is_not_amplified(wire):
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.slow
 def test_ranks_that_keep_writing_different_values_end_with_their_mean(wire):
-    model, _ = train(stepped=lambda rank: rank.model.weight.fill_(10.0 * rank.machine.index), wire=wire)
-    assert model.weight.mean() == pytest.approx(5.0, abs=0.5) and (model.weight - 5).abs().max() <= 5
+    model, _ = train(
+        stepped=lambda rank: rank.model.weight.fill_(10.0 * rank.machine.index), wire=wire
+    )
+    assert (
+        model.weight.mean() == pytest.approx(5.0, abs=0.5) and (model.weight - 5).abs().max() <= 5
+    )
 
 
 @pytest.mark.slow
@@ -279,11 +315,15 @@ def test_a_write_just_before_the_end_survives_a_link_that_is_too_slow_for_an_exa
             assert rank.averaging.run_state.flush_cycles
             rank.model.weight.fill_(7.0)
 
-    model, _ = train(stepped=write, create_model=create_model, bytes_per_s=3e4, step_s=(0.4, 0.4), steps=30)
+    model, _ = train(
+        stepped=write, create_model=create_model, bytes_per_s=3e4, step_s=(0.4, 0.4), steps=30
+    )
     assert model.weight.mean() == pytest.approx(7.0, abs=0.1)
 
 
-@pytest.mark.parametrize("fault", [Fault("join", (2,), 8.0), Fault("crash", (0, 1), 15.0, 1.0)], ids=["join", "resume"])
+@pytest.mark.parametrize(
+    "fault", [Fault("join", (2,), 8.0), Fault("crash", (0, 1), 15.0, 1.0)], ids=["join", "resume"]
+)
 def test_loading_initial_weights_after_attach_does_not_roll_back_a_run_in_progress(fault):
     def load(rank: Rank) -> None:
         nn.init.constant_(rank.model.weight, 1.0)
@@ -298,7 +338,9 @@ def test_loading_initial_weights_after_attach_does_not_roll_back_a_run_in_progre
 @pytest.mark.slow
 def test_masks_that_differ_between_ranks_end_as_that_of_one_rank(wire, when):
     def prune(rank: Rank) -> None:
-        rank.model.mask = rank.model.mask * (torch.arange(32) != 16 * rank.machine.index + min(rank.step // 4, 15))
+        rank.model.mask = rank.model.mask * (
+            torch.arange(32) != 16 * rank.machine.index + min(rank.step // 4, 15)
+        )
 
     model, _ = train(**{when: prune}, wire=wire)
     assert set(model.mask.tolist()) == {0.0, 1.0}
@@ -344,7 +386,9 @@ def test_a_joining_rank_receives_a_boolean_mask_that_the_script_has_reassigned()
             received.append(rank.model.is_kept.tolist())
 
     received = []
-    train(create_model=create_model, started=record, stepped=prune, faults=[Fault("join", (2,), 8.0)])
+    train(
+        create_model=create_model, started=record, stepped=prune, faults=[Fault("join", (2,), 8.0)]
+    )
     assert received == [[True, False, True, False]]
 
 
@@ -357,7 +401,9 @@ def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
     def check_shape(rank: Rank) -> None:
         assert rank.model.mask.shape == ((50,) if rank.averaging.has_joined else (32,))
 
-    model, _ = train(stepped=observe, started=check_shape, saves=True, faults=[Fault("join", (2,), 8.0)])
+    model, _ = train(
+        stepped=observe, started=check_shape, saves=True, faults=[Fault("join", (2,), 8.0)]
+    )
     assert model.mask.shape == (50,) and 0 < model.mask[0] < 1000
 
 
@@ -366,8 +412,14 @@ def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
 def test_writes_within_a_local_step_are_not_amplified(style):
     def script(machine: Machine) -> torch.Tensor:
         model = Model()
-        groups = [[model.weight], [model.other]] if style == "two optimizers" else [list(model.parameters())]
-        first, *others = optimizers = [torch.optim.SGD(group, lr=LR, momentum=0.9) for group in groups]
+        groups = (
+            [[model.weight], [model.other]]
+            if style == "two optimizers"
+            else [list(model.parameters())]
+        )
+        first, *others = optimizers = [
+            torch.optim.SGD(group, lr=LR, momentum=0.9) for group in groups
+        ]
 
         def decay() -> None:
             model.weight.data.mul_(0.95)

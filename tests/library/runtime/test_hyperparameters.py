@@ -43,7 +43,9 @@ def stepped(weight, optimizer, steps=4):
         ),
     ],
 )
-def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(kind, users, ranks_own):
+def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(
+    kind, users, ranks_own
+):
     weight, optimizer = made(kind, **users)
     before = copy.deepcopy({name: optimizer.param_groups[0][name] for name in users})
     HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
@@ -54,7 +56,8 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(ki
 
 def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
-    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.5)  # 2 * 0.5: the learning rate stays
+    # 2 * 0.5: the learning rate stays
+    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.5)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     lengths = []
     for _ in range(3):
@@ -83,7 +86,10 @@ def test_users_get_their_hyperparameters_back_after_a_step_that_failed():
 
 @pytest.mark.parametrize("by_name", [False, True])
 def test_a_closure_sees_and_sets_the_users_learning_rate_and_the_step_adapts_it(by_name):
-    (weight, optimizer), (plain_weight, plain) = made(torch.optim.Adam, lr=0.1), made(torch.optim.Adam, lr=0.2)
+    (weight, optimizer), (plain_weight, plain) = (
+        made(torch.optim.Adam, lr=0.1),
+        made(torch.optim.Adam, lr=0.2),
+    )
     for each in (optimizer, plain):
         HyperparameterOverride([each], ranks=RANKS, outer_momentum=0.8)
 
@@ -112,4 +118,6 @@ def test_closed_it_leaves_the_optimizer_alone():
     steps = HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
     steps.close()
     steps.close()
-    assert torch.equal(stepped(weight, optimizer), stepped(*made(torch.optim.SGD, lr=0.1, momentum=0.9)))
+    assert torch.equal(
+        stepped(weight, optimizer), stepped(*made(torch.optim.SGD, lr=0.1, momentum=0.9))
+    )

@@ -15,7 +15,9 @@ from lasgd.library.core.run_state import SharedRunState
 def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(monkeypatch):
     now_s = [0.0]
     monkeypatch.setattr(silence, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
-    keeper, run_state, begins = MeanCollector(8, torch.float32), SharedRunState(1, samples=10), iter(range(8))
+    keeper = MeanCollector(8, torch.float32)
+    run_state = SharedRunState(1, samples=10)
+    begins = iter(range(8))
 
     class Rounds(threading.Event):
         """Whoever waits for the mean sees a round end, 40 s after the one before."""

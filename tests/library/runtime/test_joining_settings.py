@@ -14,7 +14,9 @@ from lasgd.library.communication.rendezvous.membership_service import Membership
 from training_runs import wait_until
 
 
-def test_a_rank_that_joins_later_in_a_momentum_schedule_adopts_the_outer_momentum_of_the_run(monkeypatch):
+def test_a_rank_that_joins_later_in_a_momentum_schedule_adopts_the_outer_momentum_of_the_run(
+    monkeypatch,
+):
     monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
     runs: list[lasgd.Averaging] = []
 

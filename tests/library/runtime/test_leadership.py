@@ -19,9 +19,18 @@ from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.runtime.leadership import Leadership
 
 
-def is_leader(rank: int, members: tuple[int, ...], node: Any = None, is_joining: bool = False, **state: bool) -> bool:
-    """Returns the answer of a connected rank of an elastic run, whose rendezvous differs from the usual by `state`."""
-    state = {"is_complete": False, "has_model": True, "has_lease": True, "has_other_leader": False} | state
+def is_leader(
+    rank: int, members: tuple[int, ...], node: Any = None, is_joining: bool = False, **state: bool
+) -> bool:
+    """Returns the answer of a connected rank of an elastic run, whose rendezvous differs from the
+    usual by `state`.
+    """
+    state = {
+        "is_complete": False,
+        "has_model": True,
+        "has_lease": True,
+        "has_other_leader": False,
+    } | state
     rendezvous = SimpleNamespace(is_member=lambda _: state["has_lease"], **state)
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
     group.rendezvous, group.policy = rendezvous, lasgd.MembershipPolicy.CONTINUE
@@ -49,7 +58,8 @@ def test_only_the_first_rank_of_the_first_node_leads(is_sharded):
         local_rank = rank % 2
         node = SimpleNamespace(local_rank=local_rank, is_follower=local_rank and not is_sharded)
         node.weights = None if is_sharded else object()
-        # Sharded ranks average with those of the same local rank, whereas a follower sees the group of its node.
+        # Sharded ranks average with those of the same local rank, whereas a follower sees the group
+        # of its node.
         offset = local_rank * is_sharded
         answers.append(is_leader(rank - local_rank + offset, (offset, offset + 2), node))
     assert answers == [True, False, False, False]
@@ -63,7 +73,9 @@ def lease() -> MembershipLease:
     return lease
 
 
-def test_the_lease_of_a_frozen_rank_is_invalid_from_its_return_until_the_lighthouse_confirms_it(lease):
+def test_the_lease_of_a_frozen_rank_is_invalid_from_its_return_until_the_lighthouse_confirms_it(
+    lease,
+):
     assert lease.is_valid(10.9, 1.0, is_connected=True)
     assert not lease.is_valid(20.0, 1.0, is_connected=True)
     lease.record_heartbeat(20.0)

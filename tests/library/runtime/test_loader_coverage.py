@@ -12,7 +12,13 @@ from itertools import islice
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+)
 from tqdm import tqdm
 
 import lasgd
@@ -148,14 +154,19 @@ class VirtualRank:
 
     def __init__(self, rank, loader, ticks, ranks, budget, saved):
         inner = find_wrapped(loader)
-        self.loader, self.wrapper = SharedLoader.find(inner, ranks), None if inner is loader else loader
-        self.counters, self.state = RankCounters(self.loader.batch_size, rank), SharedRunState(ranks, budget)
-        self.data = SharedData(self.state, self.counters, dict.fromkeys(range(ranks), self.loader.batch_size))
+        self.loader = SharedLoader.find(inner, ranks)
+        self.wrapper = None if inner is loader else loader
+        self.counters = RankCounters(self.loader.batch_size, rank)
+        self.state = SharedRunState(ranks, budget)
+        self.data = SharedData(
+            self.state, self.counters, dict.fromkeys(range(ranks), self.loader.batch_size)
+        )
         self.data.load_state(saved)
         self.data.bind(self.loader, None)
         self.ticks, self.steps = ticks, self._steps()
         self.batches: list[tuple[int, list[int]]] = []  # with the epoch of the loop
-        self.last_flags: list[list[bool]] = []  # for each loop over the batches, which were announced as the last
+        # for each loop over the batches, which were announced as the last
+        self.last_flags: list[list[bool]] = []
 
     def _steps(self):
         now, size = 0, self.loader.size
@@ -175,9 +186,14 @@ class VirtualRank:
 
 
 def simulate(make, ticks=(1, 2, 5), epochs=EPOCHS, stop_tick=None, saved=None):
-    """Trains one rank per element of `ticks`, with rounds of two ticks, until every position is reported as trained."""
+    """Trains one rank per element of `ticks`, with rounds of two ticks, until every position is
+    reported as trained.
+    """
     budget = epochs * SharedLoader.find(find_wrapped(make(0)), None).size
-    ranks = [VirtualRank(r, make(r), each, len(ticks), budget, saved or {}) for r, each in enumerate(ticks)]
+    ranks = [
+        VirtualRank(r, make(r), each, len(ticks), budget, saved or {})
+        for r, each in enumerate(ticks)
+    ]
     for rank in ranks:
         next(rank.steps)
     reports = {}
@@ -198,26 +214,44 @@ def simulate(make, ticks=(1, 2, 5), epochs=EPOCHS, stop_tick=None, saved=None):
 
 
 def samples_of(ranks, epoch):
-    return sorted(x for rank in ranks for number, batch in rank.batches if number == epoch for x in batch)
+    return sorted(
+        x for rank in ranks for number, batch in rank.batches if number == epoch for x in batch
+    )
 
 
 LOADERS = {
     "token budget": lambda r: SharedLoader(token_batches(RandomSampler(DATA))),
-    "sorted by length": lambda r: SharedLoader(token_batches(sorted(ONE_PASS, key=LENGTHS.__getitem__))),
-    "token budget around DistributedSampler": lambda r: token_batches(DistributedSampler(DATA, 3, r)),
+    "sorted by length": lambda r: SharedLoader(
+        token_batches(sorted(ONE_PASS, key=LENGTHS.__getitem__))
+    ),
+    "token budget around DistributedSampler": lambda r: token_batches(
+        DistributedSampler(DATA, 3, r)
+    ),
     "token budget around ElasticSampler": lambda r: token_batches(lasgd.ElasticSampler(DATA)),
-    "batches from the sampler": lambda r: DataLoader(DATA, None, sampler=TokenBatches(DistributedSampler(DATA, 3, r))),
-    "BatchSampler": lambda r: DataLoader(DATA, batch_sampler=BatchSampler(DistributedSampler(DATA, 3, r), 7, False)),
-    "wrapped sampler": lambda r: DataLoader(DATA, 7, sampler=Reversing(DistributedSampler(DATA, 3, r))),
-    "reused list": lambda r: DataLoader(DATA, batch_sampler=ReusesItsList(lasgd.ElasticSampler(DATA))),
+    "batches from the sampler": lambda r: DataLoader(
+        DATA, None, sampler=TokenBatches(DistributedSampler(DATA, 3, r))
+    ),
+    "BatchSampler": lambda r: DataLoader(
+        DATA, batch_sampler=BatchSampler(DistributedSampler(DATA, 3, r), 7, False)
+    ),
+    "wrapped sampler": lambda r: DataLoader(
+        DATA, 7, sampler=Reversing(DistributedSampler(DATA, 3, r))
+    ),
+    "reused list": lambda r: DataLoader(
+        DATA, batch_sampler=ReusesItsList(lasgd.ElasticSampler(DATA))
+    ),
     "tuples": lambda r: DataLoader(ListIndexed(), None, sampler=Tuples(lasgd.ElasticSampler(DATA))),
-    "subclass of ElasticSampler": lambda r: DataLoader(DATA, 7, sampler=ReversedElasticSampler(DATA)),
+    "subclass of ElasticSampler": lambda r: DataLoader(
+        DATA, 7, sampler=ReversedElasticSampler(DATA)
+    ),
     "device mover": lambda r: Mover(sharded(r)),
     "lookahead": lambda r: Lookahead(sharded(r)),
     "nested wrappers": lambda r: Lookahead(Mover(tqdm(sharded(r), file=io.StringIO()))),
     "wrapped SharedLoader": lambda r: Lookahead(SharedLoader(token_batches(RandomSampler(DATA)))),
     "workers": pytest.param(
-        lambda r: Lookahead(token_batches(DistributedSampler(DATA, 3, r), num_workers=1, persistent_workers=True)),
+        lambda r: Lookahead(
+            token_batches(DistributedSampler(DATA, 3, r), num_workers=1, persistent_workers=True)
+        ),
         marks=[pytest.mark.processes, pytest.mark.filterwarnings("ignore:.*fork.*")],
     ),
 }
@@ -233,11 +267,9 @@ def test_unequal_ranks_train_on_every_sample_once_per_epoch_and_count_their_own(
 
 
 def test_the_batches_of_a_batch_sampler_stay_intact_although_their_number_changes():
-    ranks, sampler, numbers = (
-        simulate(LOADERS["token budget around DistributedSampler"]),
-        DistributedSampler(DATA, 1, 0),
-        set(),
-    )
+    ranks = simulate(LOADERS["token budget around DistributedSampler"])
+    sampler = DistributedSampler(DATA, 1, 0)
+    numbers = set()
     for epoch in range(EPOCHS):
         sampler.set_epoch(epoch)
         batches = [batch for rank in ranks for number, batch in rank.batches if number == epoch]
@@ -247,7 +279,12 @@ def test_the_batches_of_a_batch_sampler_stay_intact_although_their_number_change
 
 
 def test_exactly_the_last_batch_of_a_batch_sampler_is_announced():
-    for flags in (flags for rank in simulate(LOADERS["sorted by length"]) for flags in rank.last_flags if flags):
+    for flags in (
+        flags
+        for rank in simulate(LOADERS["sorted by length"])
+        for flags in rank.last_flags
+        if flags
+    ):
         assert flags == [False] * (len(flags) - 1) + [True]
 
 
@@ -255,7 +292,9 @@ def test_exactly_the_last_batch_of_a_batch_sampler_is_announced():
 def test_other_ranks_resume_within_an_epoch_of_varying_batches(stop_tick):
     before = simulate(LOADERS["token budget"], stop_tick=stop_tick)
     trained = [each for rank in before for each in rank.data.trained]
-    after = simulate(LOADERS["token budget"], ticks=(1, 3), saved=before[0].data.state() | {"trained": trained})
+    after = simulate(
+        LOADERS["token budget"], ticks=(1, 3), saved=before[0].data.state() | {"trained": trained}
+    )
     assert [samples_of(before + after, epoch) for epoch in range(EPOCHS)] == [ONE_PASS] * EPOCHS
 
 
@@ -268,7 +307,11 @@ def test_every_batch_is_trained_on_once_if_passes_differ_in_their_number_of_samp
             return iter(pack(range(self.samples), budget=110))
 
     ranks = simulate(lambda r: SharedLoader(DataLoader(DATA, batch_sampler=Growing())))
-    assert [samples_of(ranks, epoch) for epoch in range(EPOCHS)] == [ONE_PASS[:120], ONE_PASS, ONE_PASS[:50]]
+    assert [samples_of(ranks, epoch) for epoch in range(EPOCHS)] == [
+        ONE_PASS[:120],
+        ONE_PASS,
+        ONE_PASS[:50],
+    ]
     assert sum(rank.counters.samples for rank in ranks) == 410
 
 
@@ -278,9 +321,13 @@ def fixed_shard(loader, number, shard=(0, 1)):
     return [batch.tolist() for batch in loader]
 
 
-@pytest.mark.parametrize("make_rng", [random.Random, np.random.default_rng, np.random.RandomState, lambda _: random])
+@pytest.mark.parametrize(
+    "make_rng", [random.Random, np.random.default_rng, np.random.RandomState, lambda _: random]
+)
 def test_the_order_of_a_pass_does_not_depend_on_the_passes_before_it(make_rng):
-    veteran, joining = (SharedLoader(DataLoader(DATA, batch_sampler=ShufflesInPlace(make_rng(0)))) for _ in range(2))
+    veteran, joining = (
+        SharedLoader(DataLoader(DATA, batch_sampler=ShufflesInPlace(make_rng(0)))) for _ in range(2)
+    )
     passes = [fixed_shard(veteran, number) for number in range(4)]
     assert fixed_shard(joining, 3) == passes[3] != passes[2]
 
@@ -303,7 +350,9 @@ def test_a_sampler_that_advances_by_itself_yields_the_passes_of_a_plain_data_loa
 
 def test_a_script_can_change_the_batch_size_between_epochs():
     model, sizes = small_model(), []
-    loader = DataLoader(DATA, batch_sampler=BatchSampler(lasgd.ElasticSampler(DATA), 4, drop_last=False))
+    loader = DataLoader(
+        DATA, batch_sampler=BatchSampler(lasgd.ElasticSampler(DATA), 4, drop_last=False)
+    )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with alone(model, optimizer, samples=EPOCHS * N, batch_size=4) as averaging:
         for epoch in averaging.epochs(EPOCHS):
@@ -361,7 +410,9 @@ def train(averaging, model, optimizer, batches_of_epoch):
 def train_alone(batches_of_epoch):
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    return train(alone(model, optimizer, samples=2 * N, batch_size=8), model, optimizer, batches_of_epoch)
+    return train(
+        alone(model, optimizer, samples=2 * N, batch_size=8), model, optimizer, batches_of_epoch
+    )
 
 
 def train_two_ranks(make, **options):
@@ -369,7 +420,12 @@ def train_two_ranks(make, **options):
 
     def rank(r):
         optimizer, loader = torch.optim.SGD(models[r].parameters(), lr=0.01), make(r)
-        arguments = {"samples": 2 * N, "batch_size": 8, "timeout_s": LIMIT_S, "group": network.group(r)}
+        arguments = {
+            "samples": 2 * N,
+            "batch_size": 8,
+            "timeout_s": LIMIT_S,
+            "group": network.group(r),
+        }
         averaging = lasgd.attach(models[r], optimizer, **arguments, **options)
         return train(averaging, models[r], optimizer, lambda averaging: averaging.batches(loader))
 
@@ -406,7 +462,9 @@ def test_fixed_shards_after_an_early_step_are_reported(caplog):
 
     def rank(r):
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.01)
-        averaging = lasgd.attach(models[r], optimizer, samples=2 * N, batch_size=8, group=network.group(r))
+        averaging = lasgd.attach(
+            models[r], optimizer, samples=2 * N, batch_size=8, group=network.group(r)
+        )
         train_step(models[r], optimizer, seed=r)
         train(averaging, models[r], optimizer, lambda averaging: averaging.batches(sharded(r, 2)))
 
@@ -415,7 +473,9 @@ def test_fixed_shards_after_an_early_step_are_reported(caplog):
 
 
 def test_ranks_that_prefetch_on_threads_omit_no_sample():
-    counts = Counter(x for seen in raise_any(train_two_ranks(lambda r: Threaded(sharded(r, 2)))) for x in seen)
+    counts = Counter(
+        x for seen in raise_any(train_two_ranks(lambda r: Threaded(sharded(r, 2)))) for x in seen
+    )
     assert min(counts[x] for x in ONE_PASS) >= 2  # a late round may repeat some
 
 
@@ -448,7 +508,9 @@ class ShardsItself:
 )
 def test_shards_that_cannot_be_rebalanced_are_refused_before_the_first_step(make):
     for error in train_two_ranks(make):
-        assert isinstance(error, ConfigurationError) and "gives every rank a fixed shard" in str(error)
+        assert isinstance(error, ConfigurationError) and "gives every rank a fixed shard" in str(
+            error
+        )
 
 
 def test_weighting_by_shard_keeps_fixed_shards():

@@ -1,4 +1,6 @@
-"""Members that are lost in the middle of a round, which some of the others have finished and some have not."""
+"""Members that are lost in the middle of a round, which some of the others have finished and some
+have not.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ WAIT_S = 20.0
 
 
 class Hub:
-    """Where the members, each on a thread, meet: a collective ends when everybody who is in has joined."""
+    """Where the members, each on a thread, meet: a collective ends when everybody who is in has
+    joined.
+    """
 
     def __init__(self, members: tuple[int, ...]):
         self.members, self.generation, self.is_broken = members, 0, False
@@ -35,13 +39,18 @@ class Hub:
         self.alive = set(members)
 
     def all(self, rank: int, collective: Any, value: Any) -> list[Any]:
-        """What every member has brought, in their order. Raises PeerError if one of them is lost before it joins."""
+        """What every member has brought, in their order.
+
+        Raises PeerError if one of them is lost before it joins.
+        """
         generation = self.generation
         with self.changed:
             there = self.joined.setdefault((generation, collective), {})
             there[rank] = value
             self.changed.notify_all()
-            assert self.changed.wait_for(lambda: len(there) == len(self.members) or self.is_broken, WAIT_S)
+            assert self.changed.wait_for(
+                lambda: len(there) == len(self.members) or self.is_broken, WAIT_S
+            )
             if len(there) < len(self.members):
                 raise PeerError("a member is lost")
             return [there[member] for member in self.members]
@@ -57,7 +66,11 @@ class Hub:
             self.entering[rank] = True
             generation = self.generation
             if set(self.entering) == self.alive:
-                self.members, self.generation, self.is_broken = tuple(sorted(self.alive)), generation + 1, False
+                self.members, self.generation, self.is_broken = (
+                    tuple(sorted(self.alive)),
+                    generation + 1,
+                    False,
+                )
                 self.entering = {}
                 self.changed.notify_all()
             assert self.changed.wait_for(lambda: self.generation > generation, WAIT_S)
@@ -78,7 +91,11 @@ class FakeGroup:
 
     def wait_next_generation(self) -> None:
         self.hub.enter_next(self.rank)
-        self.has_failed, self.rounds, self.generation = False, 0, f"generation {self.hub.generation}"
+        self.has_failed, self.rounds, self.generation = (
+            False,
+            0,
+            f"generation {self.hub.generation}",
+        )
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         return self.hub.all(self.rank, topic, value)
@@ -109,10 +126,8 @@ class Member:
         model.late = nn.Parameter(torch.zeros(3), requires_grad=False)
         if values is not None:
             model.weight = nn.Parameter(values)
-        self.replica, self.run_state = (
-            Replica(model, RankCounters(1, rank), fragments),
-            SharedRunState(len(hub.members), samples=10),
-        )
+        self.replica = Replica(model, RankCounters(1, rank), fragments)
+        self.run_state = SharedRunState(len(hub.members), samples=10)
         self.run_state.end = EndReason.SAMPLES
         self.group = FakeGroup(hub, rank, is_joining)
         self.membership = MembershipManager(self.group, self.replica, self.run_state, 120.0)  # pyright: ignore
@@ -125,7 +140,9 @@ class Member:
         self.group.rounds += 1
         sent = request.sent
         try:
-            gathered = self.hub.all(self.rank, self.group.rounds, (sent.begin, sent.weight, sent.values.clone()))
+            gathered = self.hub.all(
+                self.rank, self.group.rounds, (sent.begin, sent.weight, sent.values.clone())
+            )
             self.fault_after(self.rounds)
         except PeerError:
             self.group.has_failed = True
@@ -133,7 +150,9 @@ class Member:
         assert len({begin for begin, _, _ in gathered}) == 1, "all average the same fragment"
         weight = sum(weight for _, weight, _ in gathered)
         header = torch.zeros(len(gathered), len(RankStatusField), dtype=torch.float64)
-        return AllReduceResult(sum(weight * values for _, weight, values in gathered) / weight, header)
+        return AllReduceResult(
+            sum(weight * values for _, weight, values in gathered) / weight, header
+        )
 
     def fault(self, round_: int) -> None: ...
 
@@ -154,7 +173,11 @@ class Member:
 def ended(members: list[Member]) -> list[list[float]]:
     with ThreadPoolExecutor(len(members)) as threads:
         running = [threads.submit(member.run) for member in members]
-        return [each.result(WAIT_S) for each in running if not isinstance(each.exception(WAIT_S), SystemError)]
+        return [
+            each.result(WAIT_S)
+            for each in running
+            if not isinstance(each.exception(WAIT_S), SystemError)
+        ]
 
 
 def test_without_faults_everybody_has_the_mean():
@@ -216,7 +239,9 @@ def test_many_that_have_finished_a_round_give_the_others_exactly_what_they_have(
                 raise PeerError("the connection broke before the mean was here")
 
     found = ended([Random(hub, 0), Unlucky(hub, 1), Random(hub, 2), Random(hub, 3), Lost(hub, 4)])
-    assert found == [found[0]] * 4, "the mean of three equal numbers may differ from them in the last bit"
+    assert found == [found[0]] * 4, (
+        "the mean of three equal numbers may differ from them in the last bit"
+    )
 
 
 def test_nobody_takes_the_model_of_one_that_is_only_joining():

@@ -54,7 +54,10 @@ def test_an_entry_has_the_means_of_what_was_logged_since_the_one_before(rank):
     averaging.log(loss=torch.tensor([8.0]))
     train(rank)
     averaging.close()
-    assert [dict(entry.logged) for entry in sink.entries if entry.logged] == [{"loss": 2.0, "lr": 0.5}, {"loss": 8.0}]
+    assert [dict(entry.logged) for entry in sink.entries if entry.logged] == [
+        {"loss": 2.0, "lr": 0.5},
+        {"loss": 8.0},
+    ]
     assert sink.is_closed and sink.entries[-1].stats.progress == 1.0
 
 
@@ -67,13 +70,21 @@ def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_on
     averaging.close()
     averaging.log(top1=0.75)
     evaluations = [each for entry in sink.entries for each in entry.evaluations]
-    assert [(each.top1, each.val_loss) for each in evaluations] == [(0.25, None), (0.5, 1.5), (0.75, None)]
+    assert [(each.top1, each.val_loss) for each in evaluations] == [
+        (0.25, None),
+        (0.5, 1.5),
+        (0.75, None),
+    ]
     assert evaluations[0].samples == 0 and evaluations[-1].samples == averaging.run_state.samples
 
 
 @pytest.mark.parametrize(
     ("value", "message"),
-    [("0.5", "loss is '0.5'"), (None, "loss is None"), (torch.zeros(2), r"loss has the shape \(2,\)")],
+    [
+        ("0.5", "loss is '0.5'"),
+        (None, "loss is None"),
+        (torch.zeros(2), r"loss has the shape \(2,\)"),
+    ],
 )
 def test_what_is_no_number_is_refused_at_once(rank, value, message):
     with pytest.raises(ConfigurationError, match=message):

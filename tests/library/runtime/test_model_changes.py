@@ -1,4 +1,6 @@
-"""Which tensors are averaged: several models, teachers, unfrozen parameters and tensors that stay local."""
+"""Which tensors are averaged: several models, teachers, unfrozen parameters and tensors that stay
+local.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,17 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
-from helpers import LIMIT_S, alone, batch, raise_any, slow, small_model, train_step, values, wait_all
+from helpers import (
+    LIMIT_S,
+    alone,
+    batch,
+    raise_any,
+    slow,
+    small_model,
+    train_step,
+    values,
+    wait_all,
+)
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
@@ -33,9 +45,13 @@ HEAD = 14
 
 
 def run_two(models, make_optimizer, loop, **options):
-    """Runs `loop(rank, model, optimizer, averaging)` on two ranks, and returns their finished averagings."""
+    """Runs `loop(rank, model, optimizer, averaging)` on two ranks, and returns their finished
+    averagings.
+    """
     network = ScriptedNetwork(2, deliver_at_once=True)
-    options = attach_arguments(**{"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S} | options)
+    options = attach_arguments(
+        **{"samples": 10**9, "batch_size": 1, "timeout_s": LIMIT_S} | options
+    )
 
     def rank(r):
         optimizer = make_optimizer(models[r])
@@ -86,15 +102,20 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
         model[0].requires_grad_(False)
         train_until(averaging, averaging.run_state.round + 10, model, optimizer)
 
-    averagings = run_two(models, lambda model: adamw(model[2] if adds_group else model), loop, wire=wire)
+    averagings = run_two(
+        models, lambda model: adamw(model[2] if adds_group else model), loop, wire=wire
+    )
     assert min(sizes) == HEAD
     assert torch.equal(values(models[0]), values(models[1]))
     assert not torch.equal(values(models[0][0]), start)
     assert all(not torch.equal(mean["0.bias"], start[-6:]) for mean in means)
     assert not averagings[0].run_state.health_incidents
-    if wire == "int8":  # differences from the latest mean are sent, so that it must be the same everywhere
+    # differences from the latest mean are sent, so that it must be the same everywhere
+    if wire == "int8":
         assert averagings[0].run_state.wire == "int8"
-        assert torch.equal(*(averaging.runtime.averager.state()["latest_mean"] for averaging in averagings))
+        assert torch.equal(
+            *(averaging.runtime.averager.state()["latest_mean"] for averaging in averagings)
+        )
 
 
 @pytest.mark.slow
@@ -104,10 +125,17 @@ def test_a_rank_joins_and_another_is_lost_after_unfreezing():
 
     def rank(r, address):
         assert r < 2 or extended.wait(LIMIT_S)
-        group = RankGroup(LighthouseRendezvous(address, secret, GlooTransport, r), MembershipPolicy.CONTINUE, LIMIT_S)
+        group = RankGroup(
+            LighthouseRendezvous(address, secret, GlooTransport, r),
+            MembershipPolicy.CONTINUE,
+            LIMIT_S,
+        )
         model, optimizer = models[r], adamw(models[r])
         averaging = lasgd.attach(
-            model, optimizer, group=group, **attach_arguments(samples=10**9, batch_size=1, wire="int8")
+            model,
+            optimizer,
+            group=group,
+            **attach_arguments(samples=10**9, batch_size=1, wire="int8"),
         )
         if r == 2:
             joined.set()
@@ -192,7 +220,9 @@ def test_what_ddp_would_leave_alone_stays_local(broadcast_buffers):
     for rank, model in enumerate(models):
         model.register_buffer("queue", torch.full((2 + rank,), float(rank)))
         model.register_buffer("statistic", torch.tensor(float(rank)))
-        nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["queue", "2.bias"])
+        nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(
+            model, ["queue", "2.bias"]
+        )
 
     def loop(rank, model, optimizer, averaging):
         train_until(averaging, 10, model, optimizer)
@@ -221,7 +251,9 @@ def train_after(change, **options):
 
 @pytest.mark.slow
 def test_other_algorithms_refuse_unfreezing():
-    with pytest.raises(ConfigurationError, match=r"'0\.weight' was frozen when lasgd\.attach was called"):
+    with pytest.raises(
+        ConfigurationError, match=r"'0\.weight' was frozen when lasgd\.attach was called"
+    ):
         train_after(lambda model, _: model.requires_grad_(True), algorithm="local_sgd")
 
 
@@ -229,13 +261,18 @@ def test_a_new_layer_ends_the_run_with_its_name():
     def change(model, optimizer):
         optimizer.add_param_group({"params": model.append(nn.Linear(2, 2))[3].parameters()})
 
-    with pytest.raises(ConfigurationError, match=r"rank 0 of 1: round \d+: the parameter '3\.weight' has been given"):
+    with pytest.raises(
+        ConfigurationError,
+        match=r"rank 0 of 1: round \d+: the parameter '3\.weight' has been given",
+    ):
         train_after(change)
 
 
 def test_so_does_a_parameter_that_only_the_optimizer_has():
     with pytest.raises(ConfigurationError, match=r"parameter of shape \(3,\) has been given"):
-        train_after(lambda _, optimizer: optimizer.add_param_group({"params": nn.Parameter(torch.zeros(3))}))
+        train_after(
+            lambda _, optimizer: optimizer.add_param_group({"params": nn.Parameter(torch.zeros(3))})
+        )
 
 
 def test_frozen_parameters_and_those_in_the_place_of_old_ones_are_welcome():

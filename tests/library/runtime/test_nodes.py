@@ -1,4 +1,6 @@
-"""Two nodes of two ranks: within a node they wait for each other in every step, between nodes nobody waits."""
+"""Two nodes of two ranks: within a node they wait for each other in every step, between nodes
+nobody waits.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ from ports import free_port
 from warm_python import server
 
 TIMEOUT_S = 300
-"""The limit for one run. Ranks that wait for each other in every step are many times slower on a busy machine."""
+"""The limit for one run. Ranks that wait for each other in every step are many times slower on a
+busy machine."""
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(TIMEOUT_S + 30)]
 
@@ -38,8 +41,13 @@ def digest(tensors) -> str:
 
 
 def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
-    """One of four ranks, of which the first holds NaN for a while. Notes what its model was after every local step."""
-    os.environ.update(RANK=str(rank), WORLD_SIZE="4", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    """One of four ranks, of which the first holds NaN for a while.
+
+    Notes what its model was after every local step.
+    """
+    os.environ.update(
+        RANK=str(rank), WORLD_SIZE="4", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
+    )
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh
     from torch.nn.parallel import DistributedDataParallel
@@ -47,7 +55,8 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
     import lasgd
     from lasgd.library.core import run_state
 
-    run_state.MIN_END_S = run_state.END_SHARE = 0.0  # as on a slow link, sparse rounds end without an exact average
+    # as on a slow link, sparse rounds end without an exact average
+    run_state.MIN_END_S = run_state.END_SHARE = 0.0
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
@@ -82,7 +91,11 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         "after": after,
         "end": digest(own),
         "mean": digest(
-            [getattr(t, "_local_tensor", t) for t in averaging.mean_weights().values() if t.is_floating_point()]
+            [
+                getattr(t, "_local_tensor", t)
+                for t in averaging.mean_weights().values()
+                if t.is_floating_point()
+            ]
         ),
         "samples": averaging.run_state.samples,
         "members": averaging.group.members,
@@ -90,7 +103,9 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         "rounds": averaging.run_state.round,
         "flush_cycles": averaging.run_state.flush_cycles,
         "sick": [incident.rank for incident in incidents],
-        "not finite": [incident.rank for incident in incidents if incident.health is Health.NOT_FINITE],
+        "not finite": [
+            incident.rank for incident in incidents if incident.health is Health.NOT_FINITE
+        ],
     }
     model.eval()
     with torch.no_grad():
@@ -102,7 +117,10 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
 
 def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
     port = free_port()
-    ranks = [server.Process(target=train, args=(r, port, str(folder), kind, wire), daemon=True) for r in range(4)]
+    ranks = [
+        server.Process(target=train, args=(r, port, str(folder), kind, wire), daemon=True)
+        for r in range(4)
+    ]
     for rank in ranks:
         rank.start()
     for rank in ranks:
@@ -116,7 +134,11 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
     told = run(tmp_path, "whole")
     assert_they_learnt_although_one_held_nan(told)
     for one, other in (told[:2], told[2:]):
-        differs = [step for step, pair in enumerate(zip(one["after"], other["after"], strict=True)) if len({*pair}) > 1]
+        differs = [
+            step
+            for step, pair in enumerate(zip(one["after"], other["after"], strict=True))
+            if len({*pair}) > 1
+        ]
         assert differs == ([SICK_STEP] if one is told[0] else [])
     assert told[0]["after"] != told[2]["after"], "nodes do not wait for each other"
     assert len({rank["end"] for rank in told}) == 1
@@ -124,7 +146,9 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
     assert [rank["members"] for rank in told] == [[0, 2]] * 4
     model = 4 * (6 * 32 + 32 + 4 * 32 + 32 + 1)
     sent = sum(rank["sent"] for rank in told[:2]) - 2 * 8 * HEADER_COLUMNS * told[0]["rounds"]
-    assert sent < 1.1 * model * told[0]["rounds"] / FRAGMENTS, "one model per node and cycle, not one per rank"
+    assert sent < 1.1 * model * told[0]["rounds"] / FRAGMENTS, (
+        "one model per node and cycle, not one per rank"
+    )
 
 
 @pytest.mark.slow
@@ -136,7 +160,9 @@ def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(
     assert told[0]["end"] != told[1]["end"]
     assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
     # A busy machine can add a reset for divergence, while the cleared momentum builds up again.
-    assert [rank["sick"][0] for rank in told] == [0, 1, 0, 1], "the whole node takes the others' mean"
+    assert [rank["sick"][0] for rank in told] == [0, 1, 0, 1], (
+        "the whole node takes the others' mean"
+    )
 
 
 @pytest.mark.slow
@@ -156,7 +182,9 @@ def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:
 
 
 @pytest.mark.parametrize(("talk_s", "steps"), [(0.0001, 1), (0.004, 4), (0.1, 4)])
-def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(monkeypatch, talk_s, steps):
+def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(
+    monkeypatch, talk_s, steps
+):
     now_s = 100.0
     monkeypatch.setattr("time.monotonic", lambda: now_s)
     pauses = NodeSyncIntervalTuner()
@@ -181,5 +209,7 @@ def test_a_rank_with_nothing_to_train_averages_a_single_zero():
 
 
 def test_sharded_nodes_with_different_numbers_of_ranks_are_refused_in_a_static_run():
-    with pytest.raises(ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. With fully_shard, start"):
+    with pytest.raises(
+        ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. With fully_shard, start"
+    ):
         _check_equal_sizes(((0, 1, 2), (3, 4)))

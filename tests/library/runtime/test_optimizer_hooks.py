@@ -1,4 +1,6 @@
-"""What ordinary training loops do, through the real attach, on one rank: the weights are those of the loop alone."""
+"""What ordinary training loops do, through the real attach, on one rank: the weights are those of
+the loop alone.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ from scripted_driver import vector
 
 
 def both(train, make_optimizer, steps: int = 6):
-    """Trains one model attached and an equal one alone with the same code; returns the Averaging (closed)."""
+    """Trains one model attached and an equal one alone with the same code; returns the Averaging
+    (closed).
+    """
     ours, plain = small_model(), small_model()
     optimizer, reference = make_optimizer(ours.parameters()), make_optimizer(plain.parameters())
     with alone(ours, optimizer, samples=10**6) as averaging:
@@ -141,7 +145,8 @@ def test_a_step_that_raises_and_is_retried_is_one_local_step():
 
 
 def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_steps():
-    # GAN-like: both backwards hang on one forward; a merge between the steps would change what the second one needs.
+    # GAN-like: both backwards hang on one forward; a merge between the steps would change what the
+    # second one needs.
     network = ScriptedNetwork(2, deliver_at_once=True)
 
     def rank(r):
@@ -189,7 +194,9 @@ SCHEDULES = {
 
 def samples_counted(schedule: list[str], marks: str) -> int:
     model = small_model()
-    optimizers = {name: torch.optim.SGD(model[i].parameters(), lr=0.1) for name, i in (("d", 0), ("g", 2))}
+    optimizers = {
+        name: torch.optim.SGD(model[i].parameters(), lr=0.1) for name, i in (("d", 0), ("g", 2))
+    }
     with alone(model, list(optimizers.values()), batch_size=8) as averaging:
         batches = averaging.batches([0]) if marks == "batches" else itertools.repeat(0)
         for _, names in zip(batches, schedule, strict=False):
@@ -219,8 +226,12 @@ def test_a_loop_that_stops_marking_its_iterations_is_warned():
 
 
 @pytest.mark.parametrize("uses_batches", [False, True])
-def test_a_correction_waits_for_the_graph_that_needs_its_tensor_and_reaches_the_others(uses_batches):
-    model = nn.ModuleList([nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4)), nn.Linear(4, 1)])
+def test_a_correction_waits_for_the_graph_that_needs_its_tensor_and_reaches_the_others(
+    uses_batches,
+):
+    model = nn.ModuleList(
+        [nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4)), nn.Linear(4, 1)]
+    )
     generator, critic = model
     optimizers = [torch.optim.SGD(part.parameters(), lr=0.0) for part in model]
     averaging = alone(model, optimizers)
@@ -285,13 +296,23 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.0) for model in models]
     compiles = []
 
-    def backend(graph, _):  # the tracing and its guards are the real ones, the code it makes is plain Python
+    def backend(
+        graph, _
+    ):  # the tracing and its guards are the real ones, the code it makes is plain Python
         compiles.append(graph)
         return graph.forward
 
     def make(r):
-        options = {"samples": 10**6, "batch_size": 1, "fragments": 1, "timeout_s": 60.0, "steps_per_round": 1e-9}
-        return lasgd.attach(models[r], optimizers[r], group=network.group(r), **attach_arguments(**options))
+        options = {
+            "samples": 10**6,
+            "batch_size": 1,
+            "fragments": 1,
+            "timeout_s": 60.0,
+            "steps_per_round": 1e-9,
+        }
+        return lasgd.attach(
+            models[r], optimizers[r], group=network.group(r), **attach_arguments(**options)
+        )
 
     attached = raise_any(wait_all([lambda: make(0), lambda: make(1)]))
     with torch.no_grad():
@@ -347,7 +368,10 @@ def test_loader_workers_forked_after_the_thread_has_started_neither_hang_nor_ste
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = torch.utils.data.DataLoader(
-        Numbers(), num_workers=2, multiprocessing_context=multiprocessing.get_context("fork"), timeout=20
+        Numbers(),
+        num_workers=2,
+        multiprocessing_context=multiprocessing.get_context("fork"),
+        timeout=20,
     )
     with alone(model, optimizer) as averaging:
         train_step(model, optimizer, 0)
@@ -376,7 +400,9 @@ def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
         with alone(model, optimizer) as averaging:
             train_step(model, optimizer, 0)
             answers = context.Queue()
-            child = context.Process(target=_step_in_child, args=(averaging, model, optimizer, answers))
+            child = context.Process(
+                target=_step_in_child, args=(averaging, model, optimizer, answers)
+            )
             child.start()
             assert answers.get(timeout=20) == (1, "running")
             child.join(20)
@@ -404,7 +430,9 @@ def test_the_step_boundary_can_be_marked_by_hand():
 
 def test_parameters_outside_the_model_are_refused():
     model, stranger = small_model(), nn.Parameter(torch.zeros(3, 2))
-    with pytest.raises(ConfigurationError, match=r"optimizer 0 updates 1 parameters .* shape \(3, 2\)"):
+    with pytest.raises(
+        ConfigurationError, match=r"optimizer 0 updates 1 parameters .* shape \(3, 2\)"
+    ):
         alone(model, torch.optim.SGD([*model.parameters(), stranger], lr=0.1))
 
 
@@ -421,7 +449,9 @@ def test_an_optimizer_given_twice_is_refused():
         alone(model, [optimizer, optimizer])
 
 
-@pytest.mark.parametrize("name", ["SGD", "Adam", "Adagrad", "RMSprop", "Adamax", "NAdam", "RAdam", "Rprop", "ASGD"])
+@pytest.mark.parametrize(
+    "name", ["SGD", "Adam", "Adagrad", "RMSprop", "Adamax", "NAdam", "RAdam", "Rprop", "ASGD"]
+)
 def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_continues(name):
     network = ScriptedNetwork(2, deliver_at_once=True)
 
@@ -439,9 +469,11 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
             config=lasgd.AveragingConfig(fragments=1),
         ) as averaging:
             step, recoveries = 0, []
-            averaging.on_recovery(nn.Parameter(torch.ones(1)).zero_)  # as of a moving average: needs autograd off
+            # as of a moving average: needs autograd off
+            averaging.on_recovery(nn.Parameter(torch.ones(1)).zero_)
             averaging.on_recovery(lambda: recoveries.append(True))
-            while not (recoveries or averaging.finished):  # rank 0 continues until rank 1 stops the run
+            # rank 0 continues until rank 1 stops the run
+            while not (recoveries or averaging.finished):
                 train_step(model, optimizer, 100 * r + step)
                 step += 1
                 if r == 1 and step == 2:
@@ -473,14 +505,18 @@ def test_a_mask_among_the_buffers_stays_as_it_is(lowest):
     def rank(number: int) -> lasgd.Averaging:
         model = models[number]
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        averaging = lasgd.attach(model, optimizer, samples=40, batch_size=1, group=network.group(number))
+        averaging = lasgd.attach(
+            model, optimizer, samples=40, batch_size=1, group=network.group(number)
+        )
         for seed in averaging.batches(range(100 * number, 100 * number + 40)):
             model.mean.fill_(number)
             train_step(model, optimizer, seed)
         averaging.finish()
         return averaging
 
-    for averaging in raise_any(wait_all([lambda number=number: rank(number) for number in range(2)])):
+    for averaging in raise_any(
+        wait_all([lambda number=number: rank(number) for number in range(2)])
+    ):
         assert averaging.run_state.end is EndReason.SAMPLES
     assert all(torch.equal(model.mask, mask) for model in models)
     assert torch.equal(vector(models[0]), vector(models[1]))
@@ -494,14 +530,22 @@ def test_an_optimizer_may_have_no_learning_rate():
     alone(model, optimizer).close()
 
 
-@pytest.mark.parametrize(("adapt_steps", "runs_hooks"), [(True, False), (True, True), (False, False)])
-def test_manual_steps_are_refused_only_if_they_bypass_adapted_hyperparameters(adapt_steps, runs_hooks):
+@pytest.mark.parametrize(
+    ("adapt_steps", "runs_hooks"), [(True, False), (True, True), (False, False)]
+)
+def test_manual_steps_are_refused_only_if_they_bypass_adapted_hyperparameters(
+    adapt_steps, runs_hooks
+):
     def loop(rank, model, averaging, optimizer):
         for step in range(MAX_BYPASSED_STEPS + 1):
             if runs_hooks:
                 train_step(model, optimizer, seed=100 * rank + step)
             averaging.step_boundary()
 
-    errors = [r for r in run_attached(2, "lasgd", loop, adapt_steps=adapt_steps) if isinstance(r, Exception)]
+    errors = [
+        r
+        for r in run_attached(2, "lasgd", loop, adapt_steps=adapt_steps)
+        if isinstance(r, Exception)
+    ]
     assert bool(errors) == (adapt_steps and not runs_hooks)
     assert all("adapt_steps=False" in str(error) for error in errors)

@@ -1,4 +1,7 @@
-"""Attached ranks reach DDP's result with unusual models and optimizers. The tests run the rounds, one per step."""
+"""Attached ranks reach DDP's result with unusual models and optimizers.
+
+The tests run the rounds, one per step.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ def attached(pairs, **options):
     network = ScriptedNetwork(len(pairs), deliver_at_once=True)
 
     def attach(rank):
-        return lasgd.attach(*pairs[rank], samples=10**9, batch_size=1, group=network.group(rank), config=config)
+        return lasgd.attach(
+            *pairs[rank], samples=10**9, batch_size=1, group=network.group(rank), config=config
+        )
 
     averagings = raise_any(wait_all([lambda rank=rank: attach(rank) for rank in range(len(pairs))]))
     for averaging in averagings:
@@ -41,10 +46,14 @@ def attached(pairs, **options):
 def run_round(averagings) -> None:
     replicas = [averaging.replica for averaging in averagings]
     fragments = [replica.next_fragment(4) for replica in replicas]
-    inputs = [replica.snapshot(fragment) for replica, fragment in zip(replicas, fragments, strict=True)]
+    inputs = [
+        replica.snapshot(fragment) for replica, fragment in zip(replicas, fragments, strict=True)
+    ]
     mean = sum(sent.values for sent in inputs) / sum(sent.weight for sent in inputs)
     for averaging, fragment, sent in zip(averagings, fragments, inputs, strict=True):
-        averaging.replica.correct(fragment, sent, AllReduceResult(mean), averaging.algorithm.outer_momentum)
+        averaging.replica.correct(
+            fragment, sent, AllReduceResult(mean), averaging.algorithm.outer_momentum
+        )
 
 
 def generators():
@@ -77,7 +86,9 @@ def error_with_lasgd(pair, before_step=lambda step: None) -> tuple[float, int]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "steps", "max_ratio"),
-    [  # One seed and a shortened run, so the tolerances are wider than those of benchmarks/accuracy/optimizers.py.
+    # One seed and a shortened run, so the tolerances are wider than those of
+    # benchmarks/accuracy/optimizers.py.
+    [
         ("bfloat16 parameters, AdamW", 200, 1.0),
         ("rare head, AdamW", 600, 1.05),
         ("rare head, SGD", 600, 1.0),
@@ -93,7 +104,9 @@ def test_the_error_is_that_of_ddp_and_no_rank_is_reset(name, steps, max_ratio):
 
 @pytest.mark.slow
 def test_a_rare_head_whose_gradient_is_zero_in_between_causes_no_reset():
-    pair = [replace(tasks.TASKS["rare head with zero gradients, AdamW"](0), steps=300) for _ in range(2)]
+    pair = [
+        replace(tasks.TASKS["rare head with zero gradients, AdamW"](0), steps=300) for _ in range(2)
+    ]
     assert error_with_lasgd(pair)[1] == 0
 
 
@@ -106,13 +119,17 @@ def test_a_rank_with_rare_heads_that_does_diverge_is_reset_and_says_so(caplog):
 
     assert error_with_lasgd(pair, before_step)[1] >= 1
     assert values(pair[0].model).abs().max() < 2
-    assert "rank 1 of 2: round 1: this rank diverged from the mean. Its weights have been reset" in caplog.text
+    assert (
+        "rank 1 of 2: round 1: this rank diverged from the mean. Its weights have been reset"
+        in caplog.text
+    )
 
 
 def test_an_optimizer_that_starts_late_causes_no_reset():
     models = [small_model() for _ in range(2)]
     optimizers = [
-        [torch.optim.AdamW(m[0].parameters(), 1e-2), torch.optim.AdamW(m[2].parameters(), 1e-5)] for m in models
+        [torch.optim.AdamW(m[0].parameters(), 1e-2), torch.optim.AdamW(m[2].parameters(), 1e-5)]
+        for m in models
     ]
     with attached(list(zip(models, optimizers, strict=True))) as averagings:
         for step in range(60):
@@ -128,9 +145,12 @@ def test_an_optimizer_that_starts_late_causes_no_reset():
 def test_a_warm_up_that_begins_later_on_one_rank_causes_no_reset():
     models = [small_model() for _ in range(2)]
     optimizers = [torch.optim.AdamW(model.parameters(), 1e-2) for model in models]
-    with attached([(model, [each]) for model, each in zip(models, optimizers, strict=True)]) as averagings:
+    with attached(
+        [(model, [each]) for model, each in zip(models, optimizers, strict=True)]
+    ) as averagings:
         for step in range(30):
-            for rank, optimizer in enumerate(optimizers):  # the global step, and with it the rate, may lag and jump
+            # the global step, and with it the rate, may lag and jump
+            for rank, optimizer in enumerate(optimizers):
                 optimizer.param_groups[0]["lr"] = 1e-2 if step >= 12 + 3 * rank else 1e-5
                 train_step(models[rank], optimizer, 100 * rank + step)
             run_round(averagings)
@@ -141,7 +161,11 @@ def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_the
     def make():
         model = nn.ParameterList(nn.Parameter(torch.zeros(4, 2)) for _ in range(3))
         sgd, adamw, rmsprop = ([parameter] for parameter in model)
-        return model, [torch.optim.SGD(sgd, 0.1, 0.9), torch.optim.AdamW(adamw), torch.optim.RMSprop(rmsprop)]
+        return model, [
+            torch.optim.SGD(sgd, 0.1, 0.9),
+            torch.optim.AdamW(adamw),
+            torch.optim.RMSprop(rmsprop),
+        ]
 
     pairs = [make(), make()]
     with caplog.at_level(logging.WARNING), attached(pairs) as averagings:
@@ -152,19 +176,26 @@ def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_the
             for _ in range(4):
                 run_round(averagings)
         averagings[0].replica.merge()
-    assert [parameter.unique().item() for parameter in pairs[0][0]] == pytest.approx([1.8, 1.65, 1.0])
+    assert [parameter.unique().item() for parameter in pairs[0][0]] == pytest.approx(
+        [1.8, 1.65, 1.0]
+    )
     assert caplog.messages == [
-        "lasgd on 2 ranks: each steps SGD with lr x 1, momentum 0.9 -> 0.5, outer momentum 0.8; AdamW with lr x 0.454, "
-        "betas (0.9, 0.999) -> (0.5, 0.999), weight_decay 0.01 -> 0.007711, outer momentum 0.65; RMSprop with lr x "
-        "1.3, outer momentum 0. Pass adapt_steps=False to use your values unchanged"
+        "lasgd on 2 ranks: each steps SGD with lr x 1, momentum 0.9 -> 0.5, outer momentum 0.8; "
+        "AdamW with lr x 0.454, betas (0.9, 0.999) -> (0.5, 0.999), weight_decay 0.01 -> 0.007711, "
+        "outer momentum 0.65; RMSprop with lr x 1.3, outer momentum 0. Pass adapt_steps=False to "
+        "use your values unchanged"
     ]
 
 
 def last_step_sizes(uses: list[bool], local: bool = False) -> list[float]:
-    """Returns Adam's last step, in units of lr, for a parameter that is always used and one that `uses` describes."""
+    """Returns Adam's last step, in units of lr, for a parameter that is always used and one that
+    `uses` describes.
+    """
     pairs = []
     for _ in range(2):
-        model = nn.ParameterList(nn.Parameter(torch.zeros(4, dtype=torch.float64)) for _ in range(2))
+        model = nn.ParameterList(
+            nn.Parameter(torch.zeros(4, dtype=torch.float64)) for _ in range(2)
+        )
         model._ddp_params_and_buffers_to_ignore = ["1"] * local
         pairs.append((model, torch.optim.Adam(model.parameters(), 1.0)))
     (model, optimizer), before = pairs[0], None
@@ -182,11 +213,15 @@ def test_only_a_parameter_that_is_used_irregularly_takes_longer_steps_and_a_loca
     usual = 2**0.375 * 0.35
     irregular = [step in (20, 50, 95, 99) for step in range(100)]
     assert last_step_sizes(irregular) == pytest.approx([usual, 1.53 * usual])
-    assert last_step_sizes([step % 10 == 9 for step in range(100)]) == pytest.approx([usual, usual], rel=0.01)
+    assert last_step_sizes([step % 10 == 9 for step in range(100)]) == pytest.approx(
+        [usual, usual], rel=0.01
+    )
     assert last_step_sizes(irregular, local=True) == pytest.approx([usual, 1.0])
 
 
-@pytest.mark.parametrize(("dtype", "lr"), [(torch.float32, 0.1), (torch.bfloat16, 0.1), (torch.bfloat16, 1e-6)])
+@pytest.mark.parametrize(
+    ("dtype", "lr"), [(torch.float32, 0.1), (torch.bfloat16, 0.1), (torch.bfloat16, 1e-6)]
+)
 def test_an_optimizer_with_a_master_copy_is_refused_in_its_third_step(dtype, lr):
     models = [nn.Linear(4, 4, dtype=dtype) for _ in range(2)]
     pairs = [(model, tasks.MasterCopySGD(model.parameters(), lr)) for model in models]
@@ -198,7 +233,9 @@ def test_an_optimizer_with_a_master_copy_is_refused_in_its_third_step(dtype, lr)
     with attached(pairs):
         step()
         step()
-        with pytest.raises(ConfigurationError, match="MasterCopySGD overwrites the parameters from its own copy"):
+        with pytest.raises(
+            ConfigurationError, match="MasterCopySGD overwrites the parameters from its own copy"
+        ):
             step()
 
 

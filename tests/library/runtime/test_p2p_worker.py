@@ -10,7 +10,16 @@ import pytest
 import torch
 
 import lasgd
-from helpers import LIMIT_S, raise_any, run_attached, small_model, train_step, until_finished, values, wait_all
+from helpers import (
+    LIMIT_S,
+    raise_any,
+    run_attached,
+    small_model,
+    train_step,
+    until_finished,
+    values,
+    wait_all,
+)
 from lasgd.library.algorithms import osgp, registry
 from lasgd.library.common.errors import ConfigurationError, InternalError, PeerError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
@@ -112,7 +121,9 @@ def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(mo
         yield "nonsense"
 
     monkeypatch.setitem(
-        registry._ALGORITHMS, "osgp", replace(registry.find("osgp"), compute=osgp.compute, exchange=broken)
+        registry._ALGORITHMS,
+        "osgp",
+        replace(registry.find("osgp"), compute=osgp.compute, exchange=broken),
     )
     (error,) = run_attached(1, "osgp", until_finished, samples=10**6)
     assert isinstance(error, InternalError)
@@ -152,7 +163,9 @@ def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
     seen = {0: [], 1: []}
 
     def loop(r, model, averaging, optimizer):
-        averaging.on_replica(lambda own: seen[r].append((own.evaluation, own.vector, values(model).clone())))
+        averaging.on_replica(
+            lambda own: seen[r].append((own.evaluation, own.vector, values(model).clone()))
+        )
         while not averaging.finished:
             train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
             time.sleep(0.002)
@@ -166,7 +179,9 @@ def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
 def test_gossip_has_no_mean_before_the_end_and_says_so():
     def loop(r, model, averaging, optimizer):
         train_step(model, optimizer, seed=r)
-        with pytest.raises(ConfigurationError, match="ad_psgd has no mean of all replicas during training"):
+        with pytest.raises(
+            ConfigurationError, match="ad_psgd has no mean of all replicas during training"
+        ):
             averaging.mean_weights()
         until_finished(r, model, averaging, optimizer)
         averaging.wait_end()
@@ -178,22 +193,42 @@ def test_gossip_has_no_mean_before_the_end_and_says_so():
 def test_settings_of_another_algorithm_are_refused():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    options = {"samples": 10, "batch_size": 1, "group": ScriptedNetwork(1, deliver_at_once=True).group(0)}
-    with pytest.raises(ConfigurationError, match="outer_lr is not a setting of ad_psgd, but of diloco"):
+    options = {
+        "samples": 10,
+        "batch_size": 1,
+        "group": ScriptedNetwork(1, deliver_at_once=True).group(0),
+    }
+    with pytest.raises(
+        ConfigurationError, match="outer_lr is not a setting of ad_psgd, but of diloco"
+    ):
         lasgd.attach(
-            model, optimizer, algorithm="ad_psgd", **attach_arguments(algorithm_settings={"outer_lr": 1.0}, **options)
+            model,
+            optimizer,
+            algorithm="ad_psgd",
+            **attach_arguments(algorithm_settings={"outer_lr": 1.0}, **options),
         )
     with pytest.raises(ConfigurationError, match="Did you mean 'outer_lr'"):
         lasgd.attach(
-            model, optimizer, algorithm="diloco", **attach_arguments(algorithm_settings={"outer_rl": 1.0}, **options)
+            model,
+            optimizer,
+            algorithm="diloco",
+            **attach_arguments(algorithm_settings={"outer_rl": 1.0}, **options),
         )
-    with pytest.raises(ConfigurationError, match=r"topology 'rong' is not known.*Did you mean 'ring'"):
+    with pytest.raises(
+        ConfigurationError, match=r"topology 'rong' is not known.*Did you mean 'ring'"
+    ):
         lasgd.attach(
-            model, optimizer, algorithm="sgp", **attach_arguments(algorithm_settings={"topology": "rong"}, **options)
+            model,
+            optimizer,
+            algorithm="sgp",
+            **attach_arguments(algorithm_settings={"topology": "rong"}, **options),
         )
     with pytest.raises(ConfigurationError, match="outer_lr should be above 0"):
         lasgd.attach(
-            model, optimizer, algorithm="diloco", **attach_arguments(algorithm_settings={"outer_lr": 0}, **options)
+            model,
+            optimizer,
+            algorithm="diloco",
+            **attach_arguments(algorithm_settings={"outer_lr": 0}, **options),
         )
 
 
@@ -220,14 +255,16 @@ def test_ranks_that_disagree_on_an_algorithms_setting_are_told():
         assert "ranks disagree on algorithm_settings" in str(error)
 
 
-def make_worker(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S) -> tuple[P2PWorker, SharedRunState]:
+def make_worker(
+    network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT_S
+) -> tuple[P2PWorker, SharedRunState]:
     run_state = SharedRunState(2, samples=10)
     p2p = network.group(0).wait_p2p(LIMIT_S)
-    replica, group = (
-        Replica(torch.nn.Linear(1, 1, bias=False), RankCounters(1), 1),
-        lasgd.RankGroup.from_transport(network.group(0)),
+    replica = Replica(torch.nn.Linear(1, 1, bias=False), RankCounters(1), 1)
+    group = lasgd.RankGroup.from_transport(network.group(0))
+    context = RankContext(
+        registry.find("sgp"), lasgd.AveragingConfig(), timeout_s, group, replica, run_state
     )
-    context = RankContext(registry.find("sgp"), lasgd.AveragingConfig(), timeout_s, group, replica, run_state)
     if is_over():
         context.lifecycle.move("close")
     return P2PWorker(context, p2p), run_state
@@ -235,7 +272,9 @@ def make_worker(network: ScriptedNetwork, is_over=lambda: False, timeout_s=LIMIT
 
 def test_a_silent_peer_is_named_after_the_time_out():
     worker, _ = make_worker(ScriptedNetwork(2), timeout_s=0.01)
-    with pytest.raises(PeerError, match=r"rank 0 of 2: round 1: no message from rank 1 within 0\.01 s"):
+    with pytest.raises(
+        PeerError, match=r"rank 0 of 2: round 1: no message from rank 1 within 0\.01 s"
+    ):
         worker.wait_receive(Receive(1))
 
 
@@ -252,7 +291,9 @@ def test_values_that_do_not_fit_the_model_are_averaged_with_nothing():
     network = ScriptedNetwork(2)
     worker, _ = make_worker(network)
     network.group(1).wait_p2p(LIMIT_S).send(0, MessageChannel.COMPUTE, torch.ones(3), 1.0, 4)
-    with pytest.raises(PeerError, match=r"rank 0 of 2: round 1: rank 1 has sent 3 values, and the model has 1"):
+    with pytest.raises(
+        PeerError, match=r"rank 0 of 2: round 1: rank 1 has sent 3 values, and the model has 1"
+    ):
         worker.wait_receive(Receive(1))
 
 

@@ -10,7 +10,9 @@ from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
 def test_an_orphan_stops_a_static_run_but_only_leaves_an_elastic_one(monkeypatch, is_elastic):
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "run")
     counters, departures = RankCounters(batch_size=1), []
-    watchdog = ParentWatchdog(counters, 0, (lambda: departures.append(True)) if is_elastic else None)
+    watchdog = ParentWatchdog(
+        counters, 0, (lambda: departures.append(True)) if is_elastic else None
+    )
     watchdog.step_done()
     assert not counters.wants_stop and not departures
     monkeypatch.setattr("os.getppid", lambda: -1)

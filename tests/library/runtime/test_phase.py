@@ -17,7 +17,8 @@ EVENTS = ("start", "agree_end", "average", "fail", "close")
 def test_every_sequence_of_up_to_six_events_follows_the_table_and_an_illegal_move_changes_nothing():
     for length in range(7):
         for events in itertools.product(EVENTS, repeat=length):
-            lifecycle, expected = RunLifecycle(0, SharedRunState(1, samples=1)), LifecyclePhase.READY
+            lifecycle = RunLifecycle(0, SharedRunState(1, samples=1))
+            expected = LifecyclePhase.READY
             for event in events:
                 if (expected, event) in MOVES:
                     expected = MOVES[expected, event]
@@ -31,13 +32,17 @@ def test_every_sequence_of_up_to_six_events_follows_the_table_and_an_illegal_mov
 def test_an_illegal_move_names_rank_round_event_and_phase():
     run_state = SharedRunState(8, samples=1)
     run_state.round = 16
-    with pytest.raises(InternalError, match=r"rank 3 of 8: round 17: 'average' cannot happen when ready"):
+    with pytest.raises(
+        InternalError, match=r"rank 3 of 8: round 17: 'average' cannot happen when ready"
+    ):
         RunLifecycle(3, run_state).move("average")
 
 
 def test_closing_is_possible_in_every_phase_and_final():
     assert {before for before, event in MOVES if event == "close"} == set(LifecyclePhase)
-    assert {after for (before, _), after in MOVES.items() if before is LifecyclePhase.CLOSED} == {LifecyclePhase.CLOSED}
+    assert {after for (before, _), after in MOVES.items() if before is LifecyclePhase.CLOSED} == {
+        LifecyclePhase.CLOSED
+    }
     assert (LifecyclePhase.CLOSED, "start") not in MOVES
 
 
@@ -57,7 +62,9 @@ def test_the_first_failure_counts_and_keeps_its_cause():
     lifecycle.fail(ZeroDivisionError("first"), "the exchanger")
     lifecycle.fail_by_peer(PeerError("second"))
     assert (woken, lifecycle.phase) == ([LifecyclePhase.FAILED], LifecyclePhase.FAILED)
-    with pytest.raises(InternalError, match="round 1: the exchanger stopped: ZeroDivisionError: first") as met:
+    with pytest.raises(
+        InternalError, match="round 1: the exchanger stopped: ZeroDivisionError: first"
+    ) as met:
         lifecycle.raise_failure()
     assert isinstance(met.value.__cause__, ZeroDivisionError)
 

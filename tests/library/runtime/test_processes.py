@@ -25,9 +25,18 @@ class Ranks:
     """Ranks of rank_script.py without a launcher: rank 0 hosts the store."""
 
     def __init__(
-        self, cwd: Path, behaviour: str, world_size: int, only: tuple[int, ...] | None = None, **environment: str
+        self,
+        cwd: Path,
+        behaviour: str,
+        world_size: int,
+        only: tuple[int, ...] | None = None,
+        **environment: str,
     ):
-        self.place = {"WORLD_SIZE": str(world_size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+        self.place = {
+            "WORLD_SIZE": str(world_size),
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(free_port()),
+        }
         self.place |= environment
         self.processes = {
             rank: Command(behaviour, command=(SCRIPT,), cwd=cwd, RANK=str(rank), **self.place)
@@ -62,22 +71,36 @@ def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_pa
         for rank in (0, 2):
             code, errors = ranks.end(rank)
             assert code == 1
-            assert re.search(rf"PeerError: rank {rank} of 3: round \d+: .*Rank 1 left: ValueError: too many", errors)
+            assert re.search(
+                rf"PeerError: rank {rank} of 3: round \d+: .*Rank 1 left: ValueError: too many",
+                errors,
+            )
         assert time.monotonic() - raised_s < 60
 
 
 @pytest.mark.slow
-def test_a_rank_that_raises_without_a_with_block_ends_by_its_own_error_and_the_others_have_its_words(tmp_path):
+def test_a_rank_that_raises_without_a_with_block_ends_by_its_own_error_and_the_others_have_its_words(
+    tmp_path,
+):
     with running(Ranks(tmp_path, "raise unclosed", 2, only=(0,))) as ranks:
         environment = os.environ | ranks.place | {"RANK": "1"}
         ended = subprocess.run(  # an interpreter of its own, whose end is what this is about
-            [sys.executable, SCRIPT, "raise unclosed"], env=environment, capture_output=True, text=True, timeout=100
+            [sys.executable, SCRIPT, "raise unclosed"],
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=100,
         )
         # no abort of the interpreter
-        assert ended.returncode == 1 and ended.stderr.strip().endswith("ValueError: too many bananas")
+        assert ended.returncode == 1 and ended.stderr.strip().endswith(
+            "ValueError: too many bananas"
+        )
         code, errors = ranks.end(0)
     assert code == 1 and errors.count("Traceback") == 1
-    words = r"Rank 1 left: its process ended without closing the averaging, after ValueError: too many bananas\."
+    words = (
+        r"Rank 1 left: its process ended without closing the averaging, after ValueError: too many "
+        r"bananas\."
+    )
     assert re.search(rf"PeerError: rank 0 of 2: round \d+: .*{words}", errors), errors
 
 
@@ -94,7 +117,10 @@ for x in torch.ones(3, 1, 1):
     (tmp_path / "train.py").write_text(script)
     with running(Command("train.py", cwd=tmp_path, command=())) as command:
         assert command.wait() == 0
-    assert "rank 0 of 1" in command.err and "the script ended without averaging.finish(), at 0." in command.err
+    assert (
+        "rank 0 of 1" in command.err
+        and "the script ended without averaging.finish(), at 0." in command.err
+    )
 
 
 @pytest.mark.slow
@@ -114,11 +140,20 @@ def test_a_port_in_use_is_a_configuration_error(tmp_path):
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         with running(
-            Ranks(tmp_path, "train", 2, only=(0,), MASTER_PORT=str(taken.getsockname()[1]), START_TIMEOUT_S="5")
+            Ranks(
+                tmp_path,
+                "train",
+                2,
+                only=(0,),
+                MASTER_PORT=str(taken.getsockname()[1]),
+                START_TIMEOUT_S="5",
+            )
         ) as ranks:
             code, errors = ranks.end(0)
     assert code == 1
-    assert re.search(r"ConfigurationError: rank 0 of 2: port \d+ on 127.0.0.1 is in use", errors), errors
+    assert re.search(r"ConfigurationError: rank 0 of 2: port \d+ on 127.0.0.1 is in use", errors), (
+        errors
+    )
 
 
 @pytest.mark.slow

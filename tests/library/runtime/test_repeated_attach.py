@@ -27,9 +27,17 @@ def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
         for network, steps in zip(networks, own, strict=True):
             group = network.group(number)
             averagings.append(
-                lasgd.attach(model, optimizer, group=group, algorithm=algorithm, **attach_arguments(**OPTIONS))
+                lasgd.attach(
+                    model,
+                    optimizer,
+                    group=group,
+                    algorithm=algorithm,
+                    **attach_arguments(**OPTIONS),
+                )
             )
-            look = optimizer.register_step_pre_hook(lambda *_, to=steps: to.append(optimizer.param_groups[0]["lr"]))
+            look = optimizer.register_step_pre_hook(
+                lambda *_, to=steps: to.append(optimizer.param_groups[0]["lr"])
+            )
             for seed in averagings[-1].batches(range(100 * number, 100 * number + 40)):
                 train_step(model, optimizer, seed)
             assert optimizer.param_groups[0]["lr"] == 1e-3
@@ -41,7 +49,10 @@ def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
 
     for seen in raise_any(wait_all([lambda number=number: rank(number) for number in range(2)])):
         assert set(seen) == {1e-3}  # what anybody sees before the rank's own numbers are put in
-    assert all(torch.equal(*pair) for pair in zip(models[0].parameters(), models[1].parameters(), strict=True))
+    assert all(
+        torch.equal(*pair)
+        for pair in zip(models[0].parameters(), models[1].parameters(), strict=True)
+    )
 
 
 def test_an_optimizer_whose_run_goes_on_is_refused_until_that_is_closed():

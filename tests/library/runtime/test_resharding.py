@@ -26,14 +26,19 @@ def attach_ranks(ranks: int, build=small_model, **options) -> list[Components]:
 
     def rank(r: int) -> Components:
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
-        averaging = lasgd.attach(models[r], optimizer, group=network.group(r), **attach_arguments(**options))
+        averaging = lasgd.attach(
+            models[r], optimizer, group=network.group(r), **attach_arguments(**options)
+        )
         return {"model": models[r], "optimizer": optimizer, "averaging": averaging}
 
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(ranks)]))
 
 
 def save_shards(objects: list[Components]) -> list[Components]:
-    return [copy.deepcopy({name: stateful.state_dict() for name, stateful in one.items()}) for one in objects]
+    return [
+        copy.deepcopy({name: stateful.state_dict() for name, stateful in one.items()})
+        for one in objects
+    ]
 
 
 def load(objects: Components, states: list[Components]) -> None:
@@ -60,7 +65,9 @@ def train_and_save(ranks: int, **options) -> list[Components]:
 
 
 def weights_with_residual(state: Components) -> torch.Tensor:
-    """z = x + r (D,): what the rank showed when it was saved, and what had arrived and was not shown yet."""
+    """z = x + r (D,): what the rank showed when it was saved, and what had arrived and was not
+    shown yet.
+    """
     return vector(state) + state["averaging"]["residual"]
 
 
@@ -82,7 +89,9 @@ def close_all(all_ranks: list[Components]) -> None:
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 4, 7])
-def test_every_rank_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_stay_counted(of_three, ranks):
+def test_every_rank_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_stay_counted(
+    of_three, ranks
+):
     all_ranks = attach_ranks(ranks)
     raise_any(wait_all([lambda one=one: load(one, of_three) for one in all_ranks]))
     mean = torch.stack([weights_with_residual(state) for state in of_three]).mean(0)
@@ -118,7 +127,9 @@ def test_the_run_continues_to_its_end_with_identical_replicas(of_three, ranks):
         return epochs
 
     assert raise_any(wait_all([lambda r=r: train(r) for r in range(ranks)])) == [[1, 2]] * ranks
-    assert all(torch.equal(values(one["model"]), values(all_ranks[0]["model"])) for one in all_ranks)
+    assert all(
+        torch.equal(values(one["model"]), values(all_ranks[0]["model"])) for one in all_ranks
+    )
     assert all_ranks[0]["averaging"].run_state.samples >= 600
 
 
@@ -142,7 +153,9 @@ def test_an_unhealthy_rank_does_not_spoil_the_mean_and_what_it_had_counted_stays
         assert not own["averaging"]["is_recovering"]
     for state in states:
         state["averaging"]["is_recovering"] = True
-    with pytest.raises(ConfigurationError, match=r"every rank held NaN or Inf .* Use an older checkpoint"):
+    with pytest.raises(
+        ConfigurationError, match=r"every rank held NaN or Inf .* Use an older checkpoint"
+    ):
         all_ranks[0]["averaging"].reshard_checkpoint(states)
     close_all(all_ranks)
 
@@ -158,7 +171,9 @@ def test_weights_far_from_the_mean_are_discarded_whatever_the_number_of_ranks(of
     assert [one["averaging"].replica.is_recovering for one in as_many] == [False, True, False]
     healthy = (weights_with_residual(states[0]) + weights_with_residual(states[2])) / 2
     for one in fewer:
-        assert torch.allclose(vector(one["averaging"].reshard_checkpoint(states)), healthy, atol=1e-3)
+        assert torch.allclose(
+            vector(one["averaging"].reshard_checkpoint(states)), healthy, atol=1e-3
+        )
     close_all(as_many + fewer)
 
 

@@ -21,7 +21,10 @@ def attached(n: int = 2, **options) -> list[lasgd.Averaging]:
     def rank(r: int) -> lasgd.Averaging:
         model = small_model()
         return lasgd.attach(
-            model, torch.optim.SGD(model.parameters(), lr=0.1), group=network.group(r), **attach_arguments(**options)
+            model,
+            torch.optim.SGD(model.parameters(), lr=0.1),
+            group=network.group(r),
+            **attach_arguments(**options),
         )
 
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(n)]))
@@ -30,21 +33,35 @@ def attached(n: int = 2, **options) -> list[lasgd.Averaging]:
 def loaded(changes: list[dict]) -> list:
     """What `load_state_dict` gives on each rank, whose state has been changed."""
     averagings = attached(len(changes))
-    states = [averaging.state_dict() | change for averaging, change in zip(averagings, changes, strict=True)]
-    results = wait_all([lambda r=r: averagings[r].load_state_dict(states[r]) for r in range(len(changes))])
+    states = [
+        averaging.state_dict() | change
+        for averaging, change in zip(averagings, changes, strict=True)
+    ]
+    results = wait_all(
+        [lambda r=r: averagings[r].load_state_dict(states[r]) for r in range(len(changes))]
+    )
     for averaging in averagings:
         averaging.close()
     return results
 
 
 def moment(round_: int, **others) -> dict:
-    return {"round": round_, "agreed_samples": 10 * round_, "samples": 5 * round_, "local_steps": round_, **others}
+    return {
+        "round": round_,
+        "agreed_samples": 10 * round_,
+        "samples": 5 * round_,
+        "local_steps": round_,
+        **others,
+    }
 
 
 def test_parts_from_different_moments_are_refused_by_all_ranks_which_name_them():
     for error in loaded([moment(100), moment(400)]):
         assert isinstance(error, ConfigurationError)
-        assert "saved at different moments: rank 0 after 1,000, rank 1 after 4,000 samples of all ranks" in str(error)
+        assert (
+            "saved at different moments: rank 0 after 1,000, rank 1 after 4,000 samples of all "
+            "ranks" in str(error)
+        )
         assert "Save them after each of averaging.epochs(...)" in str(error)
 
 
@@ -63,25 +80,32 @@ def test_parts_that_were_saved_together_are_taken(why, first, second):
 
 def test_within_one_epoch_moments_can_still_be_different():
     halfway = {"epochs_done": 2, "is_within_epoch": True}
-    assert all(isinstance(e, ConfigurationError) for e in loaded([moment(100, **halfway), moment(400, **halfway)]))
+    assert all(
+        isinstance(e, ConfigurationError)
+        for e in loaded([moment(100, **halfway), moment(400, **halfway)])
+    )
 
 
 def test_parts_of_different_epochs_are_refused_however_short_the_epochs_are():
     assert all(
-        isinstance(e, ConfigurationError) for e in loaded([moment(10, epochs_done=1), moment(15, epochs_done=2)])
+        isinstance(e, ConfigurationError)
+        for e in loaded([moment(10, epochs_done=1), moment(15, epochs_done=2)])
     )
 
 
 def test_a_part_that_does_not_fit_is_named_on_all_ranks():
     for error in loaded([{}, {"world_size": 3}]):
         assert isinstance(error, ConfigurationError)
-        assert "rank 1: this state cannot be resumed: its world_size is 3, here it is 2" in str(error)
+        assert "rank 1: this state cannot be resumed: its world_size is 3, here it is 2" in str(
+            error
+        )
 
 
 def test_the_ranks_agree_on_what_they_go_on_from():
     averagings = attached()
     states = [
-        a.state_dict() | moment(100 + 5 * r, epochs_done=r, is_within_epoch=not r) for r, a in enumerate(averagings)
+        a.state_dict() | moment(100 + 5 * r, epochs_done=r, is_within_epoch=not r)
+        for r, a in enumerate(averagings)
     ]
     raise_any(wait_all([lambda r=r: averagings[r].load_state_dict(states[r]) for r in range(2)]))
     assert [a.run_state.round for a in averagings] == [105, 105]
@@ -114,9 +138,14 @@ def test_members_that_are_left_save_a_whole_checkpoint_with_the_samples_of_those
     counts = {0: 30, 1: 50, 2: 70}
     for rank, averaging in enumerate(averagings):
         averaging.counters.samples = counts[rank]
-        averaging.run_state.load_state_dict(averaging.run_state.state_dict() | {"counted": list(counts.items())})
+        averaging.run_state.load_state_dict(
+            averaging.run_state.state_dict() | {"counted": list(counts.items())}
+        )
         averaging.run_state.set_members([1, 2], has_joining_ranks=False)
     states = [averaging.state_dict() for averaging in averagings[1:]]
-    assert [(state["rank"], state["world_size"], state["samples"]) for state in states] == [(0, 2, 80), (1, 2, 70)]
+    assert [(state["rank"], state["world_size"], state["samples"]) for state in states] == [
+        (0, 2, 80),
+        (1, 2, 70),
+    ]
     for averaging in averagings:
         averaging.close()

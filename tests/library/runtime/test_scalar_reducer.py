@@ -1,4 +1,6 @@
-"""`averaging.all_reduce` reduces scalars through the status header, without waiting for other ranks."""
+"""`averaging.all_reduce` reduces scalars through the status header, without waiting for other
+ranks.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ def reducers(n: int) -> list[ScalarReducer]:
 
 def run_round(ranks: list[ScalarReducer]) -> None:
     table = np.zeros((len(ranks), HEADER_COLUMNS))
-    table[:, [RankMetricField.SCALAR_KEY, RankMetricField.SCALAR_VALUE]] = [rank.next_entry() for rank in ranks]
+    table[:, [RankMetricField.SCALAR_KEY, RankMetricField.SCALAR_VALUE]] = [
+        rank.next_entry() for rank in ranks
+    ]
     for rank in ranks:
         rank.update(range(len(ranks)), table)
 
@@ -30,7 +34,10 @@ def run_round(ranks: list[ScalarReducer]) -> None:
 def test_a_result_has_the_own_value_at_once_and_the_others_after_a_round():
     a, b = reducers(2)
     assert math.isnan(a.reduce("loss", None, "mean"))
-    assert (a.reduce("loss", 1.0, "mean"), b.reduce("loss", torch.tensor([4.0], requires_grad=True), "mean")) == (1, 4)
+    assert (
+        a.reduce("loss", 1.0, "mean"),
+        b.reduce("loss", torch.tensor([4.0], requires_grad=True), "mean"),
+    ) == (1, 4)
     run_round([a, b])
     assert (a.reduce("loss", 2, "mean"), b.reduce("loss", None, "sum")) == (3.0, 5.0)
 
@@ -61,7 +68,10 @@ def test_a_sum_keeps_the_value_of_a_departed_rank_and_a_mean_does_not():
         rank.reduce("tokens", value, "sum")
     run_round(ranks)
     ranks[0]._group.members.remove(2)
-    assert (ranks[0].reduce("tokens", None, "sum"), ranks[0].reduce("tokens", None, "mean")) == (24, 2)
+    assert (ranks[0].reduce("tokens", None, "sum"), ranks[0].reduce("tokens", None, "mean")) == (
+        24,
+        2,
+    )
 
 
 def test_a_cuda_tensor_counts_once_its_copy_has_finished(monkeypatch):
@@ -69,7 +79,9 @@ def test_a_cuda_tensor_counts_once_its_copy_has_finished(monkeypatch):
         is_cuda = True
 
     event = SimpleNamespace(is_done=False, query=lambda: event.is_done, synchronize=lambda: None)
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: SimpleNamespace(record_event=lambda: event))
+    monkeypatch.setattr(
+        torch.cuda, "current_stream", lambda _: SimpleNamespace(record_event=lambda: event)
+    )
     [rank] = reducers(1)
     assert rank.reduce("loss", torch.tensor(2.0).as_subclass(OnCuda), "sum") == 0
     event.is_done = True
@@ -88,13 +100,16 @@ def test_results_are_exact_and_equal_on_all_ranks_after_the_run(algorithm):
                 averaging.all_reduce(f"count {index}", index * steps[rank], "sum")
 
     for _, averaging in raise_any(run_attached(2, algorithm, loop, samples=40)):
-        assert [averaging.all_reduce(f"count {i}", op="sum") for i in range(50)] == [i * sum(steps) for i in range(50)]
+        assert [averaging.all_reduce(f"count {i}", op="sum") for i in range(50)] == [
+            i * sum(steps) for i in range(50)
+        ]
         with pytest.warns(UserWarning, match="only this rank's value of 'accuracy'"):
             averaging.all_reduce("accuracy", 0.5)
 
 
 @pytest.mark.parametrize(
-    ("value", "op", "message"), [(torch.ones(2), "sum", "shape"), ("1", "sum", "numbers"), (1, "avg", "mean, sum")]
+    ("value", "op", "message"),
+    [(torch.ones(2), "sum", "shape"), ("1", "sum", "numbers"), (1, "avg", "mean, sum")],
 )
 def test_invalid_arguments_are_refused(value, op, message):
     model = small_model()

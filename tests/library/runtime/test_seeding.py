@@ -1,4 +1,6 @@
-"""Ranks whose scripts are seeded alike draw different numbers, and the same ones again when they are run again."""
+"""Ranks whose scripts are seeded alike draw different numbers, and the same ones again when they
+are run again.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,8 @@ RANKS, WIDTH, ROUNDS = 3, 200, 40
 def no_time_for_an_exact_end(monkeypatch):
     monkeypatch.setattr(run_state, "MIN_END_S", 0.0)
     monkeypatch.setattr(run_state, "END_SHARE", 0.0)
-    monkeypatch.setattr(CommunicationController, "probe", lambda self: None)  # it would not end on a busy machine
+    # it would not end on a busy machine
+    monkeypatch.setattr(CommunicationController, "probe", lambda self: None)
 
 
 @pytest.fixture
@@ -45,7 +46,9 @@ def dense(monkeypatch) -> list[int]:
 
 def create_model(dtype: torch.dtype = torch.float32) -> nn.Module:
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
+    model = nn.Sequential(
+        nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1)
+    )
     model.register_buffer("mask", torch.rand(100_000))
     model.unused = nn.Parameter(torch.ones(3))
     return model.to(dtype)
@@ -56,7 +59,12 @@ def loss_of(model: nn.Module, seed: int) -> torch.Tensor:
     return nn.functional.mse_loss(model(x), x[:, :10].sum(1, keepdim=True))
 
 
-def train(models: list[nn.Module], each_step: Callable[..., Any] = lambda *_: None, lr: float = 0.01, **options: Any):
+def train(
+    models: list[nn.Module],
+    each_step: Callable[..., Any] = lambda *_: None,
+    lr: float = 0.01,
+    **options: Any,
+):
     """Trains in threads, which take one step per round, and returns each rank's averaging or error."""
     network, config = ScriptedNetwork(RANKS, deliver_at_once=True), options.pop("config", {})
     options = {"samples": RANKS * ROUNDS, "batch_size": 1, "timeout_s": LIMIT_S, **options}
@@ -64,7 +72,9 @@ def train(models: list[nn.Module], each_step: Callable[..., Any] = lambda *_: No
     def run(rank: int) -> lasgd.Averaging:
         optimizer = torch.optim.SGD(models[rank].parameters(), lr=lr, momentum=0.9)
         settings = lasgd.AveragingConfig(wire="sparse", **config)
-        with lasgd.attach(models[rank], optimizer, group=network.group(rank), config=settings, **options) as averaging:
+        with lasgd.attach(
+            models[rank], optimizer, group=network.group(rank), config=settings, **options
+        ) as averaging:
             for seed in averaging.batches(range(1000 * rank, 1000 * rank + 1000)):
                 round_ = averaging.run_state.round
                 loss_of(models[rank], seed).backward()
@@ -72,7 +82,11 @@ def train(models: list[nn.Module], each_step: Callable[..., Any] = lambda *_: No
                 optimizer.zero_grad()
                 each_step(rank, averaging)
                 deadline_s = time.monotonic() + 0.05  # a checkpoint postpones rounds
-                while averaging.run_state.round == round_ and not averaging.finished and time.monotonic() < deadline_s:
+                while (
+                    averaging.run_state.round == round_
+                    and not averaging.finished
+                    and time.monotonic() < deadline_s
+                ):
                     time.sleep(0.001)
         return averaging
 
@@ -81,7 +95,9 @@ def train(models: list[nn.Module], each_step: Callable[..., Any] = lambda *_: No
 
 def assert_identical(models: list[nn.Module]) -> None:
     for name, tensor in models[0].state_dict().items():
-        assert not tensor.is_floating_point() or all(torch.equal(each.state_dict()[name], tensor) for each in models)
+        assert not tensor.is_floating_point() or all(
+            torch.equal(each.state_dict()[name], tensor) for each in models
+        )
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -92,7 +108,9 @@ def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompre
     assert 2 * WIDTH <= max(dense) < 3000, "one block of buffers, of 140,000 elements in all"
     torch.testing.assert_close(models[0].mask, initial.mask)
     assert torch.equal(models[0].unused, initial.unused)
-    assert 0 < models[0][1].running_var.min() <= models[0][1].running_var.max() < 0.2, "it was 1 at first"
+    assert 0 < models[0][1].running_var.min() <= models[0][1].running_var.max() < 0.2, (
+        "it was 1 at first"
+    )
     assert loss_of(models[0], 9999) < 0.7 * loss_of(initial, 9999)
 
 
@@ -150,20 +168,26 @@ def test_an_invalid_payload_stops_all_ranks_and_its_receiver_names_the_sender(mo
     monkeypatch.setattr(CompressedSegment, "__init__", damaging)
     errors = train([create_model() for _ in range(RANKS)])
     assert all(isinstance(error, PeerError) for error in errors)
-    assert "rank 2 has sent a scale that is not finite" in str(errors[0])  # the others may fail before they hear of it
+    # the others may fail before they hear of it
+    assert "rank 2 has sent a scale that is not finite" in str(errors[0])
 
 
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.slow
 def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypatch, is_large):
-    monkeypatch.setattr("lasgd.library.checkpoint.checkpointer.MAX_COPIED_BYTES", 0 if is_large else 2**30)
+    monkeypatch.setattr(
+        "lasgd.library.checkpoint.checkpointer.MAX_COPIED_BYTES", 0 if is_large else 2**30
+    )
 
     def crash(rank: int, averaging: lasgd.Averaging) -> None:
         if averaging.durable_checkpoint:
             raise KeyError
 
     options = {"run": tmp_path, "config": {"checkpoints": 50}, "samples": 50 * RANKS * 15}
-    assert all(isinstance(each, Exception) for each in train([create_model() for _ in range(RANKS)], crash, **options))
+    assert all(
+        isinstance(each, Exception)
+        for each in train([create_model() for _ in range(RANKS)], crash, **options)
+    )
     models = [create_model() for _ in range(RANKS)]
     resumed = raise_any(train(models, lambda _, averaging: averaging.stop(), **options))
     assert resumed[0].run_state.resumed_samples > 0

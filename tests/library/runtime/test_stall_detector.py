@@ -78,7 +78,9 @@ def test_the_leader_reports_and_the_one_concerned_names_its_line(rank, notes):
     run.rounds(10)
     run.rounds(40, moving=(0, 1))
     assert len(run.notes) == notes
-    assert [f"It is stalled at {__file__}, line " in note for note in run.notes] == [rank == 2] * notes
+    assert [f"It is stalled at {__file__}, line " in note for note in run.notes] == [
+        rank == 2
+    ] * notes
 
 
 def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
@@ -87,8 +89,12 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
     notes: dict[int, list[str]] = {0: [], 1: []}
     seen = []
 
-    def stall_reports(rank: int) -> list[str]:  # on a busy machine there may be notes of rank 0, too
-        return [note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")]
+    def stall_reports(
+        rank: int,
+    ) -> list[str]:  # on a busy machine there may be notes of rank 0, too
+        return [
+            note for note in notes[rank] if note.startswith("rank 1 has taken no local step for ")
+        ]
 
     def names_this_file() -> bool:  # and of earlier steps that were slow
         return any(f"It is stalled at {__file__}, line " in note for note in stall_reports(1))
@@ -100,7 +106,11 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
             if rank == 1 and averaging.counters.local_steps == 20:
                 deadline_s = time.monotonic() + LIMIT_S / 2
                 while time.monotonic() < deadline_s:
-                    if stall_reports(0) and names_this_file() and averaging.stats().own.state == "stalled":
+                    if (
+                        stall_reports(0)
+                        and names_this_file()
+                        and averaging.stats().own.state == "stalled"
+                    ):
                         break
                     time.sleep(0.01)
                 seen.append(averaging.stats().own)

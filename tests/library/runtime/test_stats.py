@@ -28,7 +28,12 @@ def test_there_are_stats_before_the_first_round_and_after_the_end():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     averaging = alone(model, optimizer, samples=4)
     before = averaging.stats()
-    assert (before.samples, before.progress, before.samples_per_s, before.left_s) == (0, 0.0, None, None)
+    assert (before.samples, before.progress, before.samples_per_s, before.left_s) == (
+        0,
+        0.0,
+        None,
+        None,
+    )
     assert (before.own.state, before.own.steps_per_s, before.own.loss) == ("training", None, None)
     with averaging:
         while not averaging.finished:
@@ -53,7 +58,8 @@ def test_every_rank_knows_all_ranks_from_the_rounds():
         assert stats.own.samples == tallies[rank].samples
         # The others' counts are those of the latest round.
         assert all(
-            0 < row.local_steps <= counters.local_steps for row, counters in zip(stats.ranks, tallies, strict=True)
+            0 < row.local_steps <= counters.local_steps
+            for row, counters in zip(stats.ranks, tallies, strict=True)
         )
 
 
@@ -74,11 +80,15 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     peer_stats = RankStatusHistory(range(2))
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60
-        ranks = [{RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: now_s} for count in (5 * now_s, steps)]
+        ranks = [
+            {RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: now_s}
+            for count in (5 * now_s, steps)
+        ]
         peer_stats.update(header(*ranks))
     assert (
         10
-        <= peer_stats.latest[0, RankStatusField.ELAPSED_S] - peer_stats.headers[1][0, RankStatusField.ELAPSED_S]
+        <= peer_stats.latest[0, RankStatusField.ELAPSED_S]
+        - peer_stats.headers[1][0, RankStatusField.ELAPSED_S]
         <= 20
     )
     speeds = [
@@ -90,15 +100,21 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
 
 def test_when_members_change_speeds_are_those_since_then():
     peer_stats = RankStatusHistory((0, 1))
-    peer_stats.update(header(*2 * [{RankStatusField.LOCAL_STEPS: 500, RankStatusField.ELAPSED_S: 100.0}]))
+    peer_stats.update(
+        header(*2 * [{RankStatusField.LOCAL_STEPS: 500, RankStatusField.ELAPSED_S: 100.0}])
+    )
     peer_stats.set_members((1,))
     peer_stats.set_members((0, 1, 2))
-    steps = [{RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: 102.0} for count in (520, 520, 20)]
+    steps = [
+        {RankStatusField.LOCAL_STEPS: count, RankStatusField.ELAPSED_S: 102.0}
+        for count in (520, 520, 20)
+    ]
     peer_stats.update(header(*steps))
     _, earlier, latest = peer_stats.headers
-    assert [module._speed(*rows, RankStatusField.LOCAL_STEPS) for rows in zip(earlier, latest, strict=True)] == [
-        10.0
-    ] * 3
+    assert [
+        module._speed(*rows, RankStatusField.LOCAL_STEPS)
+        for rows in zip(earlier, latest, strict=True)
+    ] == [10.0] * 3
 
 
 def test_a_rank_that_stalls_has_speed_zero_and_one_that_has_not_begun_has_none():

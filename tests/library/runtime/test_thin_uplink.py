@@ -1,4 +1,6 @@
-"""Runs follow the measured rates: a rank with a thin uplink sends little, and all ranks still end identical."""
+"""Runs follow the measured rates: a rank with a thin uplink sends little, and all ranks still end
+identical.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +34,11 @@ class MeasuredNetwork(ScriptedNetwork):
         self.rates = list(rates)
 
     def group(self, rank: int) -> ScriptedTransport:
-        transport, peers = super().group(rank), [peer for peer in range(self.world_size) if peer != rank]
-        transport.links = lambda: {peer: LinkStatus("direct", bytes_per_s=self.rates[rank]) for peer in peers}
+        transport = super().group(rank)
+        peers = [peer for peer in range(self.world_size) if peer != rank]
+        transport.links = lambda: {
+            peer: LinkStatus("direct", bytes_per_s=self.rates[rank]) for peer in peers
+        }
         return transport
 
 
@@ -63,7 +68,9 @@ def test_shares_follow_the_link_and_the_ranks_end_identical(monkeypatch, weighti
 
 
 def run_rounds(starts: list[float], rounds: int, exact: bool, allows_parts: bool = True) -> list:
-    """Returns the weights and the bytes sent of three ranks, of which the last is thin, after rounds without steps."""
+    """Returns the weights and the bytes sent of three ranks, of which the last is thin, after
+    rounds without steps.
+    """
     network = MeasuredNetwork(1.0, 1.0, 0.25)
 
     def run(rank: int) -> tuple[torch.Tensor, int]:
@@ -77,7 +84,9 @@ def run_rounds(starts: list[float], rounds: int, exact: bool, allows_parts: bool
             sent = replica.snapshot(fragment := replica.fragments[0])
             header = state.header(rank, replica.counters, sent.weight, Health.HEALTHY, 0.0, 1)
             result, _ = averager.wait_mean(AllReduceMean(sent, exact), header, LIMIT_S)
-            replica.adopt(fragment, result) if exact else replica.correct(fragment, sent, result, momentum=0.5)
+            replica.adopt(fragment, result) if exact else replica.correct(
+                fragment, sent, result, momentum=0.5
+            )
             replica.merge()
         return model[0].detach(), group.bytes_sent
 
@@ -88,14 +97,21 @@ def test_outer_momentum_amplifies_the_progress_of_all_ranks_as_usual():
     results = run_rounds([1.0, 3.0, 6.0], rounds=30, exact=False)
     for weights, _ in results:  # (the mean of 1 and 3, plus 6 / 3) / (1 - 0.5)
         assert weights.tolist() == pytest.approx([8.0] * SIZE, abs=1e-4)
-    assert results[0][1] - results[2][1] == 30 * (3 * 4 - 2) * (BLOCK + 4)  # 3 chunks of 4 blocks, against 2 blocks
+    # 3 chunks of 4 blocks, against 2 blocks
+    assert results[0][1] - results[2][1] == 30 * (3 * 4 - 2) * (BLOCK + 4)
 
 
 @pytest.mark.parametrize(
     ("starts", "allows_parts", "mean"),
-    [([1.0, 3.0, 8.0], True, 2.0), ([1.0, 3.0, 8.0], False, 4.0), ([math.nan, math.nan, 8.0], True, 8.0)],
+    [
+        ([1.0, 3.0, 8.0], True, 2.0),
+        ([1.0, 3.0, 8.0], False, 4.0),
+        ([math.nan, math.nan, 8.0], True, 8.0),
+    ],
 )
-def test_the_final_average_omits_a_rank_that_sends_parts_unless_it_is_the_only_healthy_one(starts, allows_parts, mean):
+def test_the_final_average_omits_a_rank_that_sends_parts_unless_it_is_the_only_healthy_one(
+    starts, allows_parts, mean
+):
     results = run_rounds(starts, rounds=1, exact=True, allows_parts=allows_parts)
     assert all(torch.equal(weights, torch.full((SIZE,), mean)) for weights, _ in results)
     assert results[2][1] // SIZE == (0 if mean == 2.0 else 4)

@@ -1,4 +1,6 @@
-"""What a rank receives when it starts, joins or returns, with ranks in threads around a real lighthouse."""
+"""What a rank receives when it starts, joins or returns, with ranks in threads around a real
+lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +45,11 @@ class Rank(threading.Thread):
         torch.manual_seed(seed)
         self.model = nn.Sequential(nn.Linear(4, 5000), nn.Tanh(), nn.Linear(5000, 2))
         self.model.base = nn.Parameter(torch.randn(FROZEN), requires_grad=False)
-        self.initial, self.options = values(self.model), {"samples": 10**9, "batch_size": 1} | options
-        self.config = lasgd.AveragingConfig(lighthouse=address, wire=wire, fragments=3, transport="zeromq")
+        self.initial = values(self.model)
+        self.options = {"samples": 10**9, "batch_size": 1} | options
+        self.config = lasgd.AveragingConfig(
+            lighthouse=address, wire=wire, fragments=3, transport="zeromq"
+        )
         self.number, self.group = number, None
         self.averaging: Any = None
         self.at_start = self.error = None
@@ -55,7 +60,9 @@ class Rank(threading.Thread):
             secret, factory = Secret.from_environment(), self.config.transport_factory
             rendezvous = LighthouseRendezvous(self.config.lighthouse, secret, factory, self.number)
             self.group = lasgd.RankGroup(rendezvous, self.config.policy, LIMIT_S)
-            averaging = lasgd.attach(self.model, optimizer, config=self.config, group=self.group, **self.options)
+            averaging = lasgd.attach(
+                self.model, optimizer, config=self.config, group=self.group, **self.options
+            )
             self.at_start, self.averaging = values(self.model), averaging
             with averaging:
                 for seed in averaging.batches(range(100 * self.number, 100 * self.number + 100)):
@@ -66,7 +73,10 @@ class Rank(threading.Thread):
 
     def wait_training(self, rounds: int = 5) -> None:
         """Waits until this rank has contributed to another number of rounds."""
-        wait_until(lambda: self.error or (self.averaging and not self.averaging.replica.is_recovering), "it trains")
+        wait_until(
+            lambda: self.error or (self.averaging and not self.averaging.replica.is_recovering),
+            "it trains",
+        )
         assert self.error is None
         last = self.averaging.run_state.round + rounds
         wait_until(lambda: self.error or self.averaging.run_state.round > last, "it averages")
@@ -77,20 +87,28 @@ class Run:
         self.address, self.ranks = address, []
 
     def start(self, *seeds: int, **options: Any) -> list[Rank]:
-        ranks = [Rank(self.address, number, seed, **options) for number, seed in enumerate(seeds, len(self.ranks))]
+        ranks = [
+            Rank(self.address, number, seed, **options)
+            for number, seed in enumerate(seeds, len(self.ranks))
+        ]
         self.ranks += ranks
         for rank in ranks:
             rank.start()
         return ranks
 
     def finish(self, lost: int = 0) -> list[Rank]:
-        """Ends the run, and checks that the survivors have the same model and the same quantization reference."""
+        """Ends the run, and checks that the survivors have the same model and the same quantization
+        reference.
+        """
         survivors = [rank for rank in self.ranks if rank.group.is_open]
         survivors[0].averaging.stop(final_average=True)
         for rank in survivors:
             rank.join(LIMIT_S)
         assert [rank.error for rank in survivors] == [None] * (len(self.ranks) - lost)
-        for tensor_of in (lambda rank: values(rank.model), lambda rank: rank.averaging.replica.latest_mean.view()):
+        for tensor_of in (
+            lambda rank: values(rank.model),
+            lambda rank: rank.averaging.replica.latest_mean.view(),
+        ):
             assert all(torch.equal(tensor_of(rank), tensor_of(survivors[0])) for rank in survivors)
         return survivors
 
@@ -125,7 +143,10 @@ def fp32_rounds(monkeypatch) -> list[int]:
 
 
 def lose_first_sender(monkeypatch, run: Run, after_chunks: int) -> list[int]:
-    """Makes the first rank that sends weights leave in the middle. Returns the sizes of all chunks that were sent."""
+    """Makes the first rank that sends weights leave in the middle.
+
+    Returns the sizes of all chunks that were sent.
+    """
     sizes, wait_chunk = [], broadcast._wait_chunk
 
     def failing(group, chunk, origin, *arguments):
@@ -142,7 +163,9 @@ def lose_first_sender(monkeypatch, run: Run, after_chunks: int) -> list[int]:
 
 
 @pytest.mark.slow
-def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders_are_lost(monkeypatch, fp32_rounds):
+def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders_are_lost(
+    monkeypatch, fp32_rounds
+):
     sent, send_pieces = [], MeanTransfer._send_pieces
 
     def failing(self, peer, missing, round_bytes):
@@ -185,7 +208,9 @@ def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(mo
 
 
 @pytest.mark.slow
-def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_its_progress(monkeypatch, fp32_rounds):
+def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_its_progress(
+    monkeypatch, fp32_rounds
+):
     counts, wait_updated, send_pieces = [], MeanTransfer.wait_updated, MeanTransfer._send_pieces
 
     def failing(self, *arguments):
@@ -195,7 +220,11 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
         return wait_updated(self, *arguments)
 
     monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
-    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: (counts.append(len(each[2])), send_pieces(*each)))
+    monkeypatch.setattr(
+        MeanTransfer,
+        "_send_pieces",
+        lambda *each: (counts.append(len(each[2])), send_pieces(*each)),
+    )
     monkeypatch.setattr("lasgd.library.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
     monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
     with elastic_run(monkeypatch, 3) as run:
@@ -250,15 +279,20 @@ def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypat
     wait_updated, send_pieces = MeanTransfer.wait_updated, MeanTransfer._send_pieces
 
     def failing(self, update, begin, *arguments):
-        # The output layer is in the last fragment. Its updates are so large that they are rescaled for compression.
-        is_rescaled = self._run_state.treatment.exponents and begin == self._replica.fragments[-1].begin
+        # The output layer is in the last fragment. Its updates are so large that they are rescaled
+        # for compression.
+        is_rescaled = (
+            self._run_state.treatment.exponents and begin == self._replica.fragments[-1].begin
+        )
         if self._group.rank in behind - failed and self._run_state.round >= 10 and is_rescaled:
             failed.add(self._group.rank)
             self._fail("the round has failed on this rank only")
         return wait_updated(self, update, begin, *arguments)
 
     monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
-    monkeypatch.setattr(MeanTransfer, "_send_pieces", lambda *each: (pieces.append(each), send_pieces(*each)))
+    monkeypatch.setattr(
+        MeanTransfer, "_send_pieces", lambda *each: (pieces.append(each), send_pieces(*each))
+    )
     monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
     with elastic_run(monkeypatch, 3) as run:
         for rank in run.start(0, 0, 0, wire="sparse"):
@@ -281,7 +315,9 @@ def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch
         run.start(1, wire="sparse")[0].wait_training(10)
         ranks = run.finish()
     assert fp32_rounds == []
-    assert torch.equal(ranks[2].averaging.replica.parameters(), ranks[2].averaging.replica.latest_mean.view())
+    assert torch.equal(
+        ranks[2].averaging.replica.parameters(), ranks[2].averaging.replica.latest_mean.view()
+    )
 
 
 def test_the_initial_weights_come_from_a_rank_that_has_them_if_the_first_one_is_lost(monkeypatch):
@@ -305,8 +341,14 @@ def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch,
         [last] = [run.start(1, run=tmp_path / str(number)) for number in range(3)][-1]
         last.wait_training()
         run.finish(lost=1)
-    assert torch.equal(last.at_start[:FROZEN], first.initial[:FROZEN]) and last.averaging.run_state.resumed_samples
-    assert sum(sizes) < next((tmp_path / "0").rglob("rank-*.pt")).stat().st_size + 2 * broadcast.PIECE_BYTES
+    assert (
+        torch.equal(last.at_start[:FROZEN], first.initial[:FROZEN])
+        and last.averaging.run_state.resumed_samples
+    )
+    assert (
+        sum(sizes)
+        < next((tmp_path / "0").rglob("rank-*.pt")).stat().st_size + 2 * broadcast.PIECE_BYTES
+    )
 
 
 def test_a_joining_rank_does_not_ask_a_dead_member_for_frozen_weights():

@@ -1,4 +1,7 @@
-"""Parameters of any scale, update frequency and dtype learn under compressed rounds. In virtual time."""
+"""Parameters of any scale, update frequency and dtype learn under compressed rounds.
+
+In virtual time.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ def train(
     def script(machine: Machine) -> tuple[nn.Module, nn.Module]:
         (model, optimizer), generator = create(), torch.Generator().manual_seed(machine.index)
         config = lasgd.AveragingConfig(wire=wire)
-        with lasgd.attach(model, optimizer, samples=2 * steps, batch_size=1, config=config) as averaging:
+        with lasgd.attach(
+            model, optimizer, samples=2 * steps, batch_size=1, config=config
+        ) as averaging:
             while not averaging.finished:
                 loss_of(model, generator).backward()
                 machine.compute()
@@ -45,8 +50,13 @@ def train(
 @pytest.mark.slow
 def test_a_parameter_of_another_scale_and_its_neighbours_all_reach_the_mean(wire, scale):
     def create() -> tuple[nn.Module, torch.optim.Optimizer]:
-        model = nn.ParameterDict({"constant": torch.zeros(1), "near": torch.zeros(30), "rest": torch.zeros(64, 32)})
-        groups = [{"params": [model["constant"]], "lr": 0.01 * scale}, {"params": [model["near"], model["rest"]]}]
+        model = nn.ParameterDict(
+            {"constant": torch.zeros(1), "near": torch.zeros(30), "rest": torch.zeros(64, 32)}
+        )
+        groups = [
+            {"params": [model["constant"]], "lr": 0.01 * scale},
+            {"params": [model["near"], model["rest"]]},
+        ]
         return model, torch.optim.Adam(groups, lr=0.01, eps=0.0)
 
     def loss_of(model: nn.Module, generator: torch.Generator) -> torch.Tensor:
@@ -81,15 +91,21 @@ def test_rows_that_few_batches_touch_move_as_far_with_adagrad_as_under_ddp():
     assert model.weight.mean().item() == pytest.approx(reference.weight.mean().item(), rel=0.1)
 
 
-@pytest.mark.parametrize("kind", [torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.AdamW, torch.optim.SparseAdam])
+@pytest.mark.parametrize(
+    "kind", [torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.AdamW, torch.optim.SparseAdam]
+)
 def test_a_large_table_of_which_a_batch_touches_few_rows_gets_a_higher_learning_rate(kind):
     def distance(rows: int) -> float:
         def create() -> tuple[nn.Module, torch.optim.Optimizer]:
             is_sparse = kind in (torch.optim.Adagrad, torch.optim.SparseAdam)
-            model = nn.Embedding.from_pretrained(torch.zeros(rows, 1), freeze=False, sparse=is_sparse)
+            model = nn.Embedding.from_pretrained(
+                torch.zeros(rows, 1), freeze=False, sparse=is_sparse
+            )
             return model, kind(model.parameters(), lr=0.01)
 
-        model, _ = train(create, lambda model, _: -model(torch.arange(8)).sum(), wire="fp32", steps=20)
+        model, _ = train(
+            create, lambda model, _: -model(torch.arange(8)).sum(), wire="fp32", steps=20
+        )
         return model.weight[0].item()
 
     assert distance(rows=256) / distance(rows=8) == pytest.approx(2**0.25, rel=0.05)
@@ -104,7 +120,9 @@ def test_a_complex_parameter_learns_exactly_like_its_real_and_imaginary_parts():
 
         def loss_of(model: nn.Module, generator: torch.Generator) -> torch.Tensor:
             target = 1 + torch.randn(16, 16, 2, generator=generator)
-            return (real_view(model["weight"]) - target).square().sum() + (model["bias"] - 1).square().sum()
+            return (real_view(model["weight"]) - target).square().sum() + (
+                model["bias"] - 1
+            ).square().sum()
 
         return real_view(train(create, loss_of)[0]["weight"])
 

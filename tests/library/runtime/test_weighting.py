@@ -1,4 +1,6 @@
-"""`attach(weighting=...)` scales local steps by speed, and "auto" does so only if the ranks' data differs."""
+"""`attach(weighting=...)` scales local steps by speed, and "auto" does so only if the ranks' data
+differs.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ TURNS = 24
 
 
 def train_in_turns(loaders, through_batches=True, **options):
-    """Rank 0 takes four steps for each step of rank 1. Returns each rank's last learning rate inside a step."""
+    """Rank 0 takes four steps for each step of rank 1.
+
+    Returns each rank's last learning rate inside a step.
+    """
     network, turn = ScriptedNetwork(2, deliver_at_once=True), threading.Barrier(2, timeout=LIMIT_S)
     models = [nn.Linear(4, 1) for _ in range(2)]
 
@@ -26,7 +31,9 @@ def train_in_turns(loaders, through_batches=True, **options):
         model, rates = models[r], []
         optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
         group = network.group(r)
-        averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=32, group=group, **options)
+        averaging = lasgd.attach(
+            model, optimizer, samples=10**9, batch_size=32, group=group, **options
+        )
         optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
         batches = averaging.batches(loaders[r] if through_batches else [None])
         for index in range(TURNS):
@@ -35,7 +42,8 @@ def train_in_turns(loaders, through_batches=True, **options):
                 model(batch[0]).square().mean().backward()
                 optimizer.step()
             turn.wait()
-            due = averaging.run_state.round + (60 if index == TURNS - 2 else 2)  # enough to send all intervals
+            # enough to send all intervals
+            due = averaging.run_state.round + (60 if index == TURNS - 2 else 2)
             wait_until(lambda due=due: averaging.run_state.round >= due, "more rounds")
         turn.wait()
         averaging.stop()
@@ -50,7 +58,9 @@ def train_in_turns(loaders, through_batches=True, **options):
 def shard(seed, batches=50, shift=0.0, classes=(0, 10)):
     generator = torch.Generator().manual_seed(seed)
     inputs = torch.randn(batches, 32, 4, generator=generator) + shift
-    return list(zip(inputs, torch.randint(*classes, (batches, 32), generator=generator), strict=True))
+    return list(
+        zip(inputs, torch.randint(*classes, (batches, 32), generator=generator), strict=True)
+    )
 
 
 WEIGHTED = pytest.approx([0.625, 2.5], rel=0.1)  # counts are whole steps out of about 20
@@ -61,11 +71,18 @@ def test_weighting_by_shard_scales_each_rank_s_learning_rate_by_its_speed():
 
 
 @pytest.mark.parametrize(
-    ("difference", "through_batches"), [({"classes": (5, 10)}, True), ({"shift": 1.0}, False)], ids=["labels", "inputs"]
+    ("difference", "through_batches"),
+    [({"classes": (5, 10)}, True), ({"shift": 1.0}, False)],
+    ids=["labels", "inputs"],
 )
 @pytest.mark.slow
-def test_different_data_at_different_speeds_is_reported_and_weighted(difference, through_batches, caplog):
-    assert train_in_turns([shard(0), shard(1, **difference)], through_batches=through_batches) == WEIGHTED
+def test_different_data_at_different_speeds_is_reported_and_weighted(
+    difference, through_batches, caplog
+):
+    assert (
+        train_in_turns([shard(0), shard(1, **difference)], through_batches=through_batches)
+        == WEIGHTED
+    )
     assert caplog.text.count("the ranks have different data") == 2
 
 
@@ -82,7 +99,13 @@ SORTED = TensorDataset(torch.linspace(0, 1, 20_000)[:, None].repeat(1, 4))
     [
         ([shard(0), shard(1)], {}),
         ([shard(0, batches=1), shard(1, batches=1)], {}),
-        ([DataLoader(SORTED, 32, sampler=lasgd.ElasticSampler(SORTED, shuffle=False)) for _ in range(2)], {}),
+        (
+            [
+                DataLoader(SORTED, 32, sampler=lasgd.ElasticSampler(SORTED, shuffle=False))
+                for _ in range(2)
+            ],
+            {},
+        ),
         ([shard(0), shard(1, shift=1.0)], {"weighting": "samples"}),
     ],
     ids=["equal distributions", "tiny shards", "shared dataset", "switched off"],

@@ -23,11 +23,16 @@ def make_tar(path: Path, mode: str = "w", files: dict[str, bytes] = FILES) -> Pa
 
 
 def content(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    return {
+        str(path.relative_to(folder)): path.read_bytes()
+        for path in folder.rglob("*")
+        if path.is_file()
+    }
 
 
 @pytest.mark.parametrize(
-    ("name", "mode"), [("set.tar", "w"), ("set.tar.gz", "w:gz"), ("set.tgz", "w:gz"), ("set.tar.xz", "w:xz")]
+    ("name", "mode"),
+    [("set.tar", "w"), ("set.tar.gz", "w:gz"), ("set.tgz", "w:gz"), ("set.tar.xz", "w:xz")],
 )
 def test_an_archive_is_unpacked_into_a_folder_named_after_it(tmp_path, name, mode):
     folder = unpack_cached(make_tar(tmp_path / name, mode), tmp_path / "cache")
@@ -36,12 +41,18 @@ def test_an_archive_is_unpacked_into_a_folder_named_after_it(tmp_path, name, mod
     assert [path.name for path in (tmp_path / "cache").iterdir()] == [folder.name]
 
 
-def test_an_archive_that_would_grow_out_of_all_proportion_is_refused_before_it_does(tmp_path, monkeypatch):
+def test_an_archive_that_would_grow_out_of_all_proportion_is_refused_before_it_does(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("lasgd.recipe.data.archive.MIN_SIZE_LIMIT_BYTES", 10_000)
     written = []
-    monkeypatch.setattr("tarfile.TarFile.makefile", lambda tar, member, path: written.append(member.name))
+    monkeypatch.setattr(
+        "tarfile.TarFile.makefile", lambda tar, member, path: written.append(member.name)
+    )
     files = {"set/few": b"few", "set/zeros": bytes(1_000_000)}
-    with pytest.raises(DataError, match=r"would become more than .* with 'set/zeros'. .* unpack it manually"):
+    with pytest.raises(
+        DataError, match=r"would become more than .* with 'set/zeros'. .* unpack it manually"
+    ):
         unpack_cached(make_tar(tmp_path / "set.tar.xz", "w:xz", files), tmp_path / "cache")
     assert written == ["set/few"]
     assert not any((tmp_path / "cache").iterdir())
@@ -56,7 +67,9 @@ def test_an_archive_is_unpacked_only_once(tmp_path):
 
 def test_a_changed_archive_is_unpacked_again(tmp_path):
     first = unpack_cached(make_tar(tmp_path / "set.tar"), tmp_path / "cache")
-    second = unpack_cached(make_tar(tmp_path / "set.tar", files={"other": b"x"}), tmp_path / "cache")
+    second = unpack_cached(
+        make_tar(tmp_path / "set.tar", files={"other": b"x"}), tmp_path / "cache"
+    )
     assert first != second
     assert content(second) == {"other": b"x"}
 
@@ -147,7 +160,10 @@ def test_waiting_for_the_lock_ends_with_an_error_that_names_it(tmp_path):
     lock = tmp_path / "lock"
     with open(lock, "w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
-        with pytest.raises(DataError, match="lock: another process has been unpacking for 0 s"), wait_lock(lock, 0.0):
+        with (
+            pytest.raises(DataError, match="lock: another process has been unpacking for 0 s"),
+            wait_lock(lock, 0.0),
+        ):
             pass
 
 

@@ -8,12 +8,17 @@ from lasgd.recipe.data.augment import Augmentation, build_transform, seeded_rng,
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.data.preprocessing import Preprocessing
 
-KINDS = [Augmentation("shift"), *(Augmentation(kind, mirrors=True) for kind in ("shift", "crop", "large crop"))]
+KINDS = [
+    Augmentation("shift"),
+    *(Augmentation(kind, mirrors=True) for kind in ("shift", "crop", "large crop")),
+]
 
 
 def pictures(count: int, side: int, channels: int = 3) -> list[np.ndarray]:
     generator = np.random.default_rng(0)
-    return [generator.integers(1, 256, (side, side, channels), dtype=np.uint8) for _ in range(count)]
+    return [
+        generator.integers(1, 256, (side, side, channels), dtype=np.uint8) for _ in range(count)
+    ]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -62,7 +67,9 @@ def test_a_shifted_image_is_a_window_of_the_zero_padded_one(kind, flips):
         (match,) = [key for key, window in windows.items() if np.array_equal(window, found[0])]
         seen.add(match)
     assert {flip for _, _, flip in seen} == flips
-    assert {(top, left) for top, left, _ in seen} == {(top, left) for top in range(3) for left in range(3)}
+    assert {(top, left) for top, left, _ in seen} == {
+        (top, left) for top in range(3) for left in range(3)
+    }
 
 
 @pytest.mark.parametrize("mirror", [False, True])
@@ -80,7 +87,10 @@ def test_images_are_mirrored_exactly_if_the_description_says_so(tmp_path, kind, 
 
 
 def test_images_of_different_shapes_become_crops_of_one_size():
-    images = [np.full((height, width, 3), 200, np.uint8) for height, width in ((50, 70), (90, 40), (64, 64))]
+    images = [
+        np.full((height, width, 3), 200, np.uint8)
+        for height, width in ((50, 70), (90, 40), (64, 64))
+    ]
     with seeded_rng(0):
         result = build_transform(Augmentation("crop", mirrors=True), 32)(images)
     assert result.shape == (3, 3, 32, 32)
@@ -92,7 +102,9 @@ def test_a_crop_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path,
     noise = np.random.default_rng(0).integers(0, 256, (30, 40, 3), dtype=np.uint8)
     for split in ("train", "val"):
         (tmp_path / split / "one").mkdir(parents=True)
-        photograph = Image.fromarray(noise).resize((500, 375), Image.Resampling.BICUBIC).convert(mode)
+        photograph = (
+            Image.fromarray(noise).resize((500, 375), Image.Resampling.BICUBIC).convert(mode)
+        )
         photograph.save(tmp_path / split / "one" / "0.jpg", quality=95)
     monkeypatch.setattr(augment, "_sample_crop_box", lambda *_: (20, 30, 400, 300))
     monkeypatch.setattr(torch, "rand", lambda size: torch.ones(size))  # no flip
@@ -100,7 +112,9 @@ def test_a_crop_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path,
     found = build_transform(data.augmentation, 224)([data.train[0][0]])[0]
     with Image.open(tmp_path / "train/one/0.jpg") as image:
         expected = image.crop((20, 30, 420, 330)).resize((224, 224), Image.Resampling.BILINEAR)
-    difference = found.permute(1, 2, 0).numpy() - np.asarray(expected, np.float32).reshape(224, 224, -1)
+    difference = found.permute(1, 2, 0).numpy() - np.asarray(expected, np.float32).reshape(
+        224, 224, -1
+    )
     assert abs(difference).max() <= 2, "rounding, where decoders differ in it"
 
 

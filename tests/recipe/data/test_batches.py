@@ -28,7 +28,9 @@ def picture(width: int, height: int, seed: int, mode: str = "RGB") -> Image.Imag
     return Image.fromarray(np.random.default_rng(seed).integers(0, 256, shape, dtype=np.uint8))
 
 
-def make_folder(root: Path, *, size=(16, 16), mode="RGB", suffix="png", classes=("cat", "dog"), train=6, val=3) -> Path:
+def make_folder(
+    root: Path, *, size=(16, 16), mode="RGB", suffix="png", classes=("cat", "dog"), train=6, val=3
+) -> Path:
     """A folder in ImageNet layout; `size` is one (width, height) or a list to cycle through."""
     sizes = itertools.cycle(size if isinstance(size, list) else [size])
     seeds = itertools.count()
@@ -46,14 +48,20 @@ def folder(tmp_path):
     return make_folder(tmp_path / "pets")
 
 
-def batches(data: ImageSplits, count: int, *, seed=0, rank=0, ranks=1, batch_size=4, workers=0) -> list[Batch]:
-    with training_batches(data, seed=seed, rank=rank, ranks=ranks, batch_size=batch_size, workers=workers) as endless:
+def batches(
+    data: ImageSplits, count: int, *, seed=0, rank=0, ranks=1, batch_size=4, workers=0
+) -> list[Batch]:
+    with training_batches(
+        data, seed=seed, rank=rank, ranks=ranks, batch_size=batch_size, workers=workers
+    ) as endless:
         return list(itertools.islice(endless, count))
 
 
 def same(left: list[Batch], right: list[Batch]) -> bool:
     return len(left) == len(right) and all(
-        torch.equal(a.pixels, b.pixels) and torch.equal(a.labels, b.labels) and a.indices == b.indices
+        torch.equal(a.pixels, b.pixels)
+        and torch.equal(a.labels, b.labels)
+        and a.indices == b.indices
         for a, b in zip(left, right, strict=True)
     )
 
@@ -64,9 +72,13 @@ def same(left: list[Batch], right: list[Batch]) -> bool:
 def test_the_digits_are_split_four_to_one_in_every_class():
     data = open_data("digits")
     assert (data.channels, data.image_size, data.classes) == (1, 8, tuple("0123456789"))
-    train, val = (np.bincount([split[index][1] for index in range(len(split))]) for split in (data.train, data.val))
+    train, val = (
+        np.bincount([split[index][1] for index in range(len(split))])
+        for split in (data.train, data.val)
+    )
     assert train.sum() + val.sum() == 1797
-    assert np.abs(val / (train + val) - 0.2).max() < 0.005  # rounding to whole images, of about 180 a class
+    # rounding to whole images, of about 180 a class
+    assert np.abs(val / (train + val) - 0.2).max() < 0.005
 
 
 @pytest.mark.slow
@@ -81,12 +93,16 @@ def test_the_digits_are_those_of_scikit_learn():
 def test_the_digits_are_split_the_same_way_every_time_and_share_no_image():
     first, second = open_data("digits"), open_data("digits")
     assert np.array_equal(first.val.pixels, second.val.pixels)
-    assert not {image.tobytes() for image in first.train.pixels} & {image.tobytes() for image in first.val.pixels}
+    assert not {image.tobytes() for image in first.train.pixels} & {
+        image.tobytes() for image in first.val.pixels
+    }
 
 
 def test_the_digits_are_normalised_to_zero_mean_and_unit_variance():
     data = open_data("digits")
-    values = torch.cat([images for images, _ in ValidationLoader(replace(data, val=data.train), 2000, 0)])
+    values = torch.cat(
+        [images for images, _ in ValidationLoader(replace(data, val=data.train), 2000, 0)]
+    )
     values = torch.cat([values, *(images for images, _ in ValidationLoader(data, 2000, 0))])
     assert abs(values.mean()) < 1e-3
     assert abs(values.std() - 1) < 1e-3
@@ -100,9 +116,16 @@ def test_the_digits_keep_their_size():
 
 def test_a_folder_gives_its_classes_in_order_and_its_images_with_their_labels(folder):
     data = open_data(str(folder))
-    assert (data.name, data.classes, data.channels, data.image_size) == ("pets", ("cat", "dog"), 3, 16)
+    assert (data.name, data.classes, data.channels, data.image_size) == (
+        "pets",
+        ("cat", "dog"),
+        3,
+        16,
+    )
     assert [data.train[index][1] for index in range(12)] == [0] * 6 + [1] * 6
-    assert np.array_equal(data.train[7][0], np.asarray(Image.open(folder / "train" / "dog" / "1.png")))
+    assert np.array_equal(
+        data.train[7][0], np.asarray(Image.open(folder / "train" / "dog" / "1.png"))
+    )
 
 
 def test_an_archive_with_or_without_a_folder_on_top_is_as_good_as_the_folder(folder, tmp_path):
@@ -128,9 +151,13 @@ def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
     [
         (
             "digitz",
-            r"dataset 'digitz' is not known. Known: digits. Did you mean 'digits'\? There is no file or folder",
+            r"dataset 'digitz' is not known. Known: digits. Did you mean 'digits'\? There is no "
+            r"file or folder",
         ),
-        ("{tmp}/pet", r"There is no file or folder 'pet' in .* either. The nearest name there is '.*/pets'"),
+        (
+            "{tmp}/pet",
+            r"There is no file or folder 'pet' in .* either. The nearest name there is '.*/pets'",
+        ),
         ("{tmp}/nowhere/pets", r"There is no folder '.*/nowhere' either"),
     ],
 )
@@ -147,7 +174,9 @@ def test_a_name_in_an_empty_folder_is_said_to_be_missing_there(tmp_path):
 def test_a_folder_of_another_structure_is_refused_with_what_was_found(tmp_path):
     for name in ("training", "test"):
         (tmp_path / name).mkdir()
-    with pytest.raises(DataError, match=r"expected train/<class>/<images> .*found 'test', 'training'\."):
+    with pytest.raises(
+        DataError, match=r"expected train/<class>/<images> .*found 'test', 'training'\."
+    ):
         open_data(str(tmp_path))
 
 
@@ -174,7 +203,9 @@ def test_an_empty_training_class_is_named(folder):
 def test_a_split_without_class_folders_is_refused(tmp_path):
     (tmp_path / "train").mkdir()
     (tmp_path / "val").mkdir()
-    with pytest.raises(DataError, match=r"train: contains no class folders. Expected train/<class>"):
+    with pytest.raises(
+        DataError, match=r"train: contains no class folders. Expected train/<class>"
+    ):
         open_data(str(tmp_path))
 
 
@@ -206,7 +237,9 @@ def test_names_of_any_bytes_are_found_again_and_shown(tmp_path):
 
 def test_a_listing_holds_no_python_object_per_file(folder):
     listing = FolderImageFiles(folder / "train", ["cat", "dog"])
-    attributes = [value for value in vars(listing).values() if isinstance(value, list | tuple | dict | set)]
+    attributes = [
+        value for value in vars(listing).values() if isinstance(value, list | tuple | dict | set)
+    ]
     assert max(map(len, attributes)) == 2  # the class folders
 
 
@@ -223,7 +256,9 @@ def test_a_listing_holds_no_python_object_per_file(folder):
         ([(20, 20), (24, 24)], 16, 16, "crop"),
     ],
 )
-def test_the_image_size_is_the_files_own_or_that_of_photographs(tmp_path, size, given, expected, augmentation):
+def test_the_image_size_is_the_files_own_or_that_of_photographs(
+    tmp_path, size, given, expected, augmentation
+):
     data = open_data(str(make_folder(tmp_path, size=size, train=2, val=1)), given)
     assert (data.image_size, data.augmentation.kind) == (expected, augmentation)
     (batch,) = batches(data, 1)
@@ -247,14 +282,19 @@ def test_files_of_an_unusual_mode_among_colour_ones_are_converted(folder, mode):
     if mode == "I;16":
         image = Image.fromarray(np.full((16, 16), 130 * 257, np.uint16))
     else:
-        image = grey.convert("RGB").convert(mode) if mode == "CMYK" else grey.convert(mode, dither=Image.Dither.NONE)
+        image = (
+            grey.convert("RGB").convert(mode)
+            if mode == "CMYK"
+            else grey.convert(mode, dither=Image.Dither.NONE)
+        )
     image.save(folder / "train" / "cat" / ("0.tif" if mode == "CMYK" else "0.png"))
     if mode == "CMYK":
         (folder / "train" / "cat" / "0.png").unlink()
     pixels, label = open_data(str(folder)).train[0]
     assert pixels.shape == (16, 16, 3)
     assert label == 0
-    assert np.abs(pixels.astype(int) - (255 if mode == "1" else 130)).max() <= 3  # the palette is coarse
+    # the palette is coarse
+    assert np.abs(pixels.astype(int) - (255 if mode == "1" else 130)).max() <= 3
 
 
 @pytest.mark.parametrize(("suffix", "shape"), [("jpg", (80, 100, 3)), ("png", (64, 80, 3))])
@@ -266,11 +306,15 @@ def test_a_large_photograph_is_decoded_at_reduced_size(tmp_path, suffix, shape):
 
 @pytest.mark.parametrize("mode", ["RGB", "L"])
 @pytest.mark.parametrize("times", [1, 2, 4, 8])
-@pytest.mark.parametrize("how", [{}, {"subsampling": 0}, {"subsampling": 1}, {"progressive": True}, {"quality": 30}])
+@pytest.mark.parametrize(
+    "how", [{}, {"subsampling": 0}, {"subsampling": 1}, {"progressive": True}, {"quality": 30}]
+)
 def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times, how):
     file = io.BytesIO()
     picture(32 * times, 32 * times, seed=times, mode=mode).save(file, "JPEG", **how)
-    preprocessing = Preprocessing(size=32 // min(times, 2), resize=32, mean=(0,) * len(mode), std=(1,) * len(mode))
+    preprocessing = Preprocessing(
+        size=32 // min(times, 2), resize=32, mean=(0,) * len(mode), std=(1,) * len(mode)
+    )
     fit = ImageDecoder(preprocessing, keeps_whole=times > 1)  # which decodes at twice the size
     assert fit._decode_jpeg(file.getvalue()) is not None
     pixels = fit.decode(file.getvalue())
@@ -279,7 +323,9 @@ def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times,
     assert np.array_equal(pixels, fit.decode(file.getvalue()))
 
 
-@pytest.mark.parametrize(("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)])
+@pytest.mark.parametrize(
+    ("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)]
+)
 def test_in_a_short_run_random_crops_are_larger(tmp_path, size, passes, shown):
     data = open_data(str(make_folder(tmp_path, size=(size, size), train=2, val=1))).for_run(passes)
     assert augment.MIN_AREAS.get(data.augmentation.kind) == shown
@@ -289,11 +335,14 @@ def test_in_a_short_run_random_crops_are_larger(tmp_path, size, passes, shown):
 def test_validation_shows_the_middle_where_training_shows_crops(tmp_path, train, augmentation):
     folder = make_folder(tmp_path, size=train, train=1, val=1)
     image = np.zeros((70, 140, 3), np.uint8)
-    image[3:66, 39:101] = 255  # a little more than the middle 32/37 of the shorter side, offset by whole pixels
+    # a little more than the middle 32/37 of the shorter side, offset by whole pixels
+    image[3:66, 39:101] = 255
     Image.fromarray(image).save(folder / "val" / "cat" / "0.png")
     ((images, labels),) = ValidationLoader(open_data(str(folder), 32, augmentation), 8, 0)
     assert labels.tolist() == [0, 1]
-    assert torch.allclose(images[0].mean((1, 2)), torch.tensor([(1 - 0.485) / 0.229, 0.544 / 0.224, 0.594 / 0.225]))
+    assert torch.allclose(
+        images[0].mean((1, 2)), torch.tensor([(1 - 0.485) / 0.229, 0.544 / 0.224, 0.594 / 0.225])
+    )
 
 
 # Batches
@@ -307,17 +356,23 @@ def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
         data = open_data("digits")
     else:
         size = (16, 16) if kind == "small" else [(60, 44), (50, 70)]
-        data = open_data(str(make_folder(tmp_path, size=size, suffix="jpg")), None if kind == "small" else 32)
+        data = open_data(
+            str(make_folder(tmp_path, size=size, suffix="jpg")), None if kind == "small" else 32
+        )
     assert same(batches(data, 5, workers=0), batches(data, 5, workers=2))
     inside, outside = (list(ValidationLoader(data, 100, workers)) for workers in (0, 2))
     assert all(
-        torch.equal(a, b) for left, right in zip(inside, outside, strict=True) for a, b in zip(left, right, strict=True)
+        torch.equal(a, b)
+        for left, right in zip(inside, outside, strict=True)
+        for a, b in zip(left, right, strict=True)
     )
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", [0, 2])
-def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_abandoned_pass_and_a_skip(folder, workers):
+def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_abandoned_pass_and_a_skip(
+    folder, workers
+):
     data = open_data(str(folder))
     loader = TrainingLoader(data, seed=0, batch_size=2, workers=workers)
     shared = SharedLoader(loader)
@@ -340,10 +395,18 @@ def test_seed_and_rank_change_order_and_augmentation(folder):
 
 
 def test_the_ranks_together_see_every_image_once_per_epoch(folder):
-    shards = [batches(open_data(str(folder)), 4, rank=rank, ranks=2, batch_size=3) for rank in range(2)]
-    first, second = ([i for shard in shards for batch in shard[at : at + 2] for i in batch.indices] for at in (0, 2))
+    shards = [
+        batches(open_data(str(folder)), 4, rank=rank, ranks=2, batch_size=3) for rank in range(2)
+    ]
+    first, second = (
+        [i for shard in shards for batch in shard[at : at + 2] for i in batch.indices]
+        for at in (0, 2)
+    )
     assert sorted(first) == sorted(second) == list(range(12)) and first != second
-    assert all(batch.pixels.shape == (3, 3, 16, 16) and batch.labels.dtype == torch.int64 for batch in shards[0])
+    assert all(
+        batch.pixels.shape == (3, 3, 16, 16) and batch.labels.dtype == torch.int64
+        for batch in shards[0]
+    )
 
 
 def test_making_batches_leaves_the_training_thread_s_random_numbers_alone(folder):
@@ -371,7 +434,9 @@ def damage(path: Path, how: str) -> None:
     if how == "missing":
         path.unlink()
     else:
-        path.write_bytes({"truncated": data[: len(data) * 2 // 3], "empty": b"", "text": b"<html>"}[how])
+        path.write_bytes(
+            {"truncated": data[: len(data) * 2 // 3], "empty": b"", "text": b"<html>"}[how]
+        )
 
 
 @pytest.mark.parametrize("suffix", ["jpg", "png"])
@@ -384,7 +449,9 @@ def damage(path: Path, how: str) -> None:
         ("missing", "No such file or directory"),
     ],
 )
-def test_an_unreadable_training_image_is_named_and_replaced_by_the_next(tmp_path, suffix, how, reason):
+def test_an_unreadable_training_image_is_named_and_replaced_by_the_next(
+    tmp_path, suffix, how, reason
+):
     folder = make_folder(tmp_path / "pets", suffix=suffix, size=(32, 32))
     data = open_data(str(folder))
     damage(folder / "train" / "cat" / f"5.{suffix}", how)
@@ -402,7 +469,9 @@ def test_an_unreadable_training_image_is_named_and_replaced_by_the_next(tmp_path
         ("images.MAX_BYTES", "is larger than"),
     ],
 )
-def test_an_image_that_would_take_too_much_memory_is_skipped_and_says_why(folder, monkeypatch, limit, reason):
+def test_an_image_that_would_take_too_much_memory_is_skipped_and_says_why(
+    folder, monkeypatch, limit, reason
+):
     data = open_data(str(folder))
     picture(400, 300, seed=0).save(folder / "train" / "cat" / "5.png")
     monkeypatch.setattr(f"lasgd.recipe.data.{limit}", 100_000)
@@ -427,7 +496,9 @@ def test_an_unreadable_validation_image_is_left_out_and_named(folder):
         damage(folder / "val" / "cat" / f"{index}.png", "truncated")
     shown = ValidationLoader(data, 3, 0)
     assert [labels.tolist() for _, labels in shown] == [[1, 1, 1]]
-    assert [name.split(":")[0] for name in shown.skipped] == [f"val/cat/{index}.png" for index in range(3)]
+    assert [name.split(":")[0] for name in shown.skipped] == [
+        f"val/cat/{index}.png" for index in range(3)
+    ]
 
 
 @pytest.mark.processes
@@ -437,7 +508,9 @@ def test_a_dataset_of_which_nothing_can_be_read_is_an_error(folder, workers):
     data = open_data(str(folder))
     for file in (*(folder / "train").glob("*/*"), *(folder / "val").glob("*/*")):
         damage(file, "truncated")
-    with pytest.raises(DataError, match=r"^12 training images in a row cannot be read: .*train/.*and 9 more"):
+    with pytest.raises(
+        DataError, match=r"^12 training images in a row cannot be read: .*train/.*and 9 more"
+    ):
         batches(data, 1, workers=workers)
     with pytest.raises(DataError, match=r"no validation image can be read: 'val/cat/0.png"):
         list(ValidationLoader(data, 4, workers))
@@ -464,7 +537,9 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
     shutil.rmtree(folder / "val")
     (folder / "val").mkdir()
     (folder / "val" / "ILSVRC2012_val_00000001.JPEG").touch()
-    with pytest.raises(DataError, match=r"val: contains no class folders.*datasets.md shows how to sort them"):
+    with pytest.raises(
+        DataError, match=r"val: contains no class folders.*datasets.md shows how to sort them"
+    ):
         open_data(str(folder))
 
 
@@ -474,7 +549,9 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(100)
-@pytest.mark.skipif(not (EXAMPLES / "tiny-imagenet-20.tar.xz").exists(), reason=f"no example data in {EXAMPLES}")
+@pytest.mark.skipif(
+    not (EXAMPLES / "tiny-imagenet-20.tar.xz").exists(), reason=f"no example data in {EXAMPLES}"
+)
 def test_a_real_archive_opens_and_gives_batches(tmp_path):
     data = open_data(str(EXAMPLES / "tiny-imagenet-20.tar.xz"), cache=tmp_path)
     assert (len(data.classes), len(data.train), len(data.val)) == (20, 10_000, 1_000)

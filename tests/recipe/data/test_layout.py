@@ -28,30 +28,53 @@ def write_classes(root, counts=COUNTS):
 
 
 def contents(images):
-    return [(int(pixels[0, 0, 0]), label) for pixels, label in map(images.__getitem__, range(len(images)))]
+    return [
+        (int(pixels[0, 0, 0]), label)
+        for pixels, label in map(images.__getitem__, range(len(images)))
+    ]
 
 
 @pytest.mark.parametrize("is_archive", [False, True])
 @pytest.mark.parametrize("classes_in", ["", "train", "vehicles", "vehicles/train"])
-def test_the_same_fifth_of_each_class_is_held_out_in_every_layout(tmp_path, monkeypatch, classes_in, is_archive):
+def test_the_same_fifth_of_each_class_is_held_out_in_every_layout(
+    tmp_path, monkeypatch, classes_in, is_archive
+):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     write_classes((source := tmp_path / "data") / classes_in)
     if is_archive:
         with tarfile.open(source := tmp_path / "data.tar.gz", "w:gz") as tar:
             tar.add(tmp_path / "data", ".")
     data = open_data(str(source))
-    assert data.classes == tuple(COUNTS) and "26 images for training and 7 held out" in data.describe()
+    assert (
+        data.classes == tuple(COUNTS) and "26 images for training and 7 held out" in data.describe()
+    )
     # These are pinned, because hosts and resumed runs must agree on them.
     assert contents(data.val) == [(0, 0), (4, 0), (7, 0), (9, 0), (20, 1), (22, 2), (26, 2)]
-    assert sorted(number for number, _ in contents(data.train) + contents(data.val)) == list(range(33))
+    assert sorted(number for number, _ in contents(data.train) + contents(data.val)) == list(
+        range(33)
+    )
     evaluated = open_validation(str(source), data.classes, data.preprocessing, was_trained_on=True)
     assert contents(evaluated.val) == contents(data.val)
 
 
-@pytest.mark.parametrize("classes_in, images", [("", 33), ("vehicles", 33), ("train", 7), ("vehicles/train", 7)])
-def test_of_another_dataset_all_images_are_evaluated_unless_they_are_its_training_split(tmp_path, classes_in, images):
-    write_classes(tmp_path / classes_in, counts := {name.replace("train", "taxi"): n for name, n in COUNTS.items()})
-    assert len(open_validation(str(tmp_path), tuple(counts), open_data(str(tmp_path)).preprocessing).val) == images
+@pytest.mark.parametrize(
+    "classes_in, images", [("", 33), ("vehicles", 33), ("train", 7), ("vehicles/train", 7)]
+)
+def test_of_another_dataset_all_images_are_evaluated_unless_they_are_its_training_split(
+    tmp_path, classes_in, images
+):
+    write_classes(
+        tmp_path / classes_in,
+        counts := {name.replace("train", "taxi"): n for name, n in COUNTS.items()},
+    )
+    assert (
+        len(
+            open_validation(
+                str(tmp_path), tuple(counts), open_data(str(tmp_path)).preprocessing
+            ).val
+        )
+        == images
+    )
 
 
 def test_hosts_whose_held_out_images_differ_have_different_descriptions(tmp_path):
@@ -74,7 +97,9 @@ def test_classes_may_be_missing_from_the_validation_split(tmp_path, name):
     data = open_data(str(tmp_path))
     assert len(data.train) == 33 and contents(data.val) == [(0, 3), (1, 3)]
     assert "no validation images of 'bus', 'ship', 'train'" in data.describe()
-    assert contents(open_validation(str(tmp_path), data.classes, data.preprocessing).val) == contents(data.val)
+    assert contents(
+        open_validation(str(tmp_path), data.classes, data.preprocessing).val
+    ) == contents(data.val)
 
 
 @pytest.mark.parametrize(
@@ -85,7 +110,9 @@ def test_classes_may_be_missing_from_the_validation_split(tmp_path, name):
         ([""], {"cat": 1, "dog": 1}, "no class has two images"),
     ],
 )
-def test_splits_are_not_mistaken_for_classes_and_something_must_be_left_to_hold_out(tmp_path, folders, counts, words):
+def test_splits_are_not_mistaken_for_classes_and_something_must_be_left_to_hold_out(
+    tmp_path, folders, counts, words
+):
     for folder in folders:
         write_classes(tmp_path / folder, counts)
     with pytest.raises(DataError, match=words):

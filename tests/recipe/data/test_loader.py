@@ -89,7 +89,8 @@ def test_closing_twice_is_harmless_and_ends_the_iteration():
 
 def test_workers_leave_ctrl_c_to_the_main_process():
     with RestartingDataLoader(Squares(), count(20), 2, prefetch=2) as results:
-        for pid in workers_alive():  # before the first result: perhaps before their first instruction, too
+        # before the first result: perhaps before their first instruction, too
+        for pid in workers_alive():
             os.kill(pid, signal.SIGINT)
         assert [next(results) for _ in range(20)] == [key * key for key in range(20, 40)]
         for pid in workers_alive():
@@ -107,11 +108,14 @@ def fake_accelerator(monkeypatch):
 
 def test_batches_are_pinned_before_they_are_requested(fake_accelerator, monkeypatch):
     pinned = threading.Semaphore(0)
-    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: pinned.release() or tensor.clone())
+    monkeypatch.setattr(
+        torch.Tensor, "pin_memory", lambda tensor: pinned.release() or tensor.clone()
+    )
     data, options = open_data("digits"), {"seed": 0, "batch_size": 4}
     with closing(TrainingLoader(data, workers=1, pin_memory=True, **options)) as loader:
         batch, expected = next(iter(loader)), next(iter(TrainingLoader(data, **options)))
-        assert all(pinned.acquire(timeout=30) for _ in range(6))  # pixels and labels of two more batches
+        # pixels and labels of two more batches
+        assert all(pinned.acquire(timeout=30) for _ in range(6))
         thread = loader.pool.loader._iterator._pin_memory_thread
     assert torch.equal(batch.pixels, expected.pixels) and torch.equal(batch.labels, expected.labels)
     assert not thread.is_alive() and not workers_alive()
@@ -128,7 +132,9 @@ def test_large_batches_arrive_unchanged_even_if_shared_memory_is_full(monkeypatc
 
 @pytest.mark.parametrize("pin_memory", [False, True])
 @pytest.mark.parametrize("source", [Squares(), Large()])
-def test_a_killed_worker_is_restarted_and_no_item_is_lost(source, pin_memory, fake_accelerator, capfd):
+def test_a_killed_worker_is_restarted_and_no_item_is_lost(
+    source, pin_memory, fake_accelerator, capfd
+):
     notes: list[str] = []
     with RestartingDataLoader(source, range(20, 40), 2, 2, pin_memory, notes.append) as results:
         seen = [next(results)]
@@ -138,7 +144,9 @@ def test_a_killed_worker_is_restarted_and_no_item_is_lost(source, pin_memory, fa
         seen += results
     assert capfd.readouterr().err == ""
     assert seen == [source[key] for key in range(20, 40)]
-    assert notes == ["a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"]
+    assert notes == [
+        "a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"
+    ]
     assert not workers_alive()
 
 
@@ -146,7 +154,9 @@ def test_a_killed_worker_is_restarted_and_no_item_is_lost(source, pin_memory, fa
 def test_a_worker_that_is_stuck_is_replaced_too(monkeypatch):
     monkeypatch.setattr(loader, "STALL_TIMEOUT_S", 3.0)
     notes: list[str] = []
-    with RestartingDataLoader(Squares(), range(10), workers=1, prefetch=1, note=notes.append) as results:
+    with RestartingDataLoader(
+        Squares(), range(10), workers=1, prefetch=1, note=notes.append
+    ) as results:
         seen = [next(results)]
         os.kill(workers_alive()[0], signal.SIGSTOP)
         seen += results
@@ -158,7 +168,10 @@ def test_workers_that_die_again_and_again_end_with_an_error():
     notes: list[str] = []
     results = RestartingDataLoader(Deadly(), count(11), 1, prefetch=1, note=notes.append)
     assert [next(results), next(results)] == [121, 144]
-    with pytest.raises(DataError, match=r"workers failed 3 times in a row; .* SIGKILL.* too little memory .*--workers"):
+    with pytest.raises(
+        DataError,
+        match=r"workers failed 3 times in a row; .* SIGKILL.* too little memory .*--workers",
+    ):
         next(results)
     assert not workers_alive()
 
@@ -171,7 +184,8 @@ def test_an_exception_in_a_worker_is_raised_in_the_main_process():
 
 def test_the_training_s_generator_and_signals_are_left_alone():
     def signals() -> tuple:
-        numbers = signal.valid_signals() - {signal.SIGCHLD}  # every DataLoader installs a handler for it
+        # every DataLoader installs a handler for it
+        numbers = signal.valid_signals() - {signal.SIGCHLD}
         return *map(signal.getsignal, numbers), signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     torch.manual_seed(0)

@@ -1,4 +1,6 @@
-"""Transparent and 16-bit images keep their content, in the same way in training, validation and prediction."""
+"""Transparent and 16-bit images keep their content, in the same way in training, validation and
+prediction.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ INK = np.tri(8, dtype=bool)
 
 
 def decoded(tmp_path, *images, **options):
-    """Returns the dataset of `images` and the gray levels of the first, after checking that all paths agree on them."""
+    """Returns the dataset of `images` and the gray levels of the first, after checking that all
+    paths agree on them.
+    """
     for split in ("train", "val"):
         (tmp_path / split / "a").mkdir(parents=True)
         for index, image in enumerate(images):
@@ -29,7 +33,9 @@ def decoded(tmp_path, *images, **options):
 
 
 def drawing(kind, ink):
-    """Returns a triangle in the color `ink` whose transparent pixels have nearly that color, and save options."""
+    """Returns a triangle in the color `ink` whose transparent pixels have nearly that color, and
+    save options.
+    """
     alpha, nearly = Image.fromarray(INK).convert("L"), ink ^ 1
     keyed = Image.fromarray(np.where(INK, ink, nearly).astype(np.uint8))
     if kind in ("RGBA", "LA"):
@@ -39,13 +45,17 @@ def drawing(kind, ink):
         image.putpalette([ink] * 6)
         return image, {"transparency": 0}
     if kind == "I;16":
-        return Image.fromarray(np.where(INK, ink * 257, 40_000).astype(np.uint16)), {"transparency": 40_000}
+        return Image.fromarray(np.where(INK, ink * 257, 40_000).astype(np.uint16)), {
+            "transparency": 40_000
+        }
     return keyed.convert(kind), {"transparency": nearly if kind == "L" else (nearly,) * 3}
 
 
 @pytest.mark.parametrize("ink, background", [(0, 255), (128, 255), (255, 0)])
 @pytest.mark.parametrize("kind", ["RGBA", "LA", "P", "L", "RGB", "I;16"])
-def test_ink_on_a_transparent_background_is_composited_onto_a_contrasting_one(tmp_path, kind, ink, background):
+def test_ink_on_a_transparent_background_is_composited_onto_a_contrasting_one(
+    tmp_path, kind, ink, background
+):
     image, options = drawing(kind, ink)
     assert np.array_equal(decoded(tmp_path, image, **options)[1], np.where(INK, ink, background))
 
@@ -58,7 +68,9 @@ def test_black_and_white_ink_in_one_image_get_a_gray_background(tmp_path):
 
 @pytest.mark.parametrize("ink, alpha, expected", [(0, 51, 204), (255, 51, 51), (0, 0, 255)])
 def test_partial_transparency_is_blended(tmp_path, ink, alpha, expected):
-    assert (decoded(tmp_path, Image.new("RGBA", (8, 8), (ink, ink, ink, alpha)))[1] == expected).all()
+    assert (
+        decoded(tmp_path, Image.new("RGBA", (8, 8), (ink, ink, ink, alpha)))[1] == expected
+    ).all()
 
 
 def sixteen_bits(value):

@@ -70,7 +70,9 @@ def test_they_give_the_same_batches_as_class_folders(folder, tmp_path):
 def test_the_index_is_made_once_and_again_where_a_shard_has_changed(folder, monkeypatch):
     read = []
     images_in = shards_module._scan_shard
-    monkeypatch.setattr(shards_module, "_scan_shard", lambda path: read.append(path.name) or images_in(path))
+    monkeypatch.setattr(
+        shards_module, "_scan_shard", lambda path: read.append(path.name) or images_in(path)
+    )
     first, again = open_image(folder), open_image(folder)
     assert sorted(read) == ["set-train-0.tar", "set-train-1.tar", "set-validation-0.tar"]
     assert describe_dataset(first) == describe_dataset(again)
@@ -96,9 +98,21 @@ def test_without_a_cache_for_the_index_it_works_too(folder, tmp_path):
     "files, mode, words",
     [
         ({"0.png": image(0)}, "w", r"set-train-0.tar: 0.png has no label: there is no 0.cls"),
-        ({"0.png": image(0), "0.cls": b"cat"}, "w", r"set-train-0.tar: 0.cls: expected a class index .* found b'cat'"),
-        ({"0.png": image(0), "0.cls": b"1440764"}, "w", r"a class index from 0 to 99,999, found b'1440764'"),
-        (examples(0), "w:gz", r"set-train-0.tar: cannot be read as a shard, which is a tar file without compression"),
+        (
+            {"0.png": image(0), "0.cls": b"cat"},
+            "w",
+            r"set-train-0.tar: 0.cls: expected a class index .* found b'cat'",
+        ),
+        (
+            {"0.png": image(0), "0.cls": b"1440764"},
+            "w",
+            r"a class index from 0 to 99,999, found b'1440764'",
+        ),
+        (
+            examples(0),
+            "w:gz",
+            r"set-train-0.tar: cannot be read as a shard, which is a tar file without compression",
+        ),
         (examples(0, lambda number: 0), "w", r"needs training images, but train lacks '1'"),
         ({"notes.txt": b"nothing"}, "w", r"the shards hold no images"),
     ],
@@ -120,7 +134,10 @@ def test_a_folder_without_training_shards_is_refused(folder):
 def test_without_validation_shards_images_are_held_out(folder):
     (folder / "set-validation-0.tar").unlink()
     data = open_image(folder)
-    numbers = [[int(split[index][0][0, 0, 0]) for index in range(len(split))] for split in (data.train, data.val)]
+    numbers = [
+        [int(split[index][0][0, 0, 0]) for index in range(len(split))]
+        for split in (data.train, data.val)
+    ]
     assert sorted(numbers[0] + numbers[1]) == list(range(16))
     assert (
         [number % 2 for number in numbers[1]]
@@ -168,5 +185,7 @@ def test_an_image_whose_shard_was_cut_off_is_named(folder):
     data = open_image(folder)
     shard = folder / "set-train-1.tar"
     shard.write_bytes(shard.read_bytes()[:520])
-    with pytest.raises(DataError, match=r"set-train-1.tar/008.png: is truncated because its shard ends too early"):
+    with pytest.raises(
+        DataError, match=r"set-train-1.tar/008.png: is truncated because its shard ends too early"
+    ):
         data.train[4]

@@ -18,7 +18,12 @@ import psutil
 from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import PeerError, format_count
 from lasgd.library.common.extras import EXTRAS
-from lasgd.library.communication.network.interfaces import configured_interface, interfaces, is_loopback, local_address
+from lasgd.library.communication.network.interfaces import (
+    configured_interface,
+    interfaces,
+    is_loopback,
+    local_address,
+)
 
 MIN_FREE_MEMORY_BYTES = 0.5e9  # for one rank with a small model
 MIN_FREE_DISK_BYTES = 1e9
@@ -27,7 +32,10 @@ MIN_OPEN_FILES = 1024
 
 @dataclass(frozen=True)
 class DiagnosticResult:
-    """The result of one diagnostic check. A remedy without `is_error` is advice that applies only to some setups."""
+    """The result of one diagnostic check.
+
+    A remedy without `is_error` is advice that applies only to some setups.
+    """
 
     topic: str
     detail: str
@@ -41,7 +49,10 @@ def failure(topic: str, detail: str, remedy: str) -> DiagnosticResult:
 
 
 def check_host(run_folder: Path) -> list[DiagnosticResult]:
-    """Runs all checks of the local host and returns their results. `run_folder` need not exist yet."""
+    """Runs all checks of the local host and returns their results.
+
+    `run_folder` need not exist yet.
+    """
     return [
         _check_versions(),
         _check_extras(),
@@ -71,7 +82,9 @@ def external_address() -> str:
     address = local_address("", configured_interface())
     if not is_loopback(address):
         return address
-    candidates = [ip for addresses in interfaces().values() for ip in addresses if not is_loopback(ip)]
+    candidates = [
+        ip for addresses in interfaces().values() for ip in addresses if not is_loopback(ip)
+    ]
     return next(iter(candidates), address)
 
 
@@ -81,13 +94,23 @@ def external_hostname() -> str:
 
 
 def _check_versions() -> DiagnosticResult:
-    return DiagnosticResult("versions", ", ".join(f"{name} {number}" for name, number in package_versions().items()))
+    return DiagnosticResult(
+        "versions", ", ".join(f"{name} {number}" for name, number in package_versions().items())
+    )
 
 
 def _check_extras() -> DiagnosticResult:
-    missing = [extra for extra, packages in EXTRAS.items() if any(find_spec(package) is None for package in packages)]
+    missing = [
+        extra
+        for extra, packages in EXTRAS.items()
+        if any(find_spec(package) is None for package in packages)
+    ]
     installed = ", ".join(extra for extra in EXTRAS if extra not in missing) or "none"
-    hint = f"; for more: pip install '.[{','.join(missing)}]' in lasgd's source folder" if missing else ""
+    hint = (
+        f"; for more: pip install '.[{','.join(missing)}]' in lasgd's source folder"
+        if missing
+        else ""
+    )
     return DiagnosticResult("extras", installed + hint)
 
 
@@ -105,13 +128,21 @@ def _check_gpus() -> DiagnosticResult:
 
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(device) for device in range(torch.cuda.device_count())]
-        return DiagnosticResult("GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names)))
+        return DiagnosticResult(
+            "GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names))
+        )
     if not list(Path("/dev").glob("nvidia[0-9]*")):
         return DiagnosticResult("GPUs", "none")
     cuda = torch.version.cuda
     if cuda is None:
-        return failure("GPUs", "present, but this PyTorch is built for CPUs", "Install a CUDA build of PyTorch.")
-    remedy = f"Install an NVIDIA driver for CUDA {cuda}, or a PyTorch build for the installed driver."
+        return failure(
+            "GPUs",
+            "present, but this PyTorch is built for CPUs",
+            "Install a CUDA build of PyTorch.",
+        )
+    remedy = (
+        f"Install an NVIDIA driver for CUDA {cuda}, or a PyTorch build for the installed driver."
+    )
     return failure("GPUs", "present, but PyTorch cannot use them", remedy)
 
 
@@ -121,14 +152,17 @@ def _check_interface() -> DiagnosticResult:
         address = external_address()
     except PeerError as error:
         return failure(
-            "network", str(error), f"Set GLOO_SOCKET_IFNAME to one of {', '.join(interfaces())}, or unset it."
+            "network",
+            str(error),
+            f"Set GLOO_SOCKET_IFNAME to one of {', '.join(interfaces())}, or unset it.",
         )
     if is_loopback(address):
         return DiagnosticResult(
             "network", "this host has only a loopback address, which is enough for single-host runs"
         )
     name = interface or next(
-        (name for name, addresses in interfaces().items() if address in addresses), "unknown interface"
+        (name for name, addresses in interfaces().items() if address in addresses),
+        "unknown interface",
     )
     return DiagnosticResult("network", f"other hosts reach this one at {address} ({name})")
 
@@ -139,17 +173,26 @@ def _check_hostname() -> DiagnosticResult:
         addresses = resolve_hostname(name)
     except OSError:
         detail = f"{name!r} does not resolve to an address"
-        return failure("host name", detail, f"Add the line `127.0.1.1 {name}` to /etc/hosts, for torchrun.")
+        return failure(
+            "host name", detail, f"Add the line `127.0.1.1 {name}` to /etc/hosts, for torchrun."
+        )
     if name.partition(".")[0] == "localhost":
-        detail = "torchrun advertises this host as 'localhost', which other hosts cannot use to reach it"
-        remedy = f"On several hosts, if you use --rdzv-backend c10d, add --local-addr {external_address()}."
+        detail = (
+            "torchrun advertises this host as 'localhost', which other hosts cannot use to reach it"
+        )
+        remedy = (
+            "On several hosts, if you use --rdzv-backend c10d, add --local-addr "
+            f"{external_address()}."
+        )
         return DiagnosticResult("host name", detail, remedy)
     return DiagnosticResult("host name", f"{name}, {', '.join(addresses)}")
 
 
 def resolve_hostname(name: str) -> list[str]:
     """Resolves a host name to its IP addresses. Raises OSError if it has none."""
-    return sorted({str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
+    return sorted(
+        {str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
+    )
 
 
 def _check_open_files() -> DiagnosticResult:
@@ -159,17 +202,29 @@ def _check_open_files() -> DiagnosticResult:
 
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if 0 <= limit < MIN_OPEN_FILES:
-        detail = f"a process may open {limit:,}, and needs several for each other rank and each image"
-        return failure("open files", detail, f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.")
+        detail = (
+            f"a process may open {limit:,}, and needs several for each other rank and each image"
+        )
+        return failure(
+            "open files",
+            detail,
+            f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.",
+        )
     return DiagnosticResult("open files", f"{limit:,} per process" if limit >= 0 else "not limited")
 
 
 def _check_disk(run_folder: Path) -> DiagnosticResult:
-    existing = next(folder for folder in [run_folder.absolute(), *run_folder.absolute().parents] if folder.exists())
+    existing = next(
+        folder
+        for folder in [run_folder.absolute(), *run_folder.absolute().parents]
+        if folder.exists()
+    )
     free = shutil.disk_usage(existing).free
     detail = f"{free / 1e9:,.1f} GB free for {run_folder}"
     if not os.access(existing, os.W_OK):
-        return failure("disk", f"{existing} is not writable", "Choose another run folder with --out.")
+        return failure(
+            "disk", f"{existing} is not writable", "Choose another run folder with --out."
+        )
     if free < MIN_FREE_DISK_BYTES:
         return failure("disk", detail, "Free some space, or choose another run folder with --out.")
     return DiagnosticResult("disk", detail)
@@ -180,6 +235,8 @@ def _check_clock() -> DiagnosticResult:
     detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
     if now_s < Path(__file__).stat().st_mtime:
         return failure(
-            "clock", f"{detail}, which is before lasgd was installed", "Set the clock, or start a time service."
+            "clock",
+            f"{detail}, which is before lasgd was installed",
+            "Set the clock, or start a time service.",
         )
     return DiagnosticResult("clock", detail)

@@ -2,7 +2,8 @@
 
 One host is the server and the others connect to it. All checks use key-value stores, as ranks do:
 
-1. The client reads the server's `host` key and measures bandwidth by setting and getting a few megabytes.
+1. The client reads the server's `host` key and measures bandwidth by setting and getting a few
+   megabytes.
 2. It connects to a second store of the server, on an ephemeral port, to detect firewalls.
 3. It opens its own store and publishes the address as `client/N`.
 4. The server connects to that store and publishes its results as `results/N`.
@@ -37,8 +38,10 @@ from lasgd.library.communication.network.store_server import StoreServer
 
 REQUEST_TIMEOUT_S = 4.0
 PROBE_SIZES = (2**16, 2**18, 2**20, 2**22)  # bytes
-MAX_PROBE_S = 0.2  # no larger probe follows one that took this long, because the client resends after one second
-MAX_MEASURABLE_BYTES_PER_S = 1.25e8  # above 1 Gbit/s, the store may be the bottleneck instead of the link
+# no larger probe follows one that took this long, because the client resends after one second
+MAX_PROBE_S = 0.2
+# above 1 Gbit/s, the store may be the bottleneck instead of the link
+MAX_MEASURABLE_BYTES_PER_S = 1.25e8
 MAX_CLOCK_SKEW_S = 2.0
 
 
@@ -52,7 +55,10 @@ class HostInfo:
 
     @staticmethod
     def parse(payload: bytes) -> HostInfo:
-        """Parses the JSON description of a host. Raises PeerError if it comes from an incompatible lasgd version."""
+        """Parses the JSON description of a host.
+
+        Raises PeerError if it comes from an incompatible lasgd version.
+        """
         return decode(payload, "the other host", "its description", schema=HostInfo)
 
 
@@ -67,10 +73,16 @@ def _encode_host_info(address: str) -> bytes:
 
 
 class NetworkCheckServer:
-    """The server side of `lasgd doctor --listen`, against which other hosts check their network. Close it after use."""
+    """The server side of `lasgd doctor --listen`, against which other hosts check their network.
+
+    Close it after use.
+    """
 
     def __init__(self, secret: Secret, port: int):
-        """Starts listening on `port` and on an ephemeral port. Raises ConfigurationError if `port` is in use."""
+        """Starts listening on `port` and on an ephemeral port.
+
+        Raises ConfigurationError if `port` is in use.
+        """
         host = external_address()
         self._secret = secret
         with ExitStack() as stack:
@@ -81,11 +93,21 @@ class NetworkCheckServer:
         self._num_clients = 0
 
     def wait_client(self, timeout_s: float) -> tuple[str, list[DiagnosticResult]] | None:
-        """Waits for the next client and connects back to it. Returns its name and the results, or None on timeout."""
-        self._client.request("set", b"host", _encode_host_info(self._probe_store.address), timeout_s=REQUEST_TIMEOUT_S)
+        """Waits for the next client and connects back to it.
+
+        Returns its name and the results, or None on timeout.
+        """
+        self._client.request(
+            "set",
+            b"host",
+            _encode_host_info(self._probe_store.address),
+            timeout_s=REQUEST_TIMEOUT_S,
+        )
         key = b"client/%d" % (self._num_clients + 1)
         try:
-            [payload] = self._client.request("get", b"%d" % int(1000 * timeout_s), key, timeout_s=timeout_s)
+            [payload] = self._client.request(
+                "get", b"%d" % int(1000 * timeout_s), key, timeout_s=timeout_s
+            )
         except TimeoutError:
             return None
         self._num_clients += 1
@@ -93,7 +115,10 @@ class NetworkCheckServer:
         results = _check_peer(peer, self._secret)
         report = asdict(_ServerReport(results, time.time()))
         self._client.request(
-            "set", b"results/%d" % self._num_clients, json.dumps(report).encode(), timeout_s=REQUEST_TIMEOUT_S
+            "set",
+            b"results/%d" % self._num_clients,
+            json.dumps(report).encode(),
+            timeout_s=REQUEST_TIMEOUT_S,
         )
         return peer.name, results
 
@@ -102,7 +127,9 @@ def check_network(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
     """Checks the network in both directions between this host and the server at `address`, and yields the results."""
     with closing(StoreClient(address, secret)) as client:
         try:
-            [payload] = client.request_values(1, "get", b"1000", b"host", timeout_s=REQUEST_TIMEOUT_S)
+            [payload] = client.request_values(
+                1, "get", b"1000", b"host", timeout_s=REQUEST_TIMEOUT_S
+            )
         except TimeoutError as error:
             yield _connection_failure(address, error)
             return
@@ -115,7 +142,10 @@ def check_network(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
 
 def _connection_failure(address: str, error: TimeoutError) -> DiagnosticResult:
     port = parse_address(address)[1]
-    remedy = f"Run `lasgd doctor --listen` on that host, and allow incoming TCP connections to port {port}."
+    remedy = (
+        "Run `lasgd doctor --listen` on that host, and allow incoming TCP connections to port "
+        f"{port}."
+    )
     if "secret" in str(error):
         remedy = "Copy the whole command that the other host has printed; it includes the secret."
     return failure("connection", _timeout_reason(error), remedy)
@@ -140,34 +170,57 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> DiagnosticResult:
         if not rates:
             remedy = "Check for other traffic on the link: averaging would take minutes."
             return failure(
-                "speed", f"{PROBE_SIZES[0]:,} bytes did not arrive within {2 * REQUEST_TIMEOUT_S:g} s", remedy
+                "speed",
+                f"{PROBE_SIZES[0]:,} bytes did not arrive within {2 * REQUEST_TIMEOUT_S:g} s",
+                remedy,
             )
-    up, down = (f"{'at least ' * (rate > MAX_MEASURABLE_BYTES_PER_S)}{8e-6 * rate:,.3g} Mbit/s" for rate in rates)
+    up, down = (
+        f"{'at least ' * (rate > MAX_MEASURABLE_BYTES_PER_S)}{8e-6 * rate:,.3g} Mbit/s"
+        for rate in rates
+    )
     detail = f"{up} to {peer.name}, {down} back; round-trip time {1000 * latency_s:.2g} ms"
     if min(rates) > MAX_MEASURABLE_BYTES_PER_S:
         return DiagnosticResult("speed", detail)
     command = f"lasgd simulate --advise --network {8e-6 * min(rates):.3g}mbit"
-    return DiagnosticResult("speed", detail, f"Run `{command}` with your model to choose an algorithm.")
+    return DiagnosticResult(
+        "speed", detail, f"Run `{command}` with your model to choose an algorithm."
+    )
 
 
 def _check_versions(peer: HostInfo) -> DiagnosticResult:
     local = package_versions()
     # Build tags such as +cpu may differ.
     remote = {name: version.split("+")[0] for name, version in peer.versions.items()}
-    differing = [name for name in ("lasgd", "torch") if local[name].split("+")[0] != remote.get(name)]
+    differing = [
+        name for name in ("lasgd", "torch") if local[name].split("+")[0] != remote.get(name)
+    ]
     if not differing:
         return DiagnosticResult("versions", f"same as on {peer.name}")
-    detail = ", ".join(f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}" for name in differing)
-    return failure("versions", detail, f"Install the same version of {' and '.join(differing)} on all hosts.")
+    detail = ", ".join(
+        f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}"
+        for name in differing
+    )
+    return failure(
+        "versions", detail, f"Install the same version of {' and '.join(differing)} on all hosts."
+    )
 
 
 def _check_reverse_connection(
     client: StoreClient, address: str, peer: HostInfo, secret: Secret
 ) -> Iterator[DiagnosticResult]:
     """Requests the server to connect back to this host, and yields its results and any clock skew."""
-    with StoreServer(local_address(parse_address(address)[0], configured_interface()), 0, secret) as store:
-        [number] = client.request_values(1, "add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S)
-        client.request("set", b"client/" + number, _encode_host_info(store.address), timeout_s=REQUEST_TIMEOUT_S)
+    with StoreServer(
+        local_address(parse_address(address)[0], configured_interface()), 0, secret
+    ) as store:
+        [number] = client.request_values(
+            1, "add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S
+        )
+        client.request(
+            "set",
+            b"client/" + number,
+            _encode_host_info(store.address),
+            timeout_s=REQUEST_TIMEOUT_S,
+        )
         timeout_s = 3 * REQUEST_TIMEOUT_S  # the server may be busy with other clients
         try:
             [payload] = client.request_values(
@@ -175,14 +228,20 @@ def _check_reverse_connection(
             )
         except TimeoutError as error:
             yield failure(
-                "reverse connection", _timeout_reason(error), f"Start `lasgd doctor --listen` on {peer.name} again."
+                "reverse connection",
+                _timeout_reason(error),
+                f"Start `lasgd doctor --listen` on {peer.name} again.",
             )
             return
     report = decode(payload, "the other host", "its results", schema=_ServerReport)
     yield from report.results
     skew_s = abs(time.time() - report.time_s)
     if skew_s > MAX_CLOCK_SKEW_S:
-        yield failure("clocks", f"{skew_s:,.0f} s apart", "Start a time service, such as chrony, on both hosts.")
+        yield failure(
+            "clocks",
+            f"{skew_s:,.0f} s apart",
+            "Start a time service, such as chrony, on both hosts.",
+        )
 
 
 def _check_peer(peer: HostInfo, secret: Secret) -> list[DiagnosticResult]:
@@ -197,7 +256,8 @@ def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> DiagnosticResult:
         client.request("check", b"host", timeout_s=REQUEST_TIMEOUT_S)
     except TimeoutError as error:
         remedy = (
-            f"The relay is used if both directions are closed. Gloo and gossip need ports {ephemeral_ports()} open."
+            "The relay is used if both directions are closed. Gloo and gossip need ports "
+            f"{ephemeral_ports()} open."
         )
         return DiagnosticResult("ports", f"{route}: {_timeout_reason(error)}", remedy)
     finally:
@@ -208,7 +268,8 @@ def _check_ephemeral_port(peer: HostInfo, secret: Secret) -> DiagnosticResult:
 def _check_hostname(peer: HostInfo) -> Iterator[DiagnosticResult]:
     """Checks that the peer's host name resolves to its address on this host.
 
-    This matters only for torchrun's c10d rendezvous, which puts rank 0 on the host whose name sorts first.
+    This matters only for torchrun's c10d rendezvous, which puts rank 0 on the host whose name sorts
+    first.
     """
     if external_hostname() < peer.name:
         return
@@ -217,8 +278,14 @@ def _check_hostname(peer: HostInfo) -> Iterator[DiagnosticResult]:
     except (OSError, ValueError):  # ValueError: it is not even a host name
         addresses = []
     address = parse_address(peer.address)[0]
-    detail = f"on {external_hostname()}, {peer.name!r} resolves to {', '.join(addresses) or 'no address'}"
-    remedy = f"If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr {address}."
+    detail = (
+        f"on {external_hostname()}, {peer.name!r} resolves to "
+        f"{', '.join(addresses) or 'no address'}"
+    )
+    remedy = (
+        "If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr "
+        f"{address}."
+    )
     yield DiagnosticResult("host name", detail, "" if address in addresses else remedy)
 
 

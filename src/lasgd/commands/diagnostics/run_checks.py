@@ -15,9 +15,13 @@ from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.membership_messages import ContactList
 from lasgd.library.communication.transport.selection import create_messenger
 
-TIMEOUT_S, DIRECT_TIMEOUT_S = 20.0, 3.0
-"""The time for any answer, and that for a direct connection, to which five round trips are added."""
-PROBE_S, PROBE_MESSAGES, PROBE_MESSAGE_BYTES = 2.0, 32, 2**17
+TIMEOUT_S = 20.0
+DIRECT_TIMEOUT_S = 3.0
+"""The time for any answer, and that for a direct connection, to which five round trips are added.
+"""
+PROBE_S = 2.0
+PROBE_MESSAGES = 32
+PROBE_MESSAGE_BYTES = 2**17
 """The limits of the data that one rank is sent, which competes with the averaging."""
 
 
@@ -29,30 +33,49 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
             begin_s = time.monotonic()
             contacts = client.request_json("contacts", timeout_s=TIMEOUT_S, schema=ContactList)
         except (TimeoutError, PeerError) as error:
-            yield failure("lighthouse", str(error), "Check that the first machine's command is still running.")
+            yield failure(
+                "lighthouse", str(error), "Check that the first machine's command is still running."
+            )
             return
     round_trip = f"round trip {1000 * (time.monotonic() - begin_s):,.1f} ms"
-    yield DiagnosticResult("lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered")
+    yield DiagnosticResult(
+        "lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered"
+    )
     with closing(create_messenger(address, secret)) as messenger:
         for _, contact in contacts:
             messenger.add(contact)
         begin_s = time.monotonic()
         for rank, (name, *_) in contacts:
-            yield _check_link(messenger, name, f"rank {rank}" if rank >= 0 else "a new rank", begin_s)
+            yield _check_link(
+                messenger, name, f"rank {rank}" if rank >= 0 else "a new rank", begin_s
+            )
 
 
 def _check_link(messenger: Messenger, name: str, topic: str, begin_s: float) -> DiagnosticResult:
     while (idle := messenger.link(name)).route != "direct" or not idle.round_trip_s:
-        if time.monotonic() - begin_s > (DIRECT_TIMEOUT_S + 5 * idle.round_trip_s if idle.round_trip_s else TIMEOUT_S):
+        if time.monotonic() - begin_s > (
+            DIRECT_TIMEOUT_S + 5 * idle.round_trip_s if idle.round_trip_s else TIMEOUT_S
+        ):
             break
         time.sleep(0.05)
     if idle.route == "none":
-        return failure(topic, "no answer, directly or through the relay", "Check that its process is not suspended.")
+        return failure(
+            topic,
+            "no answer, directly or through the relay",
+            "Check that its process is not suspended.",
+        )
     probe = bytes(PROBE_MESSAGE_BYTES)
-    sent = [messenger.send(name, DISCARDED_CHANNEL, "", probe, Priority.BACKGROUND) for _ in range(PROBE_MESSAGES)]
+    sent = [
+        messenger.send(name, DISCARDED_CHANNEL, "", probe, Priority.BACKGROUND)
+        for _ in range(PROBE_MESSAGES)
+    ]
     sent[-1].wait(PROBE_S)
     messenger.close_channel(DISCARDED_CHANNEL)
     time.sleep(0.1 + 2 * idle.round_trip_s)  # for the acknowledgements
     link = messenger.link(name)
-    rate = f"about {8e-6 * link.bytes_per_s:,.2f} Mbit/s to it" if link.bytes_per_s else "rate unknown"
-    return DiagnosticResult(topic, f"{link.route}, {rate}, round trip {1000 * idle.round_trip_s:,.1f} ms")
+    rate = (
+        f"about {8e-6 * link.bytes_per_s:,.2f} Mbit/s to it" if link.bytes_per_s else "rate unknown"
+    )
+    return DiagnosticResult(
+        topic, f"{link.route}, {rate}, round trip {1000 * idle.round_trip_s:,.1f} ms"
+    )

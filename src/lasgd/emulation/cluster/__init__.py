@@ -1,1 +1,4 @@
-"""The description of a cluster (step times, links and faults) that emulation and simulation share. Needs no torch."""
+"""The description of a cluster (step times, links and faults) that emulation and simulation share.
+
+Needs no torch.
+"""

@@ -1,7 +1,7 @@
 """The communication schedules of all-reduce algorithms: which rank sends to which in each step.
 
-The messages of a step start together, and the next step starts when all of them have arrived. On equal links the steps
-add up to the closed forms in transport/cost.py, which cites the sources.
+The messages of a step start together, and the next step starts when all of them have arrived. On
+equal links the steps add up to the closed forms in transport/cost.py, which cites the sources.
 """
 
 from __future__ import annotations
@@ -26,20 +26,28 @@ def ring(members: Sequence[int]) -> list[AllReduceStep]:
     n = len(members)
     if n == 1:
         return []
-    return [AllReduceStep([(members[i], members[(i + 1) % n]) for i in range(n)], 1 / n, 2 * (n - 1))]
+    return [
+        AllReduceStep([(members[i], members[(i + 1) % n]) for i in range(n)], 1 / n, 2 * (n - 1))
+    ]
 
 
 def halving_doubling(members: Sequence[int]) -> list[AllReduceStep]:
     """Returns the schedule of an all-reduce by recursive halving and doubling, nearest partners first, as in MPICH.
 
-    If the number of members is not a power of two, the first members form pairs, and one of each pair represents both.
+    If the number of members is not a power of two, the first members form pairs, and one of each
+    pair represents both.
     """
     exchanges = len(members).bit_length() - 1
     n_extra = len(members) - (1 << exchanges)
-    senders, receivers = members[0 : 2 * n_extra : 2], members[1 : 2 * n_extra : 2]
+    senders = members[0 : 2 * n_extra : 2]
+    receivers = members[1 : 2 * n_extra : 2]
     active = [*receivers, *members[2 * n_extra :]]
     steps = [
-        AllReduceStep([(member, active[i ^ 1 << k]) for i, member in enumerate(active)], 0.5 ** (k + 1), repeats=2)
+        AllReduceStep(
+            [(member, active[i ^ 1 << k]) for i, member in enumerate(active)],
+            0.5 ** (k + 1),
+            repeats=2,
+        )
         for k in range(exchanges)
     ]
     if n_extra:
@@ -57,7 +65,8 @@ def tree(members: Sequence[int]) -> list[AllReduceStep]:
 def hierarchical(nodes: Sequence[Sequence[int]]) -> list[AllReduceStep]:
     """Returns the schedule of a hierarchical all-reduce: reduce in each node, ring between nodes, then broadcast.
 
-    All nodes reduce and broadcast concurrently along binomial trees. The first member of each node is in the ring.
+    All nodes reduce and broadcast concurrently along binomial trees. The first member of each node
+    is in the ring.
     """
     reduce_steps: list[AllReduceStep] = []
     for members in nodes:
@@ -71,10 +80,14 @@ def hierarchical(nodes: Sequence[Sequence[int]]) -> list[AllReduceStep]:
 def _reduce(members: Sequence[int]) -> list[AllReduceStep]:
     n = len(members)
     distances = [1 << k for k in range((n - 1).bit_length())]
-    return [AllReduceStep([(members[i + d], members[i]) for i in range(0, n - d, 2 * d)], 1.0) for d in distances]
+    return [
+        AllReduceStep([(members[i + d], members[i]) for i in range(0, n - d, 2 * d)], 1.0)
+        for d in distances
+    ]
 
 
 def _reverse(steps: Sequence[AllReduceStep]) -> list[AllReduceStep]:
     return [
-        AllReduceStep([(target, source) for source, target in step.pairs], step.fraction) for step in reversed(steps)
+        AllReduceStep([(target, source) for source, target in step.pairs], step.fraction)
+        for step in reversed(steps)
     ]

@@ -1,10 +1,12 @@
 """Models of the duration of each rank's local steps in a simulated run.
 
-A compute model gives each rank an infinite iterator over step times. They depend only on the model, its seed and the
-rank, so runs are reproducible and a rank's step times do not depend on the world size.
+A compute model gives each rank an infinite iterator over step times. They depend only on the model,
+its seed and the rank, so runs are reproducible and a rank's step times do not depend on the world
+size.
 
-The simulator consumes millions of step times one by one. Random numbers are therefore drawn in chunks, and the
-iterators are built from itertools, `map` and lists, so that `next()` runs Python code only once per chunk.
+The simulator consumes millions of step times one by one. Random numbers are therefore drawn in
+chunks, and the iterators are built from itertools, `map` and lists, so that `next()` runs Python
+code only once per chunk.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from lasgd.emulation.cluster.spec_syntax import check_value
 from lasgd.library.common.errors import ConfigurationError
 
 CHUNK = 32
-"""The number of random step times that are drawn at once, to amortize the cost of a call to numpy."""
+"""The number of random step times that are drawn at once, to amortize the cost of a call to numpy.
+"""
 
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 """The fractional parts of multiples of the golden ratio are spread evenly over [0, 1)."""
@@ -67,7 +70,9 @@ class LogNormalStepTime:
     def __post_init__(self) -> None:
         _check_positive("median_s", self.median_s)
         # With a larger sigma a step could last longer than a float can hold.
-        check_value("sigma", self.sigma, 0 <= self.sigma <= 10, "0 to 10, as in lognormal=100ms,sigma=0.2")
+        check_value(
+            "sigma", self.sigma, 0 <= self.sigma <= 10, "0 to 10, as in lognormal=100ms,sigma=0.2"
+        )
         check_value("seed", self.seed, self.seed >= 0, "0 or more")
 
     def durations(self, rank: int) -> Iterator[float]:
@@ -126,14 +131,19 @@ class StepTimesWithStalls:
     def _chunks(self, rank: int) -> Iterator[list[float]]:
         for first in count(0, CHUNK):
             steps = range(first, first + CHUNK)
-            yield [self.stall_s if is_stalled(self.probability, self.seed, rank, step) else 0.0 for step in steps]
+            yield [
+                self.stall_s if is_stalled(self.probability, self.seed, rank, step) else 0.0
+                for step in steps
+            ]
 
 
 def stall_s(model: Any, rank: int, local_step: int) -> float:
     """Returns for how long a local step stalls before it computes, summed over `model` and the models it wraps."""
     seconds = 0.0
     while model is not None:
-        if isinstance(model, StepTimesWithStalls) and is_stalled(model.probability, model.seed, rank, local_step):
+        if isinstance(model, StepTimesWithStalls) and is_stalled(
+            model.probability, model.seed, rank, local_step
+        ):
             seconds += model.stall_s
         model = getattr(model, "model", None)
     return seconds
@@ -143,18 +153,22 @@ def stall_s(model: Any, rank: int, local_step: int) -> float:
 class RecordedStepTimes:
     """A compute model that replays measured step times in a loop, from one list per rank.
 
-    If there are more ranks than lists, several ranks use the same list. Each starts at a different offset, because
-    ranks with identical step times would never wait for each other.
+    If there are more ranks than lists, several ranks use the same list. Each starts at a different
+    offset, because ranks with identical step times would never wait for each other.
     """
 
     step_times_s: Sequence[Sequence[float]]
 
     def __post_init__(self) -> None:
         if not self.step_times_s:
-            raise ConfigurationError("compute: the trace is empty; expected step times of at least rank 0.")
+            raise ConfigurationError(
+                "compute: the trace is empty; expected step times of at least rank 0."
+            )
         for rank, times in enumerate(self.step_times_s):
             if not times:
-                raise ConfigurationError(f"compute: the trace has no step times of rank {rank}; expected at least one.")
+                raise ConfigurationError(
+                    f"compute: the trace has no step times of rank {rank}; expected at least one."
+                )
             for step, step_s in enumerate(times):
                 _check_positive(f"the trace's rank {rank}, step {step},", step_s)
 
@@ -171,9 +185,15 @@ def _check_positive(name: str, value: float) -> None:
 
 
 def is_stalled(probability: float, seed: int, rank: int, local_step: int) -> bool:
-    """Returns whether a rank's local step stalls. A hash decides, so emulated and simulated runs stall alike."""
+    """Returns whether a rank's local step stalls.
+
+    A hash decides, so emulated and simulated runs stall alike.
+    """
     if probability == 0.0:
         return False
-    digest = blake2b(struct.pack("<3q", seed, rank, local_step), digest_size=8, person=b"lasgd stall").digest()
-    uniform = int.from_bytes(digest, "little") / 2**64  # uniform in [0, 1]: 100 % must always stall, hence <= below
+    digest = blake2b(
+        struct.pack("<3q", seed, rank, local_step), digest_size=8, person=b"lasgd stall"
+    ).digest()
+    # uniform in [0, 1]: 100 % must always stall, hence <= below
+    uniform = int.from_bytes(digest, "little") / 2**64
     return uniform <= probability

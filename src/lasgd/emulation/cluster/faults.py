@@ -7,8 +7,8 @@
     nan=3@round7               the parameters of rank 3 are set to NaN
     keep=3                     faults are injected in order, and each is postponed until at least 3 ranks would remain
 
-Terms are joined by `+`, in any order. Any fault may be triggered by a round or by a time. Ranks keep their initial
-numbers, and a joining rank gets the next unused number.
+Terms are joined by `+`, in any order. Any fault may be triggered by a round or by a time. Ranks
+keep their initial numbers, and a joining rank gets the next unused number.
 """
 
 from __future__ import annotations
@@ -70,14 +70,22 @@ class Fault:
         object.__setattr__(self, "sides", tuple(tuple(sorted(side)) for side in self.sides))
 
     def __str__(self) -> str:
-        target = "|".join(",".join(map(str, side)) for side in self.sides) if self.rank is None else self.rank
+        target = (
+            "|".join(",".join(map(str, side)) for side in self.sides)
+            if self.rank is None
+            else self.rank
+        )
         duration = "" if self.duration_s is None else f":{DURATION.format(self.duration_s)}"
         return f"{self.kind}={target}@{self.at}{duration}"
 
     @property
     def ranks(self) -> tuple[int, ...]:
         """All ranks that the fault refers to."""
-        return tuple(rank for side in self.sides for rank in side) if self.rank is None else (self.rank,)
+        return (
+            tuple(rank for side in self.sides for rank in side)
+            if self.rank is None
+            else (self.rank,)
+        )
 
     @property
     def lost(self) -> tuple[int, ...]:
@@ -89,11 +97,15 @@ class Fault:
 
 @dataclass(frozen=True)
 class FaultPlan:
-    """The faults to inject into a run, in the order in which the user wrote them. An empty plan is falsy."""
+    """The faults to inject into a run, in the order in which the user wrote them.
+
+    An empty plan is falsy.
+    """
 
     planned: tuple[Fault, ...] = ()
     keep: int = 0
-    """If positive, faults are injected in order, and each is postponed until this many ranks would remain."""
+    """If positive, faults are injected in order, and each is postponed until this many ranks would
+    remain."""
     text: str = field(default="", compare=False, repr=False)
     """The value of --faults as the user wrote it, if the plan was parsed."""
 
@@ -106,7 +118,10 @@ class FaultPlan:
     @property
     def canonical(self) -> str:
         """The value of --faults that parses to this plan."""
-        return "+".join([*map(str, self.planned), *([f"keep={self.keep}"] if self.keep else [])]) or "none"
+        return (
+            "+".join([*map(str, self.planned), *([f"keep={self.keep}"] if self.keep else [])])
+            or "none"
+        )
 
     @property
     def joining_ranks(self) -> int:
@@ -116,14 +131,20 @@ class FaultPlan:
     def must_postpone(self, fault: Fault, members: Collection[int]) -> bool:
         """Returns whether a fault has to wait, because its target is absent or fewer than `keep` ranks would remain."""
         lost = set(fault.lost)
-        return bool(self.keep and lost) and not (lost.issubset(members) and len(members) - len(lost) >= self.keep)
+        return bool(self.keep and lost) and not (
+            lost.issubset(members) and len(members) - len(lost) >= self.keep
+        )
 
     def check(self, world_size: int) -> None:
         """Raises ConfigurationError if a fault refers to a rank that is neither an initial member nor joins later."""
         total = world_size + self.joining_ranks
         for fault in self.planned:
             if (rank := max(fault.ranks, default=0)) >= total:
-                joining = f" and {format_count(self.joining_ranks, 'joining rank')}" if self.joining_ranks else ""
+                joining = (
+                    f" and {format_count(self.joining_ranks, 'joining rank')}"
+                    if self.joining_ranks
+                    else ""
+                )
                 raise ConfigurationError(
                     f"faults term '{fault}': there is no rank {rank} among "
                     f"{format_count(world_size, 'rank')}{joining}. Expected 0 to {total - 1}."
@@ -131,9 +152,13 @@ class FaultPlan:
 
 
 def parse_faults(text: str) -> FaultPlan:
-    """Parses the value of --faults, such as `kill=2@round5+join=@40s`. Raises ConfigurationError if it is invalid."""
+    """Parses the value of --faults, such as `kill=2@round5+join=@40s`.
+
+    Raises ConfigurationError if it is invalid.
+    """
     terms = split_terms("faults", text, _EXAMPLES, empty="none")
-    planned, keep = [], 0
+    planned = []
+    keep = 0
     for term in terms:
         term.check_name((*KINDS, "keep"))
         if term.name != "keep":
@@ -152,7 +177,9 @@ def _parse_fault(term: OptionTermParser) -> Fault:
     if has_duration != (kind in ("hang", "cut")):
         term.fail(f"`{kind}` takes no duration" if has_duration else f"`{kind}` needs a duration")
     if start.startswith("round"):
-        trigger = FaultTrigger(round=term.parse_integer(start.removeprefix("round"), "a round (1 or more)", minimum=1))
+        trigger = FaultTrigger(
+            round=term.parse_integer(start.removeprefix("round"), "a round (1 or more)", minimum=1)
+        )
     else:
         trigger = FaultTrigger(seconds=term.parse_quantity(start, DURATION))
     duration_s = term.parse_quantity(duration, DURATION) if has_duration else None
@@ -181,35 +208,49 @@ def draw_fault_plan(
     duration_s: tuple[float, float] = (2.0, 8.0),
     settle_s: float = 5.0,
 ) -> FaultPlan:
-    """Returns a random plan of `number` faults within `seconds`. Raises ConfigurationError if they do not fit.
+    """Returns a random plan of `number` faults within `seconds`.
 
-    A majority of the `ranks` (or one of two) is available at all times, and a rank joins only to replace a killed one.
-    Hangs and cuts last for a time within the range `duration_s`. No fault hits a rank for `settle_s` after it has
-    joined or returned, nor any rank in the first and last `settle_s` of the run.
+    Raises ConfigurationError if they do not fit.
+
+    A majority of the `ranks` (or one of two) is available at all times, and a rank joins only to
+    replace a killed one. Hangs and cuts last for a time within the range `duration_s`. No fault
+    hits a rank for `settle_s` after it has joined or returned, nor any rank in the first and last
+    `settle_s` of the run.
     """
     rng = random.Random(seed)
-    ready_s = dict.fromkeys(range(ranks), 0.0)  # for each live rank, the time from which it is available
+    # for each live rank, the time from which it is available
+    ready_s = dict.fromkeys(range(ranks), 0.0)
     min_ranks = max(1, ranks // 2 + (ranks > 2))
-    # The last fault may have to wait for a rank to return, then runs its course, and then its own rank has to settle.
+    # The last fault may have to wait for a rank to return, then runs its course, and then its own
+    # rank has to settle.
     interval_s = max(0.0, seconds - 3 * settle_s - 2 * duration_s[1]) / max(1, number)
     planned: list[Fault] = []
-    now_s, next_rank = 0.0, ranks
+    now_s = 0.0
+    next_rank = ranks
     for index in range(number):
         earliest_s = _round_time(max(settle_s + (index + rng.random()) * interval_s, now_s))
-        for now_s in (earliest_s, *sorted(time_s for time_s in ready_s.values() if time_s > earliest_s)):
+        for now_s in (
+            earliest_s,
+            *sorted(time_s for time_s in ready_s.values() if time_s > earliest_s),
+        ):
             available = [rank for rank, time_s in ready_s.items() if time_s <= now_s]
             is_possible = {"join": len(ready_s) < ranks, "nan": len(available) > 1}
-            if candidates := [kind for kind in kinds if is_possible.get(kind, len(available) > min_ranks)]:
+            if candidates := [
+                kind for kind in kinds if is_possible.get(kind, len(available) > min_ranks)
+            ]:
                 break
         else:
             raise ConfigurationError(
-                f"no fault of the kinds {', '.join(kinds)} leaves {min_ranks} of {format_count(ranks, 'rank')} "
-                "available. Allow `join` in addition to `kill`, or use more ranks."
+                f"no fault of the kinds {', '.join(kinds)} leaves {min_ranks} of "
+                f"{format_count(ranks, 'rank')} available. Allow `join` in addition to `kill`, or "
+                "use more ranks."
             )
         kind = cast(FaultKind, rng.choice(candidates))
-        rank, sides = None, ()
+        rank = None
+        sides = ()
         if kind == "join":
-            affected, next_rank = [next_rank], next_rank + 1
+            affected = [next_rank]
+            next_rank = next_rank + 1
         elif kind == "cut":
             affected = rng.sample(available, rng.randint(1, len(available) - min_ranks))
             sides = (tuple(other for other in ready_s if other not in affected), tuple(affected))
@@ -220,8 +261,8 @@ def draw_fault_plan(
         settled_s = now_s + (length_s or 0.0) + settle_s
         if settled_s > seconds:
             raise ConfigurationError(
-                f"{format_count(number, 'fault')} on {format_count(ranks, 'rank')} do not fit into {seconds:g} s. Plan "
-                "fewer, or a longer run."
+                f"{format_count(number, 'fault')} on {format_count(ranks, 'rank')} do not fit into "
+                f"{seconds:g} s. Plan fewer, or a longer run."
             )
         ready_s |= dict.fromkeys(affected, _round_time(settled_s))
         if kind == "kill":

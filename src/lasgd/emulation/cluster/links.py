@@ -18,7 +18,10 @@ LINK_OPTIONS = (*_QUANTITIES, "nat")
 
 @dataclass(frozen=True)
 class Link:
-    """The link of one rank. Latency and loss apply one way between two such links, each of which causes half."""
+    """The link of one rank.
+
+    Latency and loss apply one way between two such links, each of which causes half.
+    """
 
     up_bytes_per_s: float
     down_bytes_per_s: float
@@ -26,7 +29,8 @@ class Link:
     loss: float = 0.0
     """The probability that a packet is lost."""
     buffer_s: float | None = None
-    """The time for which the router's queue holds packets, in each direction. Defaults to 200 ms."""
+    """The time for which the router's queue holds packets, in each direction. Defaults to 200 ms.
+    """
     has_nat: bool = False
     """Whether the rank has a private address behind a router that accepts no inbound connection."""
 
@@ -40,7 +44,9 @@ class Link:
         ]
         if self.up_bytes_per_s == self.down_bytes_per_s:
             options[:2] = [BANDWIDTH.format(self.up_bytes_per_s)]
-        return ",".join(options + ["nat" if self.has_nat else "nat=no"] * (self.has_nat != base.has_nat))
+        return ",".join(
+            options + ["nat" if self.has_nat else "nat=no"] * (self.has_nat != base.has_nat)
+        )
 
     @property
     def needs_packets(self) -> bool:
@@ -48,13 +54,22 @@ class Link:
         return bool(self.loss or self.buffer_s or self.has_nat)
 
 
-def parse_link(term: OptionTermParser, options: dict[str, str], default: Link | None = None) -> Link:
-    """Returns the link that `options` describe. Without a `default` for the rest, both directions need a bandwidth."""
+def parse_link(
+    term: OptionTermParser, options: dict[str, str], default: Link | None = None
+) -> Link:
+    """Returns the link that `options` describe.
+
+    Without a `default` for the rest, both directions need a bandwidth.
+    """
     options = ({"up": options[""], "down": options[""]} if "" in options else {}) | options
     for direction in ("up", "down"):
         if default is None and direction not in options:
             term.fail(f"the link needs a bandwidth for both directions, or `{direction}=`")
-    given = {key: term.parse_quantity(options[n], units) for n, (key, units) in _QUANTITIES.items() if n in options}
+    given = {
+        key: term.parse_quantity(options[n], units)
+        for n, (key, units) in _QUANTITIES.items()
+        if n in options
+    }
     link = replace(default or Link(0.0, 0.0), **given)
     if options.get("nat", "yes") not in ("yes", "no"):
         term.fail(f"{options['nat']!r} is not a value of `nat`", "`nat`, nat=yes or nat=no")

@@ -5,9 +5,9 @@
     rank 1 ── up, down ──┼── node up, node down ───────────┬─── node up, node down ──┼── up, down ── rank 5
     ...                  ┘                                                           └  ...
 
-Every rank has its own link, with a bandwidth in each direction. The ranks of a node share the node's link to other
-nodes, and all messages (between nodes, if there are nodes) share the backbone. A message takes latency_s +
-n_bytes/bandwidth, with the bandwidth of the slowest link on its path.
+Every rank has its own link, with a bandwidth in each direction. The ranks of a node share the
+node's link to other nodes, and all messages (between nodes, if there are nodes) share the backbone.
+A message takes latency_s + n_bytes/bandwidth, with the bandwidth of the slowest link on its path.
 Source: R. W. Hockney (1994), The communication challenge for MPP, Parallel Computing 20(3).
 """
 
@@ -29,7 +29,8 @@ from lasgd.library.communication.transport.cost import (
 )
 
 LinkId = tuple[str, int]
-"""Identifies a link: ("up", rank), ("down", rank), ("node up", node), ("node down", node) or ("backbone", 0)."""
+"""Identifies a link: ("up", rank), ("down", rank), ("node up", node), ("node down", node) or
+("backbone", 0)."""
 
 PerLink = float | Sequence[float]
 """One value for all ranks (or nodes), or a sequence with a value for each."""
@@ -44,8 +45,10 @@ METHODS = (*_FLAT_METHODS, "hierarchical")
 
 MESSAGE_HEADER_BYTES = 64
 """The size of a point-to-point message without its tensor."""
-STANDARD_MTU_BYTES, JUMBO_MTU_BYTES = 1500, 9000
-_TCP_IP_HEADER_BYTES, _ETHERNET_HEADER_BYTES = 52, 14
+STANDARD_MTU_BYTES = 1500
+JUMBO_MTU_BYTES = 9000
+_TCP_IP_HEADER_BYTES = 52
+_ETHERNET_HEADER_BYTES = 14
 _MAX_FRAME_S = 3.6e-3
 _MAX_CACHED_COSTS = 1024
 _BACKBONE: LinkId = ("backbone", 0)
@@ -53,7 +56,10 @@ _BACKBONE: LinkId = ("backbone", 0)
 
 @dataclass(frozen=True)
 class NodeTopology:
-    """The grouping of consecutive ranks into nodes, and the nodes' links. The last node may have fewer ranks."""
+    """The grouping of consecutive ranks into nodes, and the nodes' links.
+
+    The last node may have fewer ranks.
+    """
 
     ranks_per_node: int
     up_bytes_per_s: PerLink
@@ -70,7 +76,10 @@ class NodeTopology:
 
 @dataclass(frozen=True)
 class NetworkModel:
-    """The bandwidths and latencies between `world_size` simulated ranks. A bandwidth of math.inf is unlimited."""
+    """The bandwidths and latencies between `world_size` simulated ranks.
+
+    A bandwidth of math.inf is unlimited.
+    """
 
     world_size: int
     up_bytes_per_s: PerLink
@@ -78,46 +87,77 @@ class NetworkModel:
     down_bytes_per_s: PerLink | None = None
     """The download bandwidth of each rank. Defaults to `up_bytes_per_s`."""
     latency_s: PerLink = 0.0
-    """The latency of each rank (to other nodes, if there are nodes). A message has the larger one of its two ends."""
+    """The latency of each rank (to other nodes, if there are nodes). A message has the larger one
+    of its two ends."""
     nodes: NodeTopology | None = None
     backbone_bytes_per_s: float = math.inf
     """The total bandwidth of all messages (between nodes, if there are nodes)."""
     round_s: float = 0.0
-    """The minimum duration of an all-reduce of all parameters. A fragment takes proportionally less."""
+    """The minimum duration of an all-reduce of all parameters. A fragment takes proportionally
+    less."""
     flow_weight_sigma: float = 0.0
-    """How unevenly concurrent messages share a link: the sigma of their log-normal random weights."""
+    """How unevenly concurrent messages share a link: the sigma of their log-normal random weights.
+    """
     initial_window_bytes: float = math.inf
-    """The TCP congestion window at the start of a message. math.inf disables the model of slow start."""
+    """The TCP congestion window at the start of a message. math.inf disables the model of slow
+    start."""
     full_window_s: float = 0.1
-    """The congestion window stops growing at the bytes that the message's slowest link carries in this time."""
-    _costs: dict[tuple, tuple[float, float]] = field(default_factory=dict, init=False, compare=False, repr=False)
+    """The congestion window stops growing at the bytes that the message's slowest link carries in
+    this time."""
+    _costs: dict[tuple, tuple[float, float]] = field(
+        default_factory=dict, init=False, compare=False, repr=False
+    )
 
     def __post_init__(self) -> None:
         check_value("world_size", self.world_size, self.world_size >= 1, "at least 1")
-        check_value("flow_weight_sigma", self.flow_weight_sigma, 0 <= self.flow_weight_sigma <= 2, "0 to 2")
-        check_value("full_window_s", self.full_window_s, 0 < self.full_window_s < math.inf, "a finite number above 0")
-        for name in ("up_bytes_per_s", "latency_s", "backbone_bytes_per_s", "round_s", "initial_window_bytes"):
+        check_value(
+            "flow_weight_sigma", self.flow_weight_sigma, 0 <= self.flow_weight_sigma <= 2, "0 to 2"
+        )
+        check_value(
+            "full_window_s",
+            self.full_window_s,
+            0 < self.full_window_s < math.inf,
+            "a finite number above 0",
+        )
+        for name in (
+            "up_bytes_per_s",
+            "latency_s",
+            "backbone_bytes_per_s",
+            "round_s",
+            "initial_window_bytes",
+        ):
             object.__setattr__(self, name, _validate(name, getattr(self, name), self.world_size))
         down = self.up_bytes_per_s if self.down_bytes_per_s is None else self.down_bytes_per_s
-        object.__setattr__(self, "down_bytes_per_s", _validate("down_bytes_per_s", down, self.world_size))
+        object.__setattr__(
+            self, "down_bytes_per_s", _validate("down_bytes_per_s", down, self.world_size)
+        )
         if (nodes := self.nodes) is not None:
-            check_value("ranks_per_node", nodes.ranks_per_node, nodes.ranks_per_node >= 1, "at least 1")
+            check_value(
+                "ranks_per_node", nodes.ranks_per_node, nodes.ranks_per_node >= 1, "at least 1"
+            )
             count = nodes.node_of(self.world_size - 1) + 1
             _validate("inside_latency_s", nodes.inside_latency_s, count)
             up = down = _validate("up_bytes_per_s", nodes.up_bytes_per_s, count, "node")
             if nodes.down_bytes_per_s is not None:
                 down = _validate("down_bytes_per_s", nodes.down_bytes_per_s, count, "node")
-            object.__setattr__(self, "nodes", NodeTopology(nodes.ranks_per_node, up, down, nodes.inside_latency_s))
+            object.__setattr__(
+                self, "nodes", NodeTopology(nodes.ranks_per_node, up, down, nodes.inside_latency_s)
+            )
 
     def path(self, source: int, target: int) -> tuple[LinkId, ...]:
-        """Returns the links that a message between two ranks crosses. A message to the sender itself crosses none."""
+        """Returns the links that a message between two ranks crosses.
+
+        A message to the sender itself crosses none.
+        """
         if source == target:
             return ()
         between: tuple[LinkId, ...] = ()
         if self.nodes is None:
             if self.backbone_bytes_per_s != math.inf:
                 between = (_BACKBONE,)
-        elif (source_node := self.nodes.node_of(source)) != (target_node := self.nodes.node_of(target)):
+        elif (source_node := self.nodes.node_of(source)) != (
+            target_node := self.nodes.node_of(target)
+        ):
             between = ("node up", source_node), _BACKBONE, ("node down", target_node)
         return ("up", source), *between, ("down", target)
 
@@ -128,7 +168,9 @@ class NetworkModel:
             return self.backbone_bytes_per_s
         owner = self if kind in ("up", "down") else self.nodes
         assert owner is not None, "the network has no nodes"
-        return _value_at(owner.up_bytes_per_s if kind in ("up", "node up") else owner.down_bytes_per_s, index)
+        return _value_at(
+            owner.up_bytes_per_s if kind in ("up", "node up") else owner.down_bytes_per_s, index
+        )
 
     def message_latency_s(self, source: int, target: int) -> float:
         """Returns the one-way latency between two ranks."""
@@ -150,14 +192,16 @@ class NetworkModel:
     ) -> float:
         """Returns the duration of an all-reduce on an otherwise idle network, counted from when the last member joins.
 
-        `fraction` is the fraction of all parameters that `n_bytes` holds, and scales `round_s`. On unequal links the
-        result may be a few latencies too long, because a real rank need not wait until a step has ended everywhere.
+        `fraction` is the fraction of all parameters that `n_bytes` holds, and scales `round_s`. On
+        unequal links the result may be a few latencies too long, because a real rank need not wait
+        until a step has ended everywhere.
 
-        Raises ConfigurationError for an unknown method and for `hierarchical` without nodes, and ValueError if the
-        members are not distinct ranks.
+        Raises ConfigurationError for an unknown method and for `hierarchical` without nodes, and
+        ValueError if the members are not distinct ranks.
         """
         if method in _FLAT_METHODS and self._has_equal_links:
-            closed_form, n = _FLAT_METHODS[method][0], len(members)
+            closed_form = _FLAT_METHODS[method][0]
+            n = len(members)
             bandwidth = min(self.capacity(("up", 0)), self.capacity(("down", 0)))
             latency_s = closed_form(0, n, _value_at(self.latency_s, 0), bandwidth)
             s_per_byte = closed_form(1, n, 0.0, bandwidth)
@@ -172,30 +216,45 @@ class NetworkModel:
 
     @property
     def _has_equal_links(self) -> bool:
-        is_scalar = (isinstance(value, float) for value in (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s))
+        is_scalar = (
+            isinstance(value, float)
+            for value in (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s)
+        )
         return self.nodes is None and self.backbone_bytes_per_s == math.inf and all(is_scalar)
 
     def _schedule_cost(self, members: Sequence[int], method: str) -> tuple[float, float]:
         """Returns the latency and the seconds per byte of an all-reduce, summed over the steps of its schedule."""
         if method not in METHODS:
             raise unknown_name_error("all-reduce method", method, METHODS)
-        if not members or len(set(members)) < len(members) or not 0 <= members[0] <= members[-1] < self.world_size:
-            raise ValueError(f"members are {members}; expected distinct ranks among {self.world_size}")
+        if (
+            not members
+            or len(set(members)) < len(members)
+            or not 0 <= members[0] <= members[-1] < self.world_size
+        ):
+            raise ValueError(
+                f"members are {members}; expected distinct ranks among {self.world_size}"
+            )
         if method in _FLAT_METHODS:
             steps = _FLAT_METHODS[method][1](members)
         elif self.nodes is not None:
-            steps = all_reduce_schedules.hierarchical([list(node) for _, node in groupby(members, self.nodes.node_of)])
+            steps = all_reduce_schedules.hierarchical(
+                [list(node) for _, node in groupby(members, self.nodes.node_of)]
+            )
         else:
             raise ConfigurationError(
                 "all-reduce method 'hierarchical' needs a network with nodes, as in "
-                "nodes=8x4,inside=10gbit,between=1gbit. Expected nodes, or one of ring, halving_doubling, tree."
+                "nodes=8x4,inside=10gbit,between=1gbit. Expected nodes, or one of ring, "
+                "halving_doubling, tree."
             )
         latency_s = s_per_byte = 0.0
         for step in steps:
             messages_by_link = Counter(link for pair in step.pairs for link in self.path(*pair))
-            # Under max-min fairness, the slowest messages are those on the link with the least capacity per message.
-            # They all have the same size and rate, so they keep that rate until the step ends.
-            min_rate = min(self.capacity(link) / messages for link, messages in messages_by_link.items())
+            # Under max-min fairness, the slowest messages are those on the link with the least
+            # capacity per message. They all have the same size and rate, so they keep that rate
+            # until the step ends.
+            min_rate = min(
+                self.capacity(link) / messages for link, messages in messages_by_link.items()
+            )
             latency_s += step.repeats * max(self.message_latency_s(*pair) for pair in step.pairs)
             s_per_byte += step.repeats * step.fraction / min_rate
         return latency_s, s_per_byte
@@ -207,10 +266,21 @@ def _value_at(values: PerLink | None, index: int) -> float:
 
 
 def _validate(name: str, values: PerLink, count: int, owner: str = "rank") -> PerLink:
-    """Converts one value, or one per rank or node, to floats. Bytes must be positive, times finite and non-negative."""
+    """Converts one value, or one per rank or node, to floats.
+
+    Bytes must be positive, times finite and non-negative.
+    """
     if isinstance(values, Sequence):
-        check_value(f"the length of {name}", len(values), len(values) == count, f"{count}, one for each {owner}")
-        return tuple(_validate_number(f"{name} of {owner} {index}", value) for index, value in enumerate(values))
+        check_value(
+            f"the length of {name}",
+            len(values),
+            len(values) == count,
+            f"{count}, one for each {owner}",
+        )
+        return tuple(
+            _validate_number(f"{name} of {owner} {index}", value)
+            for index, value in enumerate(values)
+        )
     return _validate_number(name, values)
 
 
@@ -225,10 +295,13 @@ def _validate_number(name: str, value: float) -> float:
 def mtu_bytes(bandwidth_bytes_per_s: float) -> int:
     """Returns the MTU of an emulated link: 1500 bytes on slow links, rising to 9000 bytes at 20 Mbit/s.
 
-    The kernel uses a timer for each frame at both ends of a link. With standard frames, 4 ranks at 20 Mbit/s need
-    13,000 timers per second on the cores that the ranks compute on, so fast links use jumbo frames.
+    The kernel uses a timer for each frame at both ends of a link. With standard frames, 4 ranks at
+    20 Mbit/s need 13,000 timers per second on the cores that the ranks compute on, so fast links
+    use jumbo frames.
     """
-    return round(min(JUMBO_MTU_BYTES, max(STANDARD_MTU_BYTES, _MAX_FRAME_S * bandwidth_bytes_per_s)))
+    return round(
+        min(JUMBO_MTU_BYTES, max(STANDARD_MTU_BYTES, _MAX_FRAME_S * bandwidth_bytes_per_s))
+    )
 
 
 def frame_bytes(bandwidth_bytes_per_s: float) -> int:
@@ -238,4 +311,6 @@ def frame_bytes(bandwidth_bytes_per_s: float) -> int:
 
 def payload_fraction(bandwidth_bytes_per_s: float) -> float:
     """Returns the fraction of an emulated link's bandwidth that remains after Ethernet, IP and TCP headers."""
-    return (mtu_bytes(bandwidth_bytes_per_s) - _TCP_IP_HEADER_BYTES) / frame_bytes(bandwidth_bytes_per_s)
+    return (mtu_bytes(bandwidth_bytes_per_s) - _TCP_IP_HEADER_BYTES) / frame_bytes(
+        bandwidth_bytes_per_s
+    )

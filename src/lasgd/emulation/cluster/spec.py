@@ -1,6 +1,9 @@
-"""The description of a cluster's speed, and its parser. Emulated and simulated runs use the same description.
+"""The description of a cluster's speed, and its parser.
 
-docs/reference/cluster-spec.md defines the terms of --condition, and those of the simulator's --network and --compute.
+Emulated and simulated runs use the same description.
+
+docs/reference/cluster-spec.md defines the terms of --condition, and those of the simulator's
+--network and --compute.
 """
 
 from __future__ import annotations
@@ -43,9 +46,11 @@ PRESETS = {
 """Names that --condition accepts for common specs."""
 
 FLOW_WEIGHT_SIGMA = 0.2
-"""How unevenly concurrent messages share a simulated link. Calibrated against measured runs of a parameter server."""
+"""How unevenly concurrent messages share a simulated link. Calibrated against measured runs of a
+parameter server."""
 INITIAL_WINDOW_FRAMES = 10
-"""The number of frames that TCP sends before the first acknowledgement. Source: RFC 6928, Chu et al. (2013)."""
+"""The number of frames that TCP sends before the first acknowledgement. Source: RFC 6928, Chu et
+al. (2013)."""
 
 _CONDITION_EXAMPLES = {
     "": "`fast`, or terms joined with `+` as in link=20mbit+step=100ms",
@@ -72,10 +77,14 @@ _NODE_OPTIONS = ("inside", "between", "inside-latency")
 
 @dataclass(frozen=True)
 class ClusterSpec:
-    """The step times and link speeds of a cluster that is to be emulated or simulated. The default adds no delays."""
+    """The step times and link speeds of a cluster that is to be emulated or simulated.
+
+    The default adds no delays.
+    """
 
     bandwidth_bytes_per_s: float | None = None
-    """The bandwidth of every rank's link, including packet headers. See `Link` for the other properties of links."""
+    """The bandwidth of every rank's link, including packet headers. See `Link` for the other
+    properties of links."""
     latency_s: float = 0.0
     """The one-way latency between two ranks. Requires a bandwidth."""
     up_bytes_per_s: float | None = None
@@ -86,20 +95,24 @@ class ClusterSpec:
     rank_links: tuple[tuple[int | Literal["last"], Link], ...] = ()
     """The ranks whose links differ from the others', and their links."""
     step_s: float | None = None
-    """The duration of the forward and backward passes together, before a straggler's factor is applied."""
+    """The duration of the forward and backward passes together, before a straggler's factor is
+    applied."""
     round_s: float | None = None
-    """The minimum duration of an all-reduce of all parameters. A fragment takes proportionally less."""
+    """The minimum duration of an all-reduce of all parameters. A fragment takes proportionally
+    less."""
     stall_s: float = 0.0
     stall_probability: float = 0.0
     """The probability that a local step is delayed by `stall_s`."""
     stragglers: tuple[tuple[int | Literal["last"], float], ...] = ()
     """(rank, slowdown factor) pairs, sorted by rank."""
     network: NetworkModel | None = None
-    """The links from --network, which replace `bandwidth_bytes_per_s` and `latency_s`. For simulated runs only."""
+    """The links from --network, which replace `bandwidth_bytes_per_s` and `latency_s`. For
+    simulated runs only."""
     compute: ComputeModel | None = None
     """The step times from --compute, which replace `step_s`. For simulated runs only."""
     text: str = field(default="", compare=False, repr=False)
-    """The value of --condition as the user wrote it, so that messages can show a preset by its name."""
+    """The value of --condition as the user wrote it, so that messages can show a preset by its
+    name."""
 
     def __post_init__(self) -> None:
         stragglers = tuple(sorted(self.stragglers, key=lambda pair: (pair[0] == "last", pair[0])))
@@ -113,9 +126,13 @@ class ClusterSpec:
         for index, (rank, factor) in enumerate(stragglers):
             SLOWDOWN.check(f"the factor of straggler {rank}", factor)
             if index and rank == stragglers[index - 1][0]:
-                raise ConfigurationError(f"condition '{self}': straggler {rank} is given twice. Keep one factor.")
+                raise ConfigurationError(
+                    f"condition '{self}': straggler {rank} is given twice. Keep one factor."
+                )
         if self.latency_s and self.bandwidth_bytes_per_s is None:
-            raise ConfigurationError("condition: latency_s needs bandwidth_bytes_per_s (link=100mbit,latency=20ms).")
+            raise ConfigurationError(
+                "condition: latency_s needs bandwidth_bytes_per_s (link=100mbit,latency=20ms)."
+            )
         if self.stall_probability and not self.stall_s:
             raise ConfigurationError("condition: stall_probability needs stall_s (stall=1s@1%).")
 
@@ -131,7 +148,9 @@ class ClusterSpec:
             terms += [f"rank={rank}:{link.describe(self.link)}" for rank, link in self.rank_links]
         terms += [f"straggler={rank}:{SLOWDOWN.format(factor)}" for rank, factor in self.stragglers]
         if self.stall_s:
-            terms.append(f"stall={DURATION.format(self.stall_s)}@{PROBABILITY.format(self.stall_probability)}")
+            terms.append(
+                f"stall={DURATION.format(self.stall_s)}@{PROBABILITY.format(self.stall_probability)}"
+            )
         if self.step_s is not None:
             terms.append(f"step={DURATION.format(self.step_s)}")
         if self.round_s is not None:
@@ -143,22 +162,35 @@ class ClusterSpec:
         """The link of every rank that is not in `rank_links`, or None if links are not slowed down."""
         if (down := self.bandwidth_bytes_per_s) is None:
             return None
-        return Link(self.up_bytes_per_s or down, down, self.latency_s, self.loss, self.buffer_s, self.has_nat)
+        return Link(
+            self.up_bytes_per_s or down,
+            down,
+            self.latency_s,
+            self.loss,
+            self.buffer_s,
+            self.has_nat,
+        )
 
     def links(self, world_size: int, joining_ranks: int = 0) -> list[Link]:
         """Returns the link of each rank, also of those that join later, or [] if links are not slowed down."""
         own = {world_size - 1 if rank == "last" else rank: link for rank, link in self.rank_links}
         if len(own) < len(self.rank_links) or max(own, default=0) >= world_size + joining_ranks:
             raise ConfigurationError(
-                f"condition '{self}': `rank=` names a rank twice, or one that is not among {world_size} ranks. "
-                f"Expected 0 to {world_size - 1} or `last`, each at most once."
+                f"condition '{self}': `rank=` names a rank twice, or one that is not among "
+                f"{world_size} ranks. Expected 0 to {world_size - 1} or `last`, each at most once."
             )
-        return [] if self.link is None else [own.get(rank, self.link) for rank in range(world_size + joining_ranks)]
+        return (
+            []
+            if self.link is None
+            else [own.get(rank, self.link) for rank in range(world_size + joining_ranks)]
+        )
 
     @property
     def needs_namespaces(self) -> bool:
         """Whether the links have more than one bandwidth and one latency, which is all that padding can emulate."""
-        return bool(self.up_bytes_per_s or self.rank_links or (self.link and self.link.needs_packets))
+        return bool(
+            self.up_bytes_per_s or self.rank_links or (self.link and self.link.needs_packets)
+        )
 
     def factor(self, rank: int, world_size: int) -> float:
         """Returns how many times slower `rank` computes than normal, which is 1.0 unless it is a straggler."""
@@ -167,51 +199,67 @@ class ClusterSpec:
 
     def check(self, world_size: int) -> None:
         """Raises ConfigurationError if a straggler is not one of `world_size` ranks or has two slowdown factors."""
-        last, factors = world_size - 1, dict(self.stragglers)
+        last = world_size - 1
+        factors = dict(self.stragglers)
         for rank in factors:
             if rank != "last" and rank > last:
                 raise ConfigurationError(
-                    f"condition '{self}': straggler={rank}: there is no rank {rank} among {world_size} ranks. "
-                    f"Expected 0 to {last}, or `last`, as in straggler=last:4x."
+                    f"condition '{self}': straggler={rank}: there is no rank {rank} among "
+                    f"{world_size} ranks. Expected 0 to {last}, or `last`, as in straggler=last:4x."
                 )
         if "last" in factors and last in factors:
             raise ConfigurationError(
-                f"condition '{self}': rank {last} is also the last of {world_size} ranks, so it has two factors. "
-                f"Keep straggler={last}: or straggler=last:."
+                f"condition '{self}': rank {last} is also the last of {world_size} ranks, so it "
+                f"has two factors. Keep straggler={last}: or straggler=last:."
             )
 
-    def compute_model(self, world_size: int, seed: int, default_step_s: float | None = None) -> ComputeModel:
+    def compute_model(
+        self, world_size: int, seed: int, default_step_s: float | None = None
+    ) -> ComputeModel:
         """Returns the simulator's model of step times, with the same stragglers and stalls as an emulated run.
 
-        Raises ConfigurationError if neither this cluster description nor `default_step_s` gives a step time.
+        Raises ConfigurationError if neither this cluster description nor `default_step_s` gives a
+        step time.
         """
         self.check(world_size)
-        model, step_s = self.compute, self.step_s or default_step_s
+        model = self.compute
+        step_s = self.step_s or default_step_s
         if model is None:
             if step_s is None:
-                raise ConfigurationError(f"condition '{self}' has no step time. Add one, as in step=100ms.")
+                raise ConfigurationError(
+                    f"condition '{self}' has no step time. Add one, as in step=100ms."
+                )
             model = ConstantStepTime(step_s)
-        if factors := {rank: factor for rank in range(world_size) if (factor := self.factor(rank, world_size)) != 1.0}:
+        if factors := {
+            rank: factor
+            for rank in range(world_size)
+            if (factor := self.factor(rank, world_size)) != 1.0
+        }:
             model = compute_models.StepTimesWithStragglers(model, factors)
         if self.stall_probability:
-            model = compute_models.StepTimesWithStalls(model, self.stall_s, self.stall_probability, seed)
+            model = compute_models.StepTimesWithStalls(
+                model, self.stall_s, self.stall_probability, seed
+            )
         return model
 
     def network_model(self, world_size: int, joining_ranks: int = 0) -> NetworkModel:
         """Returns the simulator's model of the links, including TCP's slow start and packet header overhead.
 
-        Raises ConfigurationError for links with loss, a buffer size or NAT, because the simulator has no packets.
+        Raises ConfigurationError for links with loss, a buffer size or NAT, because the simulator
+        has no packets.
         """
         links = self.links(world_size, joining_ranks)
         if any(link.needs_packets for link in links):
             raise ConfigurationError(
-                f"condition '{self}': the simulator does not model `loss=`, `buffer=` and `nat`. Leave them out, or "
-                f"emulate them with `lasgd train` as root."
+                f"condition '{self}': the simulator does not model `loss=`, `buffer=` and `nat`. "
+                "Leave them out, or emulate them with `lasgd train` as root."
             )
         if (bandwidth := self.bandwidth_bytes_per_s) is None:
-            network, mtu = self.network or NetworkModel(world_size, math.inf), STANDARD_MTU_BYTES
+            network = self.network or NetworkModel(world_size, math.inf)
+            mtu = STANDARD_MTU_BYTES
         else:
-            network, mtu = _model_of(links, payload_fraction(bandwidth)), mtu_bytes(bandwidth)
+            network = _model_of(links, payload_fraction(bandwidth))
+            mtu = mtu_bytes(bandwidth)
         return replace(
             network,
             round_s=self.round_s or network.round_s,
@@ -221,24 +269,41 @@ class ClusterSpec:
 
 
 def parse_condition(text: str) -> ClusterSpec:
-    """Parses the value of --condition, such as `link=20mbit+step=100ms`. Raises ConfigurationError if it is invalid."""
+    """Parses the value of --condition, such as `link=20mbit+step=100ms`.
+
+    Raises ConfigurationError if it is invalid.
+    """
     expanded = "+".join(PRESETS.get(term.strip(), term) for term in text.casefold().split("+"))
     fields: dict[str, Any] = {"stragglers": ()}
     names: set[str] = set()
-    link, rank_terms = None, []
+    link = None
+    rank_terms = []
     for term in split_terms("condition", expanded, _CONDITION_EXAMPLES, empty="fast"):
         if term.name in LINK_OPTIONS:
-            term.fail(f"{term.name} is an option of `link=`", "link=100mbit,latency=20ms,loss=1%,buffer=2s,nat")
+            term.fail(
+                f"{term.name} is an option of `link=`",
+                "link=100mbit,latency=20ms,loss=1%,buffer=2s,nat",
+            )
         term.check_name({*_CONDITION_EXAMPLES, *PRESETS, "fast"} - {""})
         if term.name in names - {"straggler", "rank"}:
-            term.fail(f"`{term.name}=` is given twice in {text!r}, or in its presets", f"one `{term.name}=`")
+            term.fail(
+                f"`{term.name}=` is given twice in {text!r}, or in its presets",
+                f"one `{term.name}=`",
+            )
         names.add(term.name)
         match term.name:
             case "link":
                 link = parse_link(term, term.parse_options(term.value, LINK_OPTIONS))
-                up, down = link.up_bytes_per_s, link.down_bytes_per_s
-                fields |= {"bandwidth_bytes_per_s": down, "up_bytes_per_s": None if up == down else up}
-                fields |= {name: getattr(link, name) for name in ("latency_s", "loss", "buffer_s", "has_nat")}
+                up = link.up_bytes_per_s
+                down = link.down_bytes_per_s
+                fields |= {
+                    "bandwidth_bytes_per_s": down,
+                    "up_bytes_per_s": None if up == down else up,
+                }
+                fields |= {
+                    name: getattr(link, name)
+                    for name in ("latency_s", "loss", "buffer_s", "has_nat")
+                }
             case "rank":
                 rank_terms.append(term)
             case "straggler":
@@ -260,14 +325,20 @@ def parse_condition(text: str) -> ClusterSpec:
 
 
 def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> NetworkModel:
-    """Parses the value of --network, such as `100mbit,latency=20ms`. Raises ConfigurationError if it is invalid.
+    """Parses the value of --network, such as `100mbit,latency=20ms`.
+
+    Raises ConfigurationError if it is invalid.
 
     The result also has links for `joining_ranks` ranks that join the run later.
     """
     first, *rank_terms = split_terms("network", text, _NETWORK_EXAMPLES)
-    link, nodes, backbone = Link(math.inf, math.inf), None, math.inf
+    link = Link(math.inf, math.inf)
+    nodes = None
+    backbone = math.inf
     if first.text != "fast":
-        options = first.parse_options(first.text, (*_LINK_OPTIONS, *_NODE_OPTIONS, "nodes", "backbone"))
+        options = first.parse_options(
+            first.text, (*_LINK_OPTIONS, *_NODE_OPTIONS, "nodes", "backbone")
+        )
         if options.keys() & {"nodes", *_NODE_OPTIONS}:
             nodes = _parse_nodes(first, options, world_size)
             options[""] = options["inside"]
@@ -281,7 +352,10 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
         rank, own_link = _parse_rank_link(term, _LINK_OPTIONS, link)
         rank = world_size - 1 if rank == "last" else rank
         if rank >= world_size:
-            term.fail(f"there is no rank {rank} among {world_size} ranks", f"0 to {world_size - 1}, or `last`")
+            term.fail(
+                f"there is no rank {rank} among {world_size} ranks",
+                f"0 to {world_size - 1}, or `last`",
+            )
         if rank in rank_links:
             term.fail(f"rank {rank} is given twice in {text!r}", "one link for each rank")
         rank_links[rank] = own_link
@@ -289,15 +363,23 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
     return replace(_model_of(links), nodes=nodes, backbone_bytes_per_s=backbone)
 
 
-def _parse_rank_link(term: OptionTermParser, known: Sequence[str], default: Link | None) -> tuple[Any, Link]:
+def _parse_rank_link(
+    term: OptionTermParser, known: Sequence[str], default: Link | None
+) -> tuple[Any, Link]:
     rank, description = term.split(term.value, ":", "a rank and its link")
     link = parse_link(term, term.parse_options(description, known), default)
     return rank if rank == "last" else term.parse_integer(rank), link
 
 
 def _model_of(links: Sequence[Link], payload: float = 1.0) -> NetworkModel:
-    """Returns the simulator's model of `links`. `payload` is the fraction of their bandwidth that headers leave."""
-    rows = [(payload * link.up_bytes_per_s, payload * link.down_bytes_per_s, link.latency_s) for link in links]
+    """Returns the simulator's model of `links`.
+
+    `payload` is the fraction of their bandwidth that headers leave.
+    """
+    rows = [
+        (payload * link.up_bytes_per_s, payload * link.down_bytes_per_s, link.latency_s)
+        for link in links
+    ]
     up, down, latency_s = rows[0] if len(set(rows)) == 1 else zip(*rows, strict=True)
     return NetworkModel(len(links), up, down, latency_s)
 
@@ -312,27 +394,47 @@ def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: in
     shape = term.split(options["nodes"], "x", "a number of nodes and of ranks in each")
     n_nodes, size = (term.parse_integer(number, "an integer") for number in shape)
     if n_nodes * size != world_size:
-        term.fail(f"{n_nodes} nodes of {size} are {n_nodes * size} ranks, and the run has {world_size}")
-    latency_s = term.parse_quantity(options["inside-latency"], DURATION) if "inside-latency" in options else 0.0
-    return NodeTopology(size, term.parse_quantity(options["between"], BANDWIDTH), inside_latency_s=latency_s)
+        term.fail(
+            f"{n_nodes} nodes of {size} are {n_nodes * size} ranks, and the run has {world_size}"
+        )
+    latency_s = (
+        term.parse_quantity(options["inside-latency"], DURATION)
+        if "inside-latency" in options
+        else 0.0
+    )
+    return NodeTopology(
+        size, term.parse_quantity(options["between"], BANDWIDTH), inside_latency_s=latency_s
+    )
 
 
 def parse_compute(text: str, world_size: int, seed: int) -> ComputeModel:
     """Parses the value of --compute, such as `lognormal=100ms,sigma=0.2`, into a model of step times.
 
-    Raises ConfigurationError if the text is invalid, and DataError if the file of `trace=` does not hold step times.
+    Raises ConfigurationError if the text is invalid, and DataError if the file of `trace=` does not
+    hold step times.
     """
     texts = text.split("+")
-    # A file name may contain `+`, so the first term is the longest prefix that names an existing trace file.
-    prefixes = [OptionTermParser("compute", "+".join(texts[:n]), _COMPUTE_EXAMPLES) for n in range(len(texts), 0, -1)]
-    first = next((term for term in prefixes if term.name == "trace" and os.path.isfile(term.value)), prefixes[-1])
+    # A file name may contain `+`, so the first term is the longest prefix that names an existing
+    # trace file.
+    prefixes = [
+        OptionTermParser("compute", "+".join(texts[:n]), _COMPUTE_EXAMPLES)
+        for n in range(len(texts), 0, -1)
+    ]
+    first = next(
+        (term for term in prefixes if term.name == "trace" and os.path.isfile(term.value)),
+        prefixes[-1],
+    )
     slowdowns = texts[first.text.count("+") + 1 :]
-    for term in (OptionTermParser("compute", slowdown, _COMPUTE_EXAMPLES) for slowdown in slowdowns):
+    for term in (
+        OptionTermParser("compute", slowdown, _COMPUTE_EXAMPLES) for slowdown in slowdowns
+    ):
         if term.name in ("lognormal", "trace"):
             term.fail(f"step times are given twice in {text!r}")
         if term.text.casefold() != "straggler":  # the preset, which needs no value
             term.check_name(("straggler", "stall"))
-    spec = replace(parse_condition("+".join(slowdowns) or "fast"), compute=_parse_step_times(first, seed))
+    spec = replace(
+        parse_condition("+".join(slowdowns) or "fast"), compute=_parse_step_times(first, seed)
+    )
     return spec.compute_model(world_size, seed)
 
 
@@ -343,8 +445,12 @@ def _parse_step_times(term: OptionTermParser, seed: int) -> ComputeModel:
         term.fail("the step time must come first", f"100ms+{term.text}")
     term.check_name(("lognormal", "trace"))
     if term.name == "trace":
-        return compute_models.RecordedStepTimes(read_step_times(term.value or term.fail("the file name is missing")))
+        return compute_models.RecordedStepTimes(
+            read_step_times(term.value or term.fail("the file name is missing"))
+        )
     options = {"": "", "sigma": ""} | term.parse_options(term.value, ["sigma"])
     if not re.fullmatch(DECIMAL_PATTERN, options["sigma"], re.ASCII):
         term.fail(f"sigma is {options['sigma']!r}, not a positive decimal number")
-    return compute_models.LogNormalStepTime(term.parse_quantity(options[""], DURATION), float(options["sigma"]), seed)
+    return compute_models.LogNormalStepTime(
+        term.parse_quantity(options[""], DURATION), float(options["sigma"]), seed
+    )

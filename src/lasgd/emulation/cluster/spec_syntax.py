@@ -1,7 +1,8 @@
 """The syntax that --condition, --network, --compute and --faults share.
 
-A spec, the value of such an option, is a list of terms joined by `+`. A term has the form `name=value,option=value`,
-and its values are ranks or numbers with units, such as 20mbit, 100ms, 1% or 4x. Specs are case-insensitive.
+A spec, the value of such an option, is a list of terms joined by `+`. A term has the form
+`name=value,option=value`, and its values are ranks or numbers with units, such as 20mbit, 100ms, 1%
+or 4x. Specs are case-insensitive.
 """
 
 from __future__ import annotations
@@ -27,15 +28,26 @@ class MeasurementUnits:
     maximum: float
 
     def format(self, value: float) -> str:
-        """Formats a value with its unit, such as 0.1 as `100ms`. Parsing the result restores the float exactly."""
+        """Formats a value with its unit, such as 0.1 as `100ms`.
+
+        Parsing the result restores the float exactly.
+        """
         exact = Decimal(repr(float(value)))
-        unit = next((unit for unit, size in self.units.items() if exact >= Decimal(size)), list(self.units)[-1])
+        unit = next(
+            (unit for unit, size in self.units.items() if exact >= Decimal(size)),
+            list(self.units)[-1],
+        )
         return f"{(exact / Decimal(self.units[unit])).normalize():f}{unit}"
 
     def check(self, name: str, value: float | None) -> None:
         """Raises ConfigurationError, which mentions `name`, if `value` is given and outside the valid range."""
         if value is not None:
-            check_value(name, value, self.minimum <= value <= self.maximum, f"{self.minimum:g} to {self.maximum:g}")
+            check_value(
+                name,
+                value,
+                self.minimum <= value <= self.maximum,
+                f"{self.minimum:g} to {self.maximum:g}",
+            )
 
 
 BANDWIDTH = MeasurementUnits(
@@ -50,18 +62,24 @@ DECIMAL_PATTERN = r"\d+\.?\d*|\.\d+"
 
 
 class OptionTermParser:
-    """Parses one `name=value` term of a command-line option. Errors quote the term and give a valid example."""
+    """Parses one `name=value` term of a command-line option.
+
+    Errors quote the term and give a valid example.
+    """
 
     def __init__(self, option: str, text: str, examples: Mapping[str, str]):
         """`examples` maps the names of terms to valid examples for errors; the key "" holds the fallback."""
-        self.option, self.text = option, text.strip()
+        self.option = option
+        self.text = text.strip()
         name, self.has_value, self.value = partition(text, "=")
         self.name = name.casefold()
         self.example = examples.get(self.name, examples[""])
 
     def fail(self, reason: str, expected: str | None = None) -> NoReturn:
         """Raises a ConfigurationError that quotes the term, the reason why it is invalid and what was expected."""
-        raise ConfigurationError(f"{self.option} term {self.text!r}: {reason}. Expected {expected or self.example}.")
+        raise ConfigurationError(
+            f"{self.option} term {self.text!r}: {reason}. Expected {expected or self.example}."
+        )
 
     def check_name(self, known: Collection[str]) -> None:
         """Raises ConfigurationError if the term is empty, has an unknown name or lacks a value."""
@@ -80,7 +98,10 @@ class OptionTermParser:
         return left, right
 
     def parse_integer(self, text: str, description: str = "a rank", minimum: int = 0) -> int:
-        """Parses a decimal integer of at least `minimum`. `description` says in errors what it stands for."""
+        """Parses a decimal integer of at least `minimum`.
+
+        `description` says in errors what it stands for.
+        """
         if not re.fullmatch(r"\d{1,9}", text.strip(), re.ASCII) or int(text) < minimum:
             self.fail(f"{text!r} is not {description}")
         return int(text)
@@ -90,15 +111,22 @@ class OptionTermParser:
         match = re.fullmatch(f"({DECIMAL_PATTERN})([a-z%]+)", text.casefold(), re.ASCII)
         if match is None or match[2] not in quantity.units:
             units = " or ".join(quantity.units)
-            self.fail(f"{text!r} is not {quantity.description} (a positive decimal number and {units})")
+            self.fail(
+                f"{text!r} is not {quantity.description} (a positive decimal number and {units})"
+            )
         value = float(Decimal(match[1]) * Decimal(quantity.units[match[2]]))
         if not quantity.minimum <= value <= quantity.maximum:
-            valid_range = f"{quantity.format(quantity.minimum)} to {quantity.format(quantity.maximum)}"
+            valid_range = (
+                f"{quantity.format(quantity.minimum)} to {quantity.format(quantity.maximum)}"
+            )
             self.fail(f"{text!r} is out of range", valid_range)
         return value
 
     def parse_options(self, text: str, known: Collection[str]) -> dict[str, str]:
-        """Parses `1gbit,latency=2ms` into {"": "1gbit", "latency": "2ms"}. Only the first value may be unnamed."""
+        """Parses `1gbit,latency=2ms` into {"": "1gbit", "latency": "2ms"}.
+
+        Only the first value may be unnamed.
+        """
         options: dict[str, str] = {}
         for item in text.casefold().split(","):
             name, has_value, value = partition("nat=yes" if item.strip() == "nat" else item, "=")
@@ -117,7 +145,10 @@ class OptionTermParser:
 def split_terms(
     option: str, text: str, examples: Mapping[str, str], empty: str | None = None
 ) -> list[OptionTermParser]:
-    """Splits an option's value at `+` and returns a parser for each term. The keyword `empty` means no terms."""
+    """Splits an option's value at `+` and returns a parser for each term.
+
+    The keyword `empty` means no terms.
+    """
     terms = [OptionTermParser(option, term, examples) for term in text.casefold().split("+")]
     for term in terms:
         if term.text == empty and len(terms) > 1:

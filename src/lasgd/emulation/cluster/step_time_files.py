@@ -16,14 +16,17 @@ from lasgd.library.run_folder.timeline import read_chrome_trace
 COLUMNS = ("rank", "step_s")
 
 _GZIP_MAGIC = b"\x1f\x8b"
-_EXAMPLE = "Expected a run's timeline.json.gz, or CSV with the header rank,step_s and lines such as 0,0.105"
+_EXAMPLE = (
+    "Expected a run's timeline.json.gz, or CSV with the header rank,step_s and lines such as "
+    "0,0.105"
+)
 
 
 def read_step_times(path: Path | str) -> tuple[tuple[float, ...], ...]:
     """Reads a timeline or a CSV file and returns the durations of each rank's local steps in seconds.
 
-    Raises DataError, which names the file and the line or rank, for a file of another kind, for a rank without steps,
-    and for a time that is not a finite number above 0.
+    Raises DataError, which names the file and the line or rank, for a file of another kind, for a
+    rank without steps, and for a time that is not a finite number above 0.
     """
     path = Path(path)
     try:
@@ -36,7 +39,10 @@ def read_step_times(path: Path | str) -> tuple[tuple[float, ...], ...]:
     by_rank = _read_timeline(path) if is_compressed else _read_csv(path, data)
     for rank in range(max(by_rank, default=0) + 1):
         if not by_rank.get(rank):
-            raise DataError(f"{path} has no step times of rank {rank}. Every rank from 0 on needs at least one step.")
+            raise DataError(
+                f"{path} has no step times of rank {rank}. Every rank from 0 on needs at least one "
+                "step."
+            )
     return tuple(tuple(by_rank[rank]) for rank in range(len(by_rank)))
 
 
@@ -46,7 +52,11 @@ def _read_timeline(path: Path) -> dict[int, list[float]]:
     for event in events:
         if event["ph"] == "X" and event["name"] == "compute":
             times = by_rank[event["pid"]]
-            times.append(_parse_step_time(f"{path}: rank {event['pid']}, local step {len(times)}", event["dur"], 1e-6))
+            times.append(
+                _parse_step_time(
+                    f"{path}: rank {event['pid']}, local step {len(times)}", event["dur"], 1e-6
+                )
+            )
     return by_rank
 
 
@@ -62,10 +72,14 @@ def _read_csv(path: Path, data: bytes) -> dict[int, list[float]]:
             if not fields:
                 continue
             if len(fields) != len(COLUMNS) or not all(field.strip() for field in fields):
-                raise DataError(f"{location}: {','.join(fields)!r} is not a rank and a time. {_EXAMPLE}.")
+                raise DataError(
+                    f"{location}: {','.join(fields)!r} is not a rank and a time. {_EXAMPLE}."
+                )
             rank, step_s = (field.strip() for field in fields)
             if not (rank.isascii() and rank.isdecimal() and len(rank) < 10):
-                raise DataError(f"{location}: {rank!r} is not a rank; expected a non-negative integer.")
+                raise DataError(
+                    f"{location}: {rank!r} is not a rank; expected a non-negative integer."
+                )
             by_rank.setdefault(int(rank), []).append(_parse_step_time(location, step_s))
     except UnicodeDecodeError as error:
         raise DataError(f"{path} is neither a timeline nor text: {error}. {_EXAMPLE}.") from error
@@ -80,5 +94,7 @@ def _parse_step_time(location: str, value: str | float, unit_s: float = 1.0) -> 
     except ValueError:
         seconds = math.nan
     if not 0 < seconds < math.inf:
-        raise DataError(f"{location}: {value!r} is not a step time; expected a finite number above 0.")
+        raise DataError(
+            f"{location}: {value!r} is not a step time; expected a finite number above 0."
+        )
     return seconds

@@ -1,7 +1,8 @@
 """Recommends an algorithm for a given cluster and model, based on timing-only simulations (`lasgd simulate --advise`).
 
-The simulation predicts throughput, not time to accuracy: stale or infrequent averages lower the sample efficiency. That
-effect has been measured only for `lasgd`, so among about equally fast algorithms the least stale one is ranked first.
+The simulation predicts throughput, not time to accuracy: stale or infrequent averages lower the
+sample efficiency. That effect has been measured only for `lasgd`, so among about equally fast
+algorithms the least stale one is ranked first.
 """
 
 from __future__ import annotations
@@ -20,7 +21,11 @@ from rich.text import Text
 from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.compare.formatting import format_bytes, format_short_time
 from lasgd.lab.compare.plan import ALONE
-from lasgd.lab.compare.throughput_estimator import THROUGHPUT_TOLERANCE, ThroughputEstimate, ThroughputEstimator
+from lasgd.lab.compare.throughput_estimator import (
+    THROUGHPUT_TOLERANCE,
+    ThroughputEstimate,
+    ThroughputEstimator,
+)
 from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.algorithms.sparseloco import BLOCK
@@ -32,24 +37,31 @@ SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
     16: {1: 1.63, 10: 1.36, 30: 0.93},
     64: {1: 1.0, 10: 0.92, 30: 0.63},
 }
-"""The samples that synchronous SGD needs for the loss that `lasgd` reaches, relative to the samples of `lasgd`.
+"""The samples that synchronous SGD needs for the loss that `lasgd` reaches, relative to the samples
+of `lasgd`.
 
-Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN, docs/results/many_ranks.md).
+Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN,
+docs/results/many_ranks.md).
 """
 
 SLOW_LINK_LOSS = {100: 1.446, 400: 1.465, 1600: 1.55, 10_000: 1.996}
-SYNCHRONOUS_LOSS, ALONE_LOSS = 1.435, 1.702
-"""The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that of synchronous SGD
-and of one machine, after about 800 steps (small transformer, docs/results/slow_links.md)."""
+SYNCHRONOUS_LOSS = 1.435
+ALONE_LOSS = 1.702
+"""The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that
+of synchronous SGD and of one machine, after about 800 steps (small transformer,
+docs/results/slow_links.md)."""
 
 MIN_GAIN = 1.2
-"""One machine is recommended if all together are predicted to learn less than this many times as fast."""
+"""One machine is recommended if all together are predicted to learn less than this many times as
+fast."""
 
 STEPS_PER_ROUND = (1, 4, 16, 64)
-"""The numbers of local steps per round that are simulated for algorithms with a fixed averaging period."""
+"""The numbers of local steps per round that are simulated for algorithms with a fixed averaging
+period."""
 
 HARMFUL_AGE_STEPS = 5.0
-"""The age of averages, in local steps, that costs visible accuracy with many ranks (docs/experiments.md)."""
+"""The age of averages, in local steps, that costs visible accuracy with many ranks
+(docs/experiments.md)."""
 
 SAME_THROUGHPUT = {
     "diloco": "local_sgd",
@@ -58,8 +70,10 @@ SAME_THROUGHPUT = {
 }
 """Maps algorithms that are not simulated to an algorithm with the same throughput."""
 
-MAX_P2P_RANKS, MAX_ALL_GATHER_RANKS = 128, 16
-"""Above these numbers of ranks, point-to-point algorithms are skipped, because simulating them takes too long."""
+MAX_P2P_RANKS = 128
+MAX_ALL_GATHER_RANKS = 16
+"""Above these numbers of ranks, point-to-point algorithms are skipped, because simulating them
+takes too long."""
 
 
 def advise(
@@ -69,35 +83,50 @@ def advise(
     algorithms: Sequence[str] | None = None,
     progress: Callable[[str], None] = lambda text: None,
 ) -> list[ThroughputEstimate]:
-    """Simulates `algorithms` (by default all, and one machine alone) on `cluster`. Returns estimates, fastest first.
+    """Simulates `algorithms` (by default all, and one machine alone) on `cluster`.
 
-    Local SGD is listed with every averaging period that was simulated, other algorithms with their best one. `progress`
-    receives a status line for each simulation. Raises ConfigurationError if `all_reduce` does not suit the network.
+    Returns estimates, fastest first.
+
+    Local SGD is listed with every averaging period that was simulated, other algorithms with their
+    best one. `progress` receives a status line for each simulation. Raises ConfigurationError if
+    `all_reduce` does not suit the network.
     """
     estimator = ThroughputEstimator(cluster, all_reduce)
     estimates: list[ThroughputEstimate] = []
     names = (*registry.names(), ALONE) if algorithms is None else algorithms
     for name in (name for name in names if name != ALONE):
         algorithm = registry.find(name)
-        if not algorithm.shares_run_state or name in SAME_THROUGHPUT or _is_slow_to_simulate(algorithm, cluster.ranks):
+        if (
+            not algorithm.shares_run_state
+            or name in SAME_THROUGHPUT
+            or _is_slow_to_simulate(algorithm, cluster.ranks)
+        ):
             continue
         progress(f"simulating {name}")
         variants = _estimate_variants(estimator, algorithm)
         estimates += variants if name == "local_sgd" else rank_estimates(variants)[:1]
     if ALONE in names and cluster.ranks > 1:
-        rate, reason = estimator.alone_samples_per_s, "the fastest machine trains by itself"
-        alone = ThroughputEstimate(ALONE, rate, rate / estimator.ideal_samples_per_s, 0, 0, 0, 1, 1, 0, 0, 0, ())
+        rate = estimator.alone_samples_per_s
+        reason = "the fastest machine trains by itself"
+        alone = ThroughputEstimate(
+            ALONE, rate, rate / estimator.ideal_samples_per_s, 0, 0, 0, 1, 1, 0, 0, 0, ()
+        )
         estimates.append(replace(alone, reason=reason, sample_efficiency=1.0))
     return rank_estimates(estimates)
 
 
 def _is_slow_to_simulate(algorithm: Algorithm, ranks: int) -> bool:
-    return algorithm.uses_p2p and ranks > (MAX_P2P_RANKS if algorithm.communicate else MAX_ALL_GATHER_RANKS)
+    return algorithm.uses_p2p and ranks > (
+        MAX_P2P_RANKS if algorithm.communicate else MAX_ALL_GATHER_RANKS
+    )
 
 
-def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> list[ThroughputEstimate]:
+def _estimate_variants(
+    estimator: ThroughputEstimator, algorithm: Algorithm
+) -> list[ThroughputEstimate]:
     """Simulates an algorithm with each averaging period that is worth trying, and explains each result."""
-    estimates: dict[int | None, ThroughputEstimate] = {}  # by steps per round; None stands for the algorithm's default
+    # by steps per round; None stands for the algorithm's default
+    estimates: dict[int | None, ThroughputEstimate] = {}
     min_steps = None
     if algorithm.uses_p2p:
         for steps in estimator.filter_p2p_steps(STEPS_PER_ROUND):
@@ -112,11 +141,14 @@ def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> 
         min_steps = estimates[STEPS_PER_ROUND[-1]].min_efficient_steps()
         if min_steps is not None and min_steps not in estimates:
             estimates[min_steps] = estimator.estimate(algorithm, min_steps)
-    ranks, efficiency = estimator.cluster.ranks, None
+    ranks = estimator.cluster.ranks
+    efficiency = None
     if algorithm.averages_gradients:
         efficiency = 1.0
     elif algorithm.supports_fragments:
-        efficiency = sample_efficiency(ranks, estimator.round_steps(1), estimator.round_steps(math.inf))
+        efficiency = sample_efficiency(
+            ranks, estimator.round_steps(1), estimator.round_steps(math.inf)
+        )
     variants = []
     for steps, estimate in estimates.items():
         period = estimate.steps_per_round * estimate.fragments * mixing_rounds(algorithm, ranks)
@@ -124,11 +156,18 @@ def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> 
             period = 0.0
         reason = _explain(estimator, estimate, period, algorithm.uses_p2p)
         if steps == min_steps and steps not in (None, 1):
-            reason += f"; fewer steps than {steps} lose more than {THROUGHPUT_TOLERANCE:.0%} to the network"
+            reason += (
+                f"; fewer steps than {steps} lose more than {THROUGHPUT_TOLERANCE:.0%} to the "
+                "network"
+            )
         setting = "" if steps is None else f"steps-per-round={steps}"
         variants.append(
             replace(
-                estimate, setting=setting, reason=reason, steps_between_averages=period, sample_efficiency=efficiency
+                estimate,
+                setting=setting,
+                reason=reason,
+                steps_between_averages=period,
+                sample_efficiency=efficiency,
             )
         )
     return variants
@@ -137,18 +176,27 @@ def _estimate_variants(estimator: ThroughputEstimator, algorithm: Algorithm) -> 
 def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0) -> float | None:
     """Returns the sample efficiency of `lasgd` relative to synchronous SGD (at most 1), or None if not measured.
 
-    It is interpolated between measurements on logarithmic axes. `delay_steps` is the duration of an fp32 all-reduce,
-    and `latency_steps` the part of it that compression cannot shorten. On slow links, a loss halfway between those of
-    synchronous SGD and of one machine counts as the samples of the square root of `ranks` machines.
+    It is interpolated between measurements on logarithmic axes. `delay_steps` is the duration of an
+    fp32 all-reduce, and `latency_steps` the part of it that compression cannot shorten. On slow
+    links, a loss halfway between those of synchronous SGD and of one machine counts as the samples
+    of the square root of `ranks` machines.
     """
-    dense_steps, log_delay = max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)]), math.log(max(1.0, delay_steps))
-    loss = np.interp(log_delay, np.log([dense_steps, *SLOW_LINK_LOSS]), [SYNCHRONOUS_LOSS, *SLOW_LINK_LOSS.values()])
+    dense_steps = max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)])
+    log_delay = math.log(max(1.0, delay_steps))
+    loss = np.interp(
+        log_delay,
+        np.log([dense_steps, *SLOW_LINK_LOSS]),
+        [SYNCHRONOUS_LOSS, *SLOW_LINK_LOSS.values()],
+    )
     if ranks == 1 or loss >= ALONE_LOSS:
         return 1 / ranks
     if ranks > max(SAMPLE_EFFICIENCY) or latency_steps > dense_steps:
         return None
     limit = ranks ** -max(0.0, (loss - SYNCHRONOUS_LOSS) / (ALONE_LOSS - SYNCHRONOUS_LOSS))
-    by_ranks = [np.interp(log_delay, np.log(list(row)), list(row.values())) for row in SAMPLE_EFFICIENCY.values()]
+    by_ranks = [
+        np.interp(log_delay, np.log(list(row)), list(row.values()))
+        for row in SAMPLE_EFFICIENCY.values()
+    ]
     return float(min(limit, np.interp(math.log(ranks), np.log(list(SAMPLE_EFFICIENCY)), by_ranks)))
 
 
@@ -160,15 +208,17 @@ def rank_estimates(estimates: Sequence[ThroughputEstimate]) -> list[ThroughputEs
         threshold = remaining[0].samples_per_s / (1 + THROUGHPUT_TOLERANCE)
         tied = [estimate for estimate in remaining if estimate.samples_per_s >= threshold]
         remaining = remaining[len(tied) :]
-        order += sorted(tied, key=lambda estimate: (round(estimate.age_steps, 2), -estimate.samples_per_s))
+        order += sorted(
+            tied, key=lambda estimate: (round(estimate.age_steps, 2), -estimate.samples_per_s)
+        )
     return order
 
 
 def advice_table(estimates: Sequence[ThroughputEstimate], ranks: int = 1) -> Group:
     """Renders throughput estimates as an 80-column table, followed by explanations and a recommendation.
 
-    Print it with `crop=False`, so that a narrow terminal wraps it instead of truncating numbers. `ranks` determines
-    whether skipped algorithms are mentioned.
+    Print it with `crop=False`, so that a narrow terminal wraps it instead of truncating numbers.
+    `ranks` determines whether skipped algorithms are mentioned.
     """
     table = Table(box=None, padding=(0, 1, 0, 0), header_style="dim", pad_edge=False)
     table.add_column("", justify="right", no_wrap=True)
@@ -202,26 +252,48 @@ def _recommend(estimates: Sequence[ThroughputEstimate], ranks: int) -> list[str]
         return []
     best = estimates[0]
     sync = next((estimate for estimate in estimates if estimate.algorithm == "sync_sgd"), best)
-    if best.sample_efficiency is not None and sync.samples_per_s > best.samples_per_s * best.sample_efficiency:
+    if (
+        best.sample_efficiency is not None
+        and sync.samples_per_s > best.samples_per_s * best.sample_efficiency
+    ):
         lines = [f"Try first: {_format_name(sync)}."]
         if best is not sync:
             lines.append(
-                f"{_format_name(best)} takes less time per sample, but {_describe_efficiency(best.sample_efficiency)}."
+                f"{_format_name(best)} takes less time per sample, but "
+                f"{_describe_efficiency(best.sample_efficiency)}."
             )
     else:
         lines = [f"Try first: {_format_name(best)}.", *_accuracy_remarks(best, sync, estimates[1:])]
     if alone is not None and best.sample_efficiency is not None:
-        factor = max(best.samples_per_s * best.sample_efficiency, sync.samples_per_s) / alone.samples_per_s
+        factor = (
+            max(best.samples_per_s * best.sample_efficiency, sync.samples_per_s)
+            / alone.samples_per_s
+        )
         if factor < MIN_GAIN:
-            lines = ["Try first: one machine alone. On this network, the other machines would add little or nothing."]
-        lines.append(f"All machines together should learn about {factor:.1f} times as fast as the fastest one alone.")
-    if skipped := ", ".join(name for name in registry.names() if _is_slow_to_simulate(registry.find(name), ranks)):
-        lines.append(f"Not simulated, because messages between {ranks} ranks take too long: {skipped}.")
-    lines.append(" ".join(f"{name} takes the same time as {other}." for name, other in SAME_THROUGHPUT.items()))
+            lines = [
+                "Try first: one machine alone. On this network, the other machines would add "
+                "little or nothing."
+            ]
+        lines.append(
+            f"All machines together should learn about {factor:.1f} times as fast as the fastest "
+            "one alone."
+        )
+    if skipped := ", ".join(
+        name for name in registry.names() if _is_slow_to_simulate(registry.find(name), ranks)
+    ):
+        lines.append(
+            f"Not simulated, because messages between {ranks} ranks take too long: {skipped}."
+        )
     lines.append(
-        "The table predicts the time per sample, not the time to an accuracy: stale or infrequent averages lower the "
-        "sample efficiency. limit: samples/s relative to training without communication. stale: local steps from "
-        "snapshot to merge. age: the mean age, in local steps, of the other ranks' updates in a replica."
+        " ".join(
+            f"{name} takes the same time as {other}." for name, other in SAME_THROUGHPUT.items()
+        )
+    )
+    lines.append(
+        "The table predicts the time per sample, not the time to an accuracy: stale or infrequent "
+        "averages lower the sample efficiency. limit: samples/s relative to training without "
+        "communication. stale: local steps from snapshot to merge. age: the mean age, in local "
+        "steps, of the other ranks' updates in a replica."
     )
     return lines
 
@@ -234,28 +306,41 @@ def _accuracy_remarks(
     if best.sample_efficiency is not None and best is not sync:
         factor = best.sample_efficiency * best.samples_per_s / sync.samples_per_s
         needs = _describe_efficiency(best.sample_efficiency)
-        lines.append(f"{_format_name(best)} {needs}. It should reach it about {factor:.2g} times sooner.")
+        lines.append(
+            f"{_format_name(best)} {needs}. It should reach it about {factor:.2g} times sooner."
+        )
     elif best.age_steps >= HARMFUL_AGE_STEPS:
         lines.append(
-            f"With {best.algorithm}, the other ranks' updates are {_format_age(best.age_steps)} steps old, so "
-            "expect less accuracy per sample. A faster link, a smaller model or a larger batch reduces their age."
+            f"With {best.algorithm}, the other ranks' updates are {_format_age(best.age_steps)} "
+            "steps old, so expect less accuracy per sample. A faster link, a smaller model or a "
+            "larger batch reduces their age."
         )
     fresher = [estimate for estimate in others if estimate.age_steps < 0.8 * best.age_steps]
     if best.age_steps >= 1 and fresher:
         alternative = fresher[0]
         factor = best.samples_per_s / alternative.samples_per_s
         cost = (
-            "about the same time" if factor < 1 + THROUGHPUT_TOLERANCE else f"{_format_rounded(factor)} times the time"
+            "about the same time"
+            if factor < 1 + THROUGHPUT_TOLERANCE
+            else f"{_format_rounded(factor)} times the time"
         )
         lines.append(
-            f"If accuracy is too low: {_format_name(alternative)}, with fresher averages and {cost} per sample."
+            f"If accuracy is too low: {_format_name(alternative)}, with fresher averages and "
+            f"{cost} per sample."
         )
     return lines
 
 
 def _describe_efficiency(efficiency: float) -> str:
-    amount = "about as many samples as" if efficiency > 0.95 else f"about {1 / efficiency:.1f} times the samples of"
-    return f"needs {amount} sync_sgd for the same accuracy, as measured with small networks (docs/results.md)"
+    amount = (
+        "about as many samples as"
+        if efficiency > 0.95
+        else f"about {1 / efficiency:.1f} times the samples of"
+    )
+    return (
+        f"needs {amount} sync_sgd for the same accuracy, as measured with small networks "
+        "(docs/results.md)"
+    )
 
 
 def _format_name(estimate: ThroughputEstimate) -> str:
@@ -267,9 +352,11 @@ def mixing_rounds(algorithm: Algorithm, ranks: int) -> float:
     if not algorithm.uses_p2p or ranks == 1:
         return 1.0
     settings: Any = algorithm.settings
-    if hasattr(settings, "alpha"):  # EASGD: at every exchange the centre moves by this fraction of the distance
+    # EASGD: at every exchange the centre moves by this fraction of the distance
+    if hasattr(settings, "alpha"):
         return 1 / settings.alpha(ranks)
-    if hasattr(settings, "top_k"):  # SparseLoCo: a parameter is sent once in this many rounds, on average
+    # SparseLoCo: a parameter is sent once in this many rounds, on average
+    if hasattr(settings, "top_k"):
         return BLOCK / settings.top_k
     name = getattr(settings, "topology", "complete")
     if name == "ring":
@@ -279,17 +366,33 @@ def mixing_rounds(algorithm: Algorithm, ranks: int) -> float:
     return 1.0
 
 
-def _explain(estimator: ThroughputEstimator, estimate: ThroughputEstimate, period: float, uses_p2p: bool) -> str:
+def _explain(
+    estimator: ThroughputEstimator, estimate: ThroughputEstimate, period: float, uses_p2p: bool
+) -> str:
     """Returns a sentence that explains what an algorithm waits for, or how stale its averages are."""
     staleness = _format_steps(estimate.staleness_steps)
-    when = "at every step it" if estimate.steps_per_round < 1.5 else f"every {estimate.steps_per_round:.0f} steps it"
+    when = (
+        "at every step it"
+        if estimate.steps_per_round < 1.5
+        else f"every {estimate.steps_per_round:.0f} steps it"
+    )
     if uses_p2p:
-        mixing = f"an update reaches all ranks after {_format_steps(period)}" if period else "there is no other rank"
+        mixing = (
+            f"an update reaches all ranks after {_format_steps(period)}"
+            if period
+            else "there is no other rank"
+        )
         if estimate.never_waits:
             return f"never waits; messages are {staleness} stale, and {mixing}"
-        return f"{when} waits {format_short_time(estimate.wait_fraction * estimate.round_s)} for messages; {mixing}"
+        return (
+            f"{when} waits {format_short_time(estimate.wait_fraction * estimate.round_s)} for "
+            f"messages; {mixing}"
+        )
     if estimate.peer_wait_s:
-        return f"{when} {_describe_waits(estimate.network_wait_s, estimate.peer_wait_s, estimate.round_s)}"
+        return (
+            f"{when} "
+            f"{_describe_waits(estimate.network_wait_s, estimate.peer_wait_s, estimate.round_s)}"
+        )
     if not estimate.never_waits:
         return f"waits {estimate.wait_fraction:.0%} of the time; averages are {staleness} stale"
     if math.isinf(period):
@@ -298,13 +401,16 @@ def _explain(estimator: ThroughputEstimator, estimate: ThroughputEstimate, perio
     if estimate.compression >= 1.5:
         full_round += f" in fp32; compressed about {estimate.compression:,.0f} to 1"
     if estimate.fragments > 1:
-        fragment_round = _format_steps(estimator.round_steps(estimate.fragments * estimate.compression))
+        fragment_round = _format_steps(
+            estimator.round_steps(estimate.fragments * estimate.compression)
+        )
         full_round += f", one of {estimate.fragments} fragments takes {fragment_round}"
     return f"never waits; {full_round}, so averages are {staleness} stale"
 
 
 def _describe_waits(network_s: float, peer_wait_s: Sequence[float], round_s: float) -> str:
-    max_s, mean_s = max(peer_wait_s), statistics.fmean(peer_wait_s)
+    max_s = max(peer_wait_s)
+    mean_s = statistics.fmean(peer_wait_s)
     causes = []
     if network_s > 0.001 * round_s:
         causes.append(f"{format_short_time(network_s)} for the network")
@@ -331,5 +437,11 @@ def _format_age(value: float) -> str:
 
 
 def _format_steps(value: float) -> str:
-    text = f"{value:,.0f}" if value >= 100 else f"{value:.1f}".removesuffix(".0") if value >= 0.1 else f"{value:.1g}"
+    text = (
+        f"{value:,.0f}"
+        if value >= 100
+        else f"{value:.1f}".removesuffix(".0")
+        if value >= 0.1
+        else f"{value:.1g}"
+    )
     return f"{text} step" if text == "1" else f"{text} steps"

@@ -36,7 +36,8 @@ class ChaosLimits:
     """The largest slowdown and accuracy loss that injected faults may cause in a passing chaos test."""
 
     gap_s: float = 0.1
-    """Maximum time between two local steps of a rank without a fault, in excess of the median step time."""
+    """Maximum time between two local steps of a rank without a fault, in excess of the median step
+    time."""
     pause_s: float = 3.0
     """Maximum time without a completed averaging round."""
     points: float = 1.0
@@ -54,16 +55,23 @@ class ChaosCheck:
 
 
 def check_run(
-    run: Mapping[str, Any], folder: Path, baseline: Mapping[str, Any], limits: ChaosLimits, ranks: int
+    run: Mapping[str, Any],
+    folder: Path,
+    baseline: Mapping[str, Any],
+    limits: ChaosLimits,
+    ranks: int,
 ) -> list[ChaosCheck]:
     """Checks a run with injected faults against a baseline run and `limits`.
 
-    `run` and `baseline` are the contents of run.json. `folder` and `ranks` are the faulty run's folder and initial
-    size.
+    `run` and `baseline` are the contents of run.json. `folder` and `ranks` are the faulty run's
+    folder and initial size.
     """
-    steps, faults = read_steps(folder), run["faults"]
+    steps = read_steps(folder)
+    faults = run["faults"]
     happened = sum(fault["happened_s"] is not None for fault in faults)
-    median_s = statistics.median(later.at - earlier.at for log in steps.values() for earlier, later in pairwise(log))
+    median_s = statistics.median(
+        later.at - earlier.at for log in steps.values() for earlier, later in pairwise(log)
+    )
     gap_s, gap_rank = max(_step_gaps(steps, _hang_intervals(faults, folder)), default=(0.0, 0))
     pause_s = longest_round_gap_s(steps)
     points = 100 * (run["final"]["top1"] - baseline["final"]["top1"])
@@ -72,12 +80,19 @@ def check_run(
     expected = _expected_members(faults, ranks)
     is_identical = run["replicas_identical"] is True
     return [
-        ChaosCheck("faults that happened", f"{happened}", f"{len(faults)}", happened == len(faults)),
+        ChaosCheck(
+            "faults that happened", f"{happened}", f"{len(faults)}", happened == len(faults)
+        ),
         ChaosCheck("ranks at the end", str(members), str(expected), members == expected),
         _check_samples(run, steps),
-        ChaosCheck("replicas identical at the end", "yes" if is_identical else "no", "yes", is_identical),
         ChaosCheck(
-            "top-1 against the baseline", f"{points:+.2f} points", f">= -{limits.points:g}", points >= -limits.points
+            "replicas identical at the end", "yes" if is_identical else "no", "yes", is_identical
+        ),
+        ChaosCheck(
+            "top-1 against the baseline",
+            f"{points:+.2f} points",
+            f">= -{limits.points:g}",
+            points >= -limits.points,
         ),
         ChaosCheck(
             "longest gap between local steps",
@@ -86,21 +101,29 @@ def check_run(
             gap_s <= median_s + limits.gap_s,
         ),
         ChaosCheck(
-            "longest time without average", f"{pause_s:.2f} s", f"<= {limits.pause_s:g} s", pause_s <= limits.pause_s
+            "longest time without average",
+            f"{pause_s:.2f} s",
+            f"<= {limits.pause_s:g} s",
+            pause_s <= limits.pause_s,
         ),
     ]
 
 
 def _expected_members(faults: Sequence[Mapping[str, Any]], ranks: int) -> list[int]:
     """Returns the ranks that must be members at the end of the run: all that were started and not killed."""
-    planned = [parse_faults(record["fault"]).planned[0] for record in faults if record["happened_s"] is not None]
+    planned = [
+        parse_faults(record["fault"]).planned[0]
+        for record in faults
+        if record["happened_s"] is not None
+    ]
     started = range(ranks + sum(fault.kind == "join" for fault in planned))
     return sorted(set(started) - {fault.rank for fault in planned if fault.kind == "kill"})
 
 
 def longest_round_gap_s(steps: Mapping[int, Sequence[StepRecord]]) -> float:
     """Returns the longest time between two completed averaging rounds, excluding time spent waiting for a CPU."""
-    newest, ends = 0, []
+    newest = 0
+    ends = []
     for step in sorted(step for log in steps.values() for step in log):
         if step.round > newest:
             newest = step.round
@@ -113,20 +136,27 @@ def longest_round_gap_s(steps: Mapping[int, Sequence[StepRecord]]) -> float:
     return longest_s
 
 
-def _max_cpu_wait_s(steps: Mapping[int, Sequence[StepRecord]], begin_s: float, end_s: float) -> float:
+def _max_cpu_wait_s(
+    steps: Mapping[int, Sequence[StepRecord]], begin_s: float, end_s: float
+) -> float:
     """Returns the longest time that any rank waited for a CPU core between `begin_s` and `end_s`."""
-    waits_by_rank = [[step.cpu_wait_s for step in log if begin_s <= step.at <= end_s] for log in steps.values()]
+    waits_by_rank = [
+        [step.cpu_wait_s for step in log if begin_s <= step.at <= end_s] for log in steps.values()
+    ]
     return max((waits[-1] - waits[0] for waits in waits_by_rank if waits), default=0.0)
 
 
 def _check_samples(run: Mapping[str, Any], steps: Mapping[int, Sequence[StepRecord]]) -> ChaosCheck:
     """Checks the run's sample count against the step logs of the ranks.
 
-    Each rank's count must appear in its log, and only steps after its last averaging round may be uncounted. Their
-    sum may exceed the run's count, in which a sample that is repeated after a fault counts once.
+    Each rank's count must appear in its log, and only steps after its last averaging round may be
+    uncounted. Their sum may exceed the run's count, in which a sample that is repeated after a
+    fault counts once.
     """
     counts = {int(rank): samples for rank, samples in run["counted"].items()}
-    wrong = [rank for rank, samples in counts.items() if not _matches_log(samples, steps.get(rank, ()))]
+    wrong = [
+        rank for rank, samples in counts.items() if not _matches_log(samples, steps.get(rank, ()))
+    ]
     holds = sum(counts.values()) >= run["samples"] and not wrong
     detail = f"{sum(counts.values()):,}" + (f"; wrong for ranks {wrong}" if wrong else "")
     return ChaosCheck("samples by the ranks' own logs", detail, f">= {run['samples']:,}", holds)
@@ -135,11 +165,14 @@ def _check_samples(run: Mapping[str, Any], steps: Mapping[int, Sequence[StepReco
 def _matches_log(samples: int, log: Sequence[StepRecord]) -> bool:
     latest = log[-1].round if log else 0
     is_known = samples == 0 or any(step.samples == samples for step in log)
-    # Two rounds of slack: a step may overlap a round, and the rank may observe the end of that round later.
+    # Two rounds of slack: a step may overlap a round, and the rank may observe the end of that
+    # round later.
     return is_known and all(step.round >= latest - 2 for step in log if step.samples > samples)
 
 
-def _hang_intervals(faults: Sequence[Mapping[str, Any]], folder: Path) -> list[tuple[int, float, float]]:
+def _hang_intervals(
+    faults: Sequence[Mapping[str, Any]], folder: Path
+) -> list[tuple[int, float, float]]:
     """Returns (rank, start, end) of every injected hang, in wall-clock time."""
     lines = read_progress(folder)
     if not lines:
@@ -161,7 +194,10 @@ def _step_gaps(
     """Yields (seconds, rank) for consecutive local steps, excluding injected hangs and time spent waiting for a CPU."""
     for rank, log in steps.items():
         for earlier, later in pairwise(log):
-            if not any(hung_rank == rank and earlier.at < end and later.at > begin for hung_rank, begin, end in hangs):
+            if not any(
+                hung_rank == rank and earlier.at < end and later.at > begin
+                for hung_rank, begin, end in hangs
+            ):
                 yield later.at - earlier.at - (later.cpu_wait_s - earlier.cpu_wait_s), rank
 
 
@@ -184,15 +220,22 @@ def run_chaos_test(settings: TrainSettings, limits: ChaosLimits, out: Path) -> C
     `settings` must have a time budget. Raises LasgdError if either run fails.
     """
     assert settings.seconds is not None
-    interrupts, limit_s = InterruptCounter(), settings.seconds + MAX_OVERHEAD_S
+    interrupts = InterruptCounter()
+    limit_s = settings.seconds + MAX_OVERHEAD_S
     with lock_folder(out), interrupts.install():
         run = _train(settings, out / "faulty", interrupts, limit_s)
         if run is None:
             return ChaosResult([], interrupted=True)
-        same_samples = settings.model_dump(exclude_unset=True) | {"samples": run["samples"], "seconds": None}
+        same_samples = settings.model_dump(exclude_unset=True) | {
+            "samples": run["samples"],
+            "seconds": None,
+        }
         # The same time limit suffices, because the baseline loses no ranks.
         baseline = _train(
-            TrainSettings.model_validate(same_samples | {"faults": FaultPlan()}), out / "baseline", interrupts, limit_s
+            TrainSettings.model_validate(same_samples | {"faults": FaultPlan()}),
+            out / "baseline",
+            interrupts,
+            limit_s,
         )
         if baseline is None:
             return ChaosResult([], interrupted=True)
@@ -216,12 +259,19 @@ def _train(
 ) -> Mapping[str, Any] | None:
     """Runs `lasgd train` as a child process and returns its run.json, or None if the user interrupted it."""
     (folder / LOG_FILE).parent.mkdir(parents=True)
-    code = run_child(train_command(settings, folder), folder / LOG_FILE, interrupts, limit_s=limit_s)
+    code = run_child(
+        train_command(settings, folder), folder / LOG_FILE, interrupts, limit_s=limit_s
+    )
     if interrupts.count:
         return None
     output = read_run_output(folder)
     run = output.record
-    # A run also exits with an error if a planned fault never fired. That is reported as a failed check instead.
-    if code != 0 and not (run.get("final") and any(fault["happened_s"] is None for fault in run["faults"])):
-        raise LasgdError(f"the run in {folder} has failed: {output.error or last_line(folder / LOG_FILE)}")
+    # A run also exits with an error if a planned fault never fired. That is reported as a failed
+    # check instead.
+    if code != 0 and not (
+        run.get("final") and any(fault["happened_s"] is None for fault in run["faults"])
+    ):
+        raise LasgdError(
+            f"the run in {folder} has failed: {output.error or last_line(folder / LOG_FILE)}"
+        )
     return run

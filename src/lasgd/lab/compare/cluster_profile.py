@@ -52,8 +52,8 @@ class ClusterProfile:
 def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterProfile:
     """Measures the cluster of the finished run in `run_folder`, optionally scaled to a different number of `ranks`.
 
-    Raises ConfigurationError if the run has not finished or its network speed cannot be determined, and DataError if
-    its step times cannot be read.
+    Raises ConfigurationError if the run has not finished or its network speed cannot be determined,
+    and DataError if its step times cannot be read.
     """
     run_folder = Path(run_folder)
     run = read_run(run_folder)
@@ -65,12 +65,14 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
         else:
             remedy = "It has no checkpoint to resume from: train it again, to completion."
         raise ConfigurationError(
-            f"{run_folder} holds a run whose status is {run.status!r}; a finished run is required. {remedy}"
+            f"{run_folder} holds a run whose status is {run.status!r}; a finished run is required. "
+            f"{remedy}"
         )
     if run.settings.get("nodes") is not None:
         raise ConfigurationError(
-            f"{run_folder} holds a run on nodes, whose ranks shard the model and synchronize, so it does not measure "
-            "individual ranks. Describe the nodes with --nodes, --compute and --network instead."
+            f"{run_folder} holds a run on nodes, whose ranks shard the model and synchronize, so "
+            "it does not measure individual ranks. Describe the nodes with --nodes, --compute and "
+            "--network instead."
         )
     ranks = run.world_size if ranks is None else ranks
     if ranks < 1:
@@ -78,16 +80,21 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
     notes: list[str] = []
     timeline = run_folder / "timeline.json.gz"
     if not timeline.exists():
-        raise ConfigurationError(f"{timeline} does not exist, so the step times of this run are unknown.")
+        raise ConfigurationError(
+            f"{timeline} does not exist, so the step times of this run are unknown."
+        )
     intervals = [event for event in read_chrome_trace(timeline) if event["ph"] == "X"]
     intervals.sort(key=lambda interval: (interval["pid"], interval["ts"]))
     times = _extract_step_times(timeline, intervals, run.world_size)
     notes.append(
-        f"step times: {sum(map(len, times)):,} local steps of {run.world_size} ranks in the run's timeline, "
-        f"{_describe_medians(times)}; each rank's first step is left out"
+        f"step times: {sum(map(len, times)):,} local steps of {run.world_size} ranks in the run's "
+        f"timeline, {_describe_medians(times)}; each rank's first step is left out"
     )
     if run.padding_overrun > OVERRUN_LIMIT:
-        notes.append(f"{run.padding_overrun:.1%} of the steps took longer than emulated: these times are unreliable")
+        notes.append(
+            f"{run.padding_overrun:.1%} of the steps took longer than emulated: these times are "
+            "unreliable"
+        )
     vector, source = _measure_model(run_folder, run)
     notes.append(f"vector: {vector.elements:,} values, {vector.nbytes / 1e6:.3g} MB, {source}")
     network, source = _measure_network(run_folder, run, intervals, ranks)
@@ -97,25 +104,36 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
         raise ConfigurationError(f"{run_folder / 'run.json'} has no batch_size among its settings.")
     notes.append(f"batch size: {batch_size} per rank, the run's setting")
     if ranks > run.world_size:
-        notes.append(f"ranks: {ranks}, of which {run.world_size} were measured; the others replay their step times")
+        notes.append(
+            f"ranks: {ranks}, of which {run.world_size} were measured; the others replay their "
+            "step times"
+        )
     elif ranks < run.world_size:
         notes.append(f"ranks: {ranks}, the first of {run.world_size} that were measured")
     return ClusterProfile(
-        ranks, RecordedStepTimes(_replicate_step_times(times, ranks)), network, vector, batch_size, notes
+        ranks,
+        RecordedStepTimes(_replicate_step_times(times, ranks)),
+        network,
+        vector,
+        batch_size,
+        notes,
     )
 
 
-def _extract_step_times(path: Path, intervals: Sequence[dict[str, Any]], world_size: int) -> list[list[float]]:
+def _extract_step_times(
+    path: Path, intervals: Sequence[dict[str, Any]], world_size: int
+) -> list[list[float]]:
     """Returns each rank's step times from a timeline: gradient computation plus optimizer update, without waits."""
     compute_times = read_step_times(path)  # also validates them
     if len(compute_times) != world_size:
         raise DataError(
-            f"{path} has step times of {len(compute_times)} ranks, and the run had {world_size}. Describe the "
-            "cluster with --compute and --network in place of --run."
+            f"{path} has step times of {len(compute_times)} ranks, and the run had {world_size}. "
+            "Describe the cluster with --compute and --network in place of --run."
         )
     times: list[list[float]] = [[] for _ in compute_times]
     for interval in intervals:
-        steps, seconds = times[interval["pid"]], interval["dur"] * 1e-6
+        steps = times[interval["pid"]]
+        seconds = interval["dur"] * 1e-6
         if interval["name"] == "compute":
             steps.append(seconds)
         elif interval["name"] == "update" and steps:
@@ -125,7 +143,8 @@ def _extract_step_times(path: Path, intervals: Sequence[dict[str, Any]], world_s
 
 def _describe_medians(times: Sequence[Sequence[float]]) -> str:
     medians = [statistics.median(steps) for steps in times]
-    low, high = min(medians), max(medians)
+    low = min(medians)
+    high = max(medians)
     if high < 1.05 * low:
         return f"median {format_short_time(low)}"
     slowest = f"{format_short_time(high)} on rank {medians.index(high)}, the slowest"
@@ -133,7 +152,10 @@ def _describe_medians(times: Sequence[Sequence[float]]) -> str:
 
 
 def _replicate_step_times(times: Sequence[Sequence[float]], ranks: int) -> list[list[float]]:
-    """Extends measured step times to `ranks` ranks. Additional ranks replay a measured rank from a different offset."""
+    """Extends measured step times to `ranks` ranks.
+
+    Additional ranks replay a measured rank from a different offset.
+    """
     copies = math.ceil(ranks / len(times))
     replicated: list[list[float]] = []
     for rank in range(ranks):
@@ -147,14 +169,23 @@ def _measure_model(run_folder: Path, run: RunRecord) -> tuple[ModelSize, str]:
     path = run_folder / "model.safetensors"
     if path.exists():
         return _read_model_size(path), "the floating-point tensors of model.safetensors"
-    rounds, sent = run.ranks[0].rounds if run.ranks else 0, run.ranks[0].bytes_sent if run.ranks else 0
+    rounds = run.ranks[0].rounds if run.ranks else 0
+    sent = run.ranks[0].bytes_sent if run.ranks else 0
     is_fragmented = run.fragments != 1 or run.settings.get("fragments") == "auto"
-    if not rounds or not sent or is_fragmented or (run.wire or run.settings.get("wire", "fp32")) != "fp32":
+    if (
+        not rounds
+        or not sent
+        or is_fragmented
+        or (run.wire or run.settings.get("wire", "fp32")) != "fp32"
+    ):
         raise ConfigurationError(
-            f"{path} does not exist, and the model size cannot be derived from the bytes sent, because "
-            "the model was fragmented, quantized or never sent."
+            f"{path} does not exist, and the model size cannot be derived from the bytes sent, "
+            "because the model was fragmented, quantized or never sent."
         )
-    n_bytes = sent / rounds / ring_bytes_sent(10**9, run.world_size) * 10**9 - run.world_size * _HEADER_ROW_BYTES
+    n_bytes = (
+        sent / rounds / ring_bytes_sent(10**9, run.world_size) * 10**9
+        - run.world_size * _HEADER_ROW_BYTES
+    )
     return ModelSize(max(1, round(n_bytes / 4))), "from the bytes sent in each round"
 
 
@@ -162,10 +193,15 @@ def _read_model_size(path: Path) -> ModelSize:
     """Returns the total size of the floating-point tensors in a safetensors file, without loading them."""
     try:
         with safe_open(path, "pt") as file:
-            tensors = [(tensor.get_dtype(), tensor.get_shape()) for tensor in map(file.get_slice, file.keys())]
+            tensors = [
+                (tensor.get_dtype(), tensor.get_shape())
+                for tensor in map(file.get_slice, file.keys())
+            ]
         elements = sum(math.prod(shape) for dtype, shape in tensors if dtype in _FLOAT_DTYPES)
     except (OSError, SafetensorError) as error:
-        raise ConfigurationError(f"{path} is not a model that a run has written: {error!r}.") from error
+        raise ConfigurationError(
+            f"{path} is not a model that a run has written: {error!r}."
+        ) from error
     if not elements:
         raise ConfigurationError(f"{path} holds no floating-point values, so nothing was averaged.")
     return ModelSize(elements, 8 if any(dtype == "F64" for dtype, _ in tensors) else 4)
@@ -177,9 +213,14 @@ def _measure_network(
     """Returns a model of a finished run's network, and a note that states where its parameters come from."""
     condition = parse_condition(run.condition)
     source = f"the run's condition {run.condition}"
-    if condition.bandwidth_bytes_per_s is not None and run.link_emulation != "none" and not condition.needs_namespaces:
+    if (
+        condition.bandwidth_bytes_per_s is not None
+        and run.link_emulation != "none"
+        and not condition.needs_namespaces
+    ):
         link = condition.bandwidth_bytes_per_s
-        # Links between network namespaces also carry packet headers. Links emulated in user space do not.
+        # Links between network namespaces also carry packet headers. Links emulated in user space
+        # do not.
         fraction = payload_fraction(link) if run.link_emulation == "namespaces" else 1.0
         network = NetworkModel(ranks, fraction * link, latency_s=condition.latency_s)
     elif condition.round_s is not None:
@@ -212,16 +253,17 @@ def _fit_network(
     rounds = _round_times(intervals, run.world_size)
     if (reason := _unmeasurable_reason(run, rounds)) is not None:
         raise ConfigurationError(
-            f"{run_folder}: the run {reason}, and its condition '{run.condition}' specifies no link, so the network "
-            f"speed is unknown. Give the network yourself, as in --network 100mbit, with the run's step times: "
-            f"--compute trace={run_folder / 'timeline.json.gz'}"
+            f"{run_folder}: the run {reason}, and its condition '{run.condition}' specifies no "
+            "link, so the network speed is unknown. Give the network yourself, as in --network "
+            f"100mbit, with the run's step times: --compute trace={run_folder / 'timeline.json.gz'}"
         )
     sent_bytes = sum(rank.bytes_sent for rank in run.ranks) / sum(rank.rounds for rank in run.ranks)
     round_s = statistics.fmean(rounds)
     mbit_per_s = float(f"{sent_bytes / round_s * 8 / 1e6:.3g}")
     return NetworkModel(ranks, sent_bytes / round_s), (
         f"an estimate, {mbit_per_s:,g} Mbit/s, from rounds that sent {format_bytes(sent_bytes)} in "
-        f"{format_short_time(round_s)} on average. All of this time counts as bandwidth, and none as latency"
+        f"{format_short_time(round_s)} on average. All of this time counts as bandwidth, and none "
+        "as latency"
     )
 
 

@@ -1,4 +1,7 @@
-"""Formats numbers with their units for result tables. A missing value (None) is formatted as a dash."""
+"""Formats numbers with their units for result tables.
+
+A missing value (None) is formatted as a dash.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,13 @@ def format_seconds(value: float | None) -> str:
     """Formats a duration in seconds as `7.50 s`, `12.3 s` or `1,234 s`."""
     if value is None:
         return "-"
-    return f"{value:,.0f} s" if value >= 1000 else f"{value:.1f} s" if value >= 10 else f"{value:.2f} s"
+    return (
+        f"{value:,.0f} s"
+        if value >= 1000
+        else f"{value:.1f} s"
+        if value >= 10
+        else f"{value:.2f} s"
+    )
 
 
 def format_short_time(seconds: float) -> str:

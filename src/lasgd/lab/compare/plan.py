@@ -5,8 +5,9 @@
     DIR/tuning/...                                         simulated runs of the learning-rate search
     DIR/results.json, report.html, report.md               the results
 
-All entries (compared algorithms) run before the next condition (cluster speed) or seed starts, and each seed starts
-with a different entry, so that a drift in machine speed affects all entries equally.
+All entries (compared algorithms) run before the next condition (cluster speed) or seed starts, and
+each seed starts with a different entry, so that a drift in machine speed affects all entries
+equally.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ ALONE = "alone"
 TuningMode = Literal["real", "virtual"]
 
 _CHANGEABLE_SETTINGS = frozenset({"timeout_s", "start_timeout_s", "workers"})
-"""Settings that do not affect the results, and may therefore change when a comparison is resumed."""
+"""Settings that do not affect the results, and may therefore change when a comparison is resumed.
+"""
 
 
 def to_cli_options(settings: TrainSettings) -> list[str]:
@@ -51,11 +53,23 @@ def to_cli_options(settings: TrainSettings) -> list[str]:
 
 def train_command(settings: TrainSettings, folder: Path) -> list[str]:
     """Returns the `lasgd train` command line for one run."""
-    return [sys.executable, "-P", "-m", "lasgd", "train", *to_cli_options(settings), "--out", str(folder)]
+    return [
+        sys.executable,
+        "-P",
+        "-m",
+        "lasgd",
+        "train",
+        *to_cli_options(settings),
+        "--out",
+        str(folder),
+    ]
 
 
 def simulate_command(settings: TrainSettings, folder: Path) -> list[str]:
-    """Returns the `lasgd simulate` command line for one run. Step times are measured unless --condition sets them."""
+    """Returns the `lasgd simulate` command line for one run.
+
+    Step times are measured unless --condition sets them.
+    """
     compute_option = [] if settings.condition.step_s is not None else ["--compute", "measured"]
     return [
         sys.executable,
@@ -79,17 +93,24 @@ class ComparisonEntry:
     algorithm: str
     overrides: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """The settings that override the shared ones, by field name."""
-    command: Callable[[TrainSettings, Path], Sequence[str]] = field(default=train_command, compare=False, repr=False)
-    """Builds the command line from a run's settings and folder. Override it to compare with another program.
+    command: Callable[[TrainSettings, Path], Sequence[str]] = field(
+        default=train_command, compare=False, repr=False
+    )
+    """Builds the command line from a run's settings and folder. Override it to compare with another
+    program.
 
-    The program must write run.json (status, wall_s, final, ranks) and metrics.jsonl, and may write timeline.json.gz.
+    The program must write run.json (status, wall_s, final, ranks) and metrics.jsonl, and may write
+    timeline.json.gz.
     """
     can_be_simulated: bool = True
-    """Whether `lasgd simulate` supports the algorithm, so that its learning rate can be tuned in simulation."""
+    """Whether `lasgd simulate` supports the algorithm, so that its learning rate can be tuned in
+    simulation."""
     is_tuned_once: bool = False
-    """Whether one learning rate is chosen for all conditions, because the condition does not affect the best one."""
+    """Whether one learning rate is chosen for all conditions, because the condition does not affect
+    the best one."""
     tuned_as: str | None = None
-    """The label of another entry whose tuned learning rate this entry reuses, if that entry is in the comparison."""
+    """The label of another entry whose tuned learning rate this entry reuses, if that entry is in
+    the comparison."""
 
     @property
     def slug(self) -> str:
@@ -103,10 +124,14 @@ class ComparisonEntry:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the compared algorithm's JSON representation for compare.json and results.json."""
-        overrides = TrainSettings.model_construct(**self.overrides).model_dump(mode="json", include=set(self.overrides))
+        overrides = TrainSettings.model_construct(**self.overrides).model_dump(
+            mode="json", include=set(self.overrides)
+        )
         return {"label": self.label, "algorithm": self.algorithm, "own": overrides}
 
-    def settings(self, shared: TrainSettings, condition: str, seed: int, lr: float | None = None) -> TrainSettings:
+    def settings(
+        self, shared: TrainSettings, condition: str, seed: int, lr: float | None = None
+    ) -> TrainSettings:
         """Returns the settings of one run: `shared`, updated with the algorithm's overrides and the other arguments.
 
         Raises pydantic's ValidationError if they conflict.
@@ -122,7 +147,8 @@ class ComparisonEntry:
 
 
 BASELINE = ComparisonEntry("independent", "independent", {"evaluations": 0})
-"""Training without communication. Retention is an algorithm's throughput as a fraction of this baseline's."""
+"""Training without communication. Retention is an algorithm's throughput as a fraction of this
+baseline's."""
 
 
 @dataclass(frozen=True)
@@ -141,7 +167,12 @@ class PlannedRun:
     def folder(self) -> Path:
         """The run folder, relative to the folder of the comparison."""
         name = f"seed-{self.seed}" + ("" if self.lr is None else f"-lr-{self.lr:.12g}")
-        return Path("tuning" if self.is_virtual else "runs") / slugify(self.condition) / self.entry.slug / name
+        return (
+            Path("tuning" if self.is_virtual else "runs")
+            / slugify(self.condition)
+            / self.entry.slug
+            / name
+        )
 
 
 @dataclass(frozen=True)
@@ -153,16 +184,19 @@ class ComparisonPlan:
     conditions: tuple[str, ...]
     seeds: tuple[int, ...]
     reference: str
-    """The label of the entry that the others are compared with, and that gives the default target."""
+    """The label of the entry that the others are compared with, and that gives the default target.
+    """
     target: float | None = None
-    """The target top-1 accuracy. If None, it is TARGET_FRACTION of the reference's result under each condition."""
+    """The target top-1 accuracy. If None, it is TARGET_FRACTION of the reference's result under
+    each condition."""
     lr_grid: tuple[float, ...] = ()
     tune: TuningMode = "real"
     tuning_seed: int = 0
     command: str = ""
     """The command line that reproduces this plan."""
     earlier_invocations: tuple[Mapping[str, Any], ...] = ()
-    """The entries, conditions and seeds of earlier invocations of `lasgd compare` in the same folder."""
+    """The entries, conditions and seeds of earlier invocations of `lasgd compare` in the same
+    folder."""
     chosen: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     """The learning rates that were chosen from the grid, by condition and label."""
 
@@ -170,11 +204,17 @@ class ComparisonPlan:
         slugs = [entry.slug for entry in self._rotate_entries(0)]
         for entry in self.entries:
             if slugs.count(entry.slug) > 1:
-                raise ConfigurationError(f"two entries would share the folder {entry.slug!r}: give them other labels.")
+                raise ConfigurationError(
+                    f"two entries would share the folder {entry.slug!r}: give them other labels."
+                )
 
     def _rotate_entries(self, shift: int) -> tuple[ComparisonEntry, ...]:
         """Returns the compared algorithms, including the no-communication baseline, rotated by `shift` positions."""
-        entries = self.entries if any(entry.is_baseline for entry in self.entries) else (*self.entries, BASELINE)
+        entries = (
+            self.entries
+            if any(entry.is_baseline for entry in self.entries)
+            else (*self.entries, BASELINE)
+        )
         start = shift % len(entries)
         return (*entries[start:], *entries[:start])
 
@@ -189,7 +229,11 @@ class ComparisonPlan:
 
     def is_tuned(self, entry: ComparisonEntry) -> bool:
         """Returns whether a compared algorithm's learning rate is chosen by the grid search."""
-        return bool(self.lr_grid) and "lr" not in entry.overrides and entry.algorithm != BASELINE.algorithm
+        return (
+            bool(self.lr_grid)
+            and "lr" not in entry.overrides
+            and entry.algorithm != BASELINE.algorithm
+        )
 
     def chosen_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
         """Returns the learning rate that the grid search chose, or None if the algorithm is not tuned (yet)."""
@@ -201,17 +245,22 @@ class ComparisonPlan:
         if entry.is_tuned_once:
             candidates += self.chosen.values()
         labels = (entry.label, entry.tuned_as or entry.label)
-        return next((rates[label] for label in labels for rates in candidates if label in rates), None)
+        return next(
+            (rates[label] for label in labels for rates in candidates if label in rates), None
+        )
 
     def lr_trials(self, entry: ComparisonEntry, condition: str) -> list[PlannedRun]:
         """Returns one run of the compared algorithm `entry` for each learning rate in the grid."""
         is_virtual = self.tune == "virtual" and entry.can_be_simulated
-        return [PlannedRun(entry, condition, self.tuning_seed, lr, is_virtual) for lr in self.lr_grid]
+        return [
+            PlannedRun(entry, condition, self.tuning_seed, lr, is_virtual) for lr in self.lr_grid
+        ]
 
     def tuning_runs(self, condition: str) -> Iterator[PlannedRun]:
         """Yields the runs of the learning-rate search under one cluster condition, for algorithms without a rate.
 
-        All algorithms try one grid value before the next. Those that are not tuned run along with the first value.
+        All algorithms try one grid value before the next. Those that are not tuned run along with
+        the first value.
         """
         tuned = {entry.label for entry in self.entries if self.is_tuned(entry)}
         for index in range(len(self.lr_grid)):
@@ -229,7 +278,9 @@ class ComparisonPlan:
 
     def with_chosen_lr(self, condition: str, label: str, lr: float) -> ComparisonPlan:
         """Returns a copy of the plan with `lr` as the tuned learning rate of one algorithm and cluster condition."""
-        return replace(self, chosen={**self.chosen, condition: {**self.chosen.get(condition, {}), label: lr}})
+        return replace(
+            self, chosen={**self.chosen, condition: {**self.chosen.get(condition, {}), label: lr}}
+        )
 
 
 def slugify(name: str) -> str:
@@ -241,48 +292,64 @@ def save_plan(plan: ComparisonPlan, out: Path) -> None:
     """Writes the plan to compare.json in the folder `out`. Raises LasgdError."""
     field_names = ("command", "lr_grid", "tune", "tuning_seed", "reference", "target", "chosen")
     content = {"shared": plan.shared.model_dump(mode="json"), "asked": plan.invocations}
-    write_json_atomically(out / PLAN_FILE, content | {name: getattr(plan, name) for name in field_names})
+    write_json_atomically(
+        out / PLAN_FILE, content | {name: getattr(plan, name) for name in field_names}
+    )
 
 
 def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
     """Returns `plan` extended by the earlier invocations and tuned learning rates stored in `out`, if there are any.
 
-    Raises a ConfigurationError that lists the differences if the stored comparison has other settings.
+    Raises a ConfigurationError that lists the differences if the stored comparison has other
+    settings.
     """
     if not (out / PLAN_FILE).exists():
         return plan
     stored = read_plan_file(out)
     if differences := "\n".join(f"  {line}" for line in _describe_differences(stored, plan)):
         raise ConfigurationError(
-            f"--out: {out} holds a comparison with other settings:\n{differences}\n"
-            "Runs with different settings cannot be compared: name another folder, or leave these options as they were."
+            f"--out: {out} holds a comparison with other settings:\n{differences}\nRuns with "
+            "different settings cannot be compared: name another folder, or leave these options as "
+            "they were."
         )
-    invocations, current = stored["asked"], plan.invocations[-1]
-    entries = {entry["label"]: entry for invocation in invocations for entry in invocation["entries"]}
+    invocations = stored["asked"]
+    current = plan.invocations[-1]
+    entries = {
+        entry["label"]: entry for invocation in invocations for entry in invocation["entries"]
+    }
     for entry in current["entries"]:
         if entries.get(entry["label"], entry) != entry:
             raise ConfigurationError(
-                f"--out: in {out} the entry {entry['label']!r} has other settings. Name another folder."
+                f"--out: in {out} the entry {entry['label']!r} has other settings. Name another "
+                "folder."
             )
     return replace(
         plan,
         tuning_seed=stored["tuning_seed"],
-        earlier_invocations=tuple(invocation for invocation in invocations if invocation != current),
+        earlier_invocations=tuple(
+            invocation for invocation in invocations if invocation != current
+        ),
         chosen=stored["chosen"],
     )
 
 
 def read_plan_file(out: Path) -> dict[str, Any]:
-    """Reads compare.json in the folder `out`. Raises ConfigurationError if it is missing or invalid."""
+    """Reads compare.json in the folder `out`.
+
+    Raises ConfigurationError if it is missing or invalid.
+    """
     stored = read_json(out / PLAN_FILE)
     required = {"shared", "lr_grid", "tune", "tuning_seed", "asked", "chosen"}
     if not isinstance(stored, dict) or not required <= stored.keys():
-        raise ConfigurationError(f"{out / PLAN_FILE} is not the plan of a comparison. Name another folder.")
+        raise ConfigurationError(
+            f"{out / PLAN_FILE} is not the plan of a comparison. Name another folder."
+        )
     return stored
 
 
 def _describe_differences(stored: Mapping[str, Any], plan: ComparisonPlan) -> Iterable[str]:
-    old, new = stored["shared"], plan.shared.model_dump(mode="json")
+    old = stored["shared"]
+    new = plan.shared.model_dump(mode="json")
     defaults = TrainSettings().model_dump(mode="json")
     for name in new:
         old_value = old.get(name, defaults.get(name))

@@ -43,12 +43,18 @@ class ComparisonProgress:
 
     def __enter__(self) -> ComparisonProgress:
         if self._console.is_terminal:
-            self._live = Live(console=self._console, get_renderable=self.render, refresh_per_second=4, transient=True)
+            self._live = Live(
+                console=self._console,
+                get_renderable=self.render,
+                refresh_per_second=4,
+                transient=True,
+            )
             self._live.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        live, self._live = self._live, None
+        live = self._live
+        self._live = None
         if live is not None:
             live.stop()
 
@@ -57,24 +63,36 @@ class ComparisonProgress:
         self._current, self._tail, self._start_s = run, tail, time.monotonic()
         if self._live is None:
             total = self.completed + len(self.remaining)
-            self.log(f"run {self.completed + 1} of {total}: {_format_run(run)}; {self._format_time_left()}")
+            self.log(
+                f"run {self.completed + 1} of {total}: {_format_run(run)}; "
+                f"{self._format_time_left()}"
+            )
 
     def tick(self) -> None:
-        """Refreshes the displayed log line of the current run. It is called a few times per second."""
+        """Refreshes the displayed log line of the current run.
+
+        It is called a few times per second.
+        """
         self._last_line = self._tail()
 
     def end_run(self, run: PlannedRun, output: RunOutput) -> None:
         """Counts a run that has ended, and displays its accuracy or its error."""
-        self._current, self._last_line = None, ""
+        self._current = None
+        self._last_line = ""
         self.completed += output.status in ("finished", "failed")
         if output.took_s is not None:
             self._durations_s[run] = output.took_s
         self._failed += output.status == "failed"
         if output.status != "finished":
-            self.log(f"! {_format_run(run)}: {output.status}: {output.error or 'no reason given'}", "yellow")
+            self.log(
+                f"! {_format_run(run)}: {output.status}: {output.error or 'no reason given'}",
+                "yellow",
+            )
         elif self._live is None:
             top1 = format_percent(output.summarize()["final_top1"])
-            self.log(f"{_format_run(run)}: top-1 {top1} after {format_duration(output.took_s or 0)}")
+            self.log(
+                f"{_format_run(run)}: top-1 {top1} after {format_duration(output.took_s or 0)}"
+            )
 
     def log(self, text: str, style: str = "") -> None:
         """Prints a permanent line above the live display."""
@@ -87,9 +105,15 @@ class ComparisonProgress:
             lines.append(build_runs_table(rows[-MAX_ROWS:]))
             if len(rows) > MAX_ROWS:
                 lines.append(Text(f"and {len(rows) - MAX_ROWS:,} runs before these", style="dim"))
-        total = self.completed + len(self.remaining) - (0 if self._current else min(1, len(self.remaining)))
+        total = (
+            self.completed
+            + len(self.remaining)
+            - (0 if self._current else min(1, len(self.remaining)))
+        )
         match = _PERCENT_DONE.search(self._last_line)  # the current run logs its own progress
-        fraction = (self.completed + (int(match[1]) / 100 if match else 0.0)) / total if total else 1.0
+        fraction = (
+            (self.completed + (int(match[1]) / 100 if match else 0.0)) / total if total else 1.0
+        )
         failed = f", {self._failed} failed" if self._failed else ""
         bar = Table.grid(padding=(0, 1), expand=True)
         bar.add_column(ratio=1)
@@ -100,9 +124,13 @@ class ComparisonProgress:
         )
         lines.append(bar)
         if self._current is not None:
-            heading = Text(_format_run(self._current), style="bold", no_wrap=True, overflow="ellipsis")
+            heading = Text(
+                _format_run(self._current), style="bold", no_wrap=True, overflow="ellipsis"
+            )
             heading.append(f"  {format_duration(time.monotonic() - self._start_s)}", style="dim")
-            last_line = Text(self._last_line or "starting ...", style="dim", no_wrap=True, overflow="ellipsis")
+            last_line = Text(
+                self._last_line or "starting ...", style="dim", no_wrap=True, overflow="ellipsis"
+            )
             lines += [heading, last_line]
         return Group(*lines)
 
@@ -112,7 +140,9 @@ class ComparisonProgress:
             return "time left unknown"
         remaining_s = sum(map(self._estimate_duration_s, self.remaining))
         if self._current is not None:
-            remaining_s -= min(time.monotonic() - self._start_s, self._estimate_duration_s(self._current))
+            remaining_s -= min(
+                time.monotonic() - self._start_s, self._estimate_duration_s(self._current)
+            )
         return f"about {format_duration(remaining_s)} left"
 
     def _estimate_duration_s(self, run: PlannedRun) -> float:
@@ -120,7 +150,9 @@ class ComparisonProgress:
         groups: dict[int, list[float]] = defaultdict(list)
         for other, took_s in self._durations_s.items():
             same_condition = other.condition == run.condition and other.is_virtual == run.is_virtual
-            groups[0 if same_condition and other.entry == run.entry else 1 if same_condition else 2].append(took_s)
+            groups[
+                0 if same_condition and other.entry == run.entry else 1 if same_condition else 2
+            ].append(took_s)
         nearest = groups[min(groups)]
         return sum(nearest) / len(nearest)
 
@@ -128,7 +160,10 @@ class ComparisonProgress:
 def _format_run(run: PlannedRun) -> str:
     """Returns a run's display name, such as `lasgd, slow, seed 0, lr 0.1`."""
     lr = "" if run.lr is None else f", lr {run.lr:g}"
-    return f"{run.entry.label}, {run.condition}, seed {run.seed}{lr}{', virtual' if run.is_virtual else ''}"
+    return (
+        f"{run.entry.label}, {run.condition}, seed "
+        f"{run.seed}{lr}{', virtual' if run.is_virtual else ''}"
+    )
 
 
 def build_runs_table(runs: Sequence[Mapping[str, Any]]) -> Table:

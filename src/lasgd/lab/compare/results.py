@@ -10,7 +10,13 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from lasgd.lab.compare.plan import BASELINE, TARGET_FRACTION, ComparisonEntry, ComparisonPlan, PlannedRun
+from lasgd.lab.compare.plan import (
+    BASELINE,
+    TARGET_FRACTION,
+    ComparisonEntry,
+    ComparisonPlan,
+    PlannedRun,
+)
 from lasgd.launcher.processes.child import last_line
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.run_folder.records import environment, read_json, read_metrics
@@ -19,7 +25,8 @@ RESULTS_FILE = "results.json"
 LOG_FILE = Path("logs") / "command.log"
 """The file in a run folder that captures the output of the run's process."""
 EXIT_FILE = Path("logs") / "ended.json"
-"""The file in a run folder with the exit code and duration of the run's process, and the reason if it was stopped."""
+"""The file in a run folder with the exit code and duration of the run's process, and the reason if
+it was stopped."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +34,8 @@ class RunOutput:
     """The results that a run has left in its folder, whether or not it finished."""
 
     record: Mapping[str, Any]
-    """run.json, or empty if it is unreadable. It is not validated, because other programs may write additional keys."""
+    """run.json, or empty if it is unreadable. It is not validated, because other programs may write
+    additional keys."""
     metrics: Sequence[Mapping[str, Any]]
     """The evaluations in metrics.jsonl, sorted by the number of samples."""
     status: str
@@ -38,7 +46,8 @@ class RunOutput:
 
     def summarize(self) -> dict[str, Any]:
         """Returns this run's statistics for results.json, except those that depend on other runs."""
-        ranks, final = self.record.get("ranks") or (), self.record.get("final") or {}
+        ranks = self.record.get("ranks") or ()
+        final = self.record.get("final") or {}
         finished = self.status == "finished"
         return {
             "status": self.status,
@@ -65,11 +74,16 @@ class RunOutput:
     def _steps_per_s(self) -> float | None:
         """Returns the local steps per second, summed over the ranks.
 
-        Ranks that communicate finish together, so their steps are divided by the duration of the run. Independent
-        ranks finish at different times and never wait, so their steps are divided by their own compute time.
+        Ranks that communicate finish together, so their steps are divided by the duration of the
+        run. Independent ranks finish at different times and never wait, so their steps are divided
+        by their own compute time.
         """
         total = 0.0
-        run_s = 0.0 if self.record.get("algorithm") == BASELINE.algorithm else training_time_s(self.record)
+        run_s = (
+            0.0
+            if self.record.get("algorithm") == BASELINE.algorithm
+            else training_time_s(self.record)
+        )
         for rank in self.record.get("ranks") or ():
             if (active_s := max(rank["compute_s"], run_s)) > 0:
                 total += rank["local_steps"] / active_s
@@ -77,32 +91,49 @@ class RunOutput:
 
 
 def read_run_output(folder: Path) -> RunOutput:
-    """Reads a run folder without raising. An unreadable folder counts as a failed run, with the reason as its error."""
+    """Reads a run folder without raising.
+
+    An unreadable folder counts as a failed run, with the reason as its error.
+    """
     try:
-        code, took_s, stop_reason = map(read_json(folder / EXIT_FILE).get, ("code", "took_s", "reason"))
+        code, took_s, stop_reason = map(
+            read_json(folder / EXIT_FILE).get, ("code", "took_s", "reason")
+        )
     except (LasgdError, AttributeError):
-        code, took_s, stop_reason = None, None, None
+        code = None
+        took_s = None
+        stop_reason = None
     path = folder / "run.json"
     try:
         record = read_json(path)
         if not isinstance(record, dict) or "status" not in record:
             raise LasgdError(f"{path} was not written by lasgd.")
-        metrics = [{**line, "wall_s": training_time_s(line)} for line in read_metrics(folder / "metrics.jsonl")]
+        metrics = [
+            {**line, "wall_s": training_time_s(line)}
+            for line in read_metrics(folder / "metrics.jsonl")
+        ]
         metrics.sort(key=lambda line: line["samples"])
-        status, error = record["status"], record.get("error")
+        status = record["status"]
+        error = record.get("error")
     except (LasgdError, KeyError, TypeError, OSError, UnicodeDecodeError) as read_error:
-        record, metrics = {}, []
+        record = {}
+        metrics = []
         if not (folder / "logs").exists():
-            status, error = "missing", None
+            status = "missing"
+            error = None
         elif code in (130, -2):  # SIGINT
-            status, error = "interrupted", "interrupted before anything was written"
+            status = "interrupted"
+            error = "interrupted before anything was written"
         elif code is None and not path.exists():
-            status, error = "interrupted", "the comparison ended before this run did"
+            status = "interrupted"
+            error = "the comparison ended before this run did"
         else:
             detail = last_line(folder / LOG_FILE) or (read_error if path.exists() else "no output")
-            status, error = "failed", f"exit code {code}: {detail}"
+            status = "failed"
+            error = f"exit code {code}: {detail}"
     if stop_reason and status != "finished":
-        status, error = "failed", stop_reason
+        status = "failed"
+        error = stop_reason
     return RunOutput(record, metrics, status, error, took_s)
 
 
@@ -149,10 +180,15 @@ def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float, axis: st
     return None
 
 
-def cost_to_target(metrics: Sequence[Mapping[str, Any]], target: float | None) -> dict[str, float | None]:
+def cost_to_target(
+    metrics: Sequence[Mapping[str, Any]], target: float | None
+) -> dict[str, float | None]:
     """Returns the seconds and the samples that a run needed to reach the accuracy `target`, or None for each."""
     axes = {"seconds_to_target": "wall_s", "samples_to_target": "samples"}
-    return {key: None if target is None else first_crossing(metrics, target, axis) for key, axis in axes.items()}
+    return {
+        key: None if target is None else first_crossing(metrics, target, axis)
+        for key, axis in axes.items()
+    }
 
 
 def best_lr(trials: Iterable[PlannedRun], outputs: RunOutputCache) -> float | None:
@@ -170,30 +206,53 @@ def is_at_edge(lr: float, grid: Sequence[float]) -> bool:
 def compute_results(plan: ComparisonPlan, outputs: RunOutputCache) -> dict[str, Any]:
     """Returns the content of results.json, which includes the runs of earlier invocations in the same folder."""
     stored = [entry for invocation in plan.invocations for entry in invocation["entries"]]
-    entries = {entry["label"]: ComparisonEntry(entry["label"], entry["algorithm"], entry["own"]) for entry in stored}
+    entries = {
+        entry["label"]: ComparisonEntry(entry["label"], entry["algorithm"], entry["own"])
+        for entry in stored
+    }
     entries |= {entry.label: entry for entry in plan.entries}
     runs = dict.fromkeys(
-        PlannedRun(entries[entry["label"]], condition, seed, plan.chosen_lr(entries[entry["label"]], condition))
+        PlannedRun(
+            entries[entry["label"]],
+            condition,
+            seed,
+            plan.chosen_lr(entries[entry["label"]], condition),
+        )
         for invocation in plan.invocations
-        for condition, entry, seed in product(invocation["conditions"], invocation["entries"], invocation["seeds"])
+        for condition, entry, seed in product(
+            invocation["conditions"], invocation["entries"], invocation["seeds"]
+        )
     )
     conditions = list(dict.fromkeys(run.condition for run in runs))
-    targets = {condition: _target_accuracy(plan, condition, runs, outputs) for condition in conditions}
+    targets = {
+        condition: _target_accuracy(plan, condition, runs, outputs) for condition in conditions
+    }
     baseline = next((entry for entry in entries.values() if entry.is_baseline), BASELINE)
     baselines = {run: PlannedRun(baseline, run.condition, run.seed) for run in runs}
-    rule = f"{TARGET_FRACTION:g} of the mean final top-1 of {plan.reference} under the same condition"
+    rule = (
+        f"{TARGET_FRACTION:g} of the mean final top-1 of {plan.reference} under the same condition"
+    )
     if plan.target is not None:
         rule = f"top-1 of {plan.target:g}, as given"
     trials = list(_trial_rows(plan, entries.values(), conditions, outputs))
     return {
-        "runs": [_run_row(plan, run, outputs, targets[run.condition], baselines[run]) for run in runs],
+        "runs": [
+            _run_row(plan, run, outputs, targets[run.condition], baselines[run]) for run in runs
+        ],
         "target": {"given": plan.target, "rule": rule, "top1": targets},
         "reference": plan.reference,
         "conditions": conditions,
         "seeds": sorted({run.seed for run in runs}),
         "entries": [entry.to_dict() for entry in entries.values()],
-        "grid": {"values": list(plan.lr_grid), "tune": plan.tune, "seed": plan.tuning_seed, "tried": trials},
-        "yardstick": [_run_row(plan, run, outputs, None, None) for run in dict.fromkeys(baselines.values())],
+        "grid": {
+            "values": list(plan.lr_grid),
+            "tune": plan.tune,
+            "seed": plan.tuning_seed,
+            "tried": trials,
+        },
+        "yardstick": [
+            _run_row(plan, run, outputs, None, None) for run in dict.fromkeys(baselines.values())
+        ],
         "settings": plan.shared.model_dump(mode="json"),
         "environment": environment(),
         "command": plan.command,
@@ -205,19 +264,29 @@ def _target_accuracy(
 ) -> float | None:
     if plan.target is not None:
         return plan.target
-    references = [run for run in runs if run.condition == condition and run.entry.label == plan.reference]
+    references = [
+        run for run in runs if run.condition == condition and run.entry.label == plan.reference
+    ]
     top1 = finite_mean(outputs.read(run).summarize()["final_top1"] for run in references)
     return None if top1 is None else TARGET_FRACTION * top1
 
 
 def _run_row(
-    plan: ComparisonPlan, run: PlannedRun, outputs: RunOutputCache, target: float | None, baseline: PlannedRun | None
+    plan: ComparisonPlan,
+    run: PlannedRun,
+    outputs: RunOutputCache,
+    target: float | None,
+    baseline: PlannedRun | None,
 ) -> dict[str, Any]:
     output = outputs.read(run)
     stats = output.summarize()
     if plan.is_tuned(run.entry) and run.lr is None:
-        stats |= {"status": "missing", "error": "no learning rate of the grid was chosen: see the grid"}
-    rate, baseline_rate = stats["steps_per_s"], baseline and outputs.read(baseline).summarize()["steps_per_s"]
+        stats |= {
+            "status": "missing",
+            "error": "no learning rate of the grid was chosen: see the grid",
+        }
+    rate = stats["steps_per_s"]
+    baseline_rate = baseline and outputs.read(baseline).summarize()["steps_per_s"]
     return {
         "algorithm": run.entry.label,
         "condition": run.condition,
@@ -231,7 +300,10 @@ def _run_row(
 
 
 def _trial_rows(
-    plan: ComparisonPlan, entries: Iterable[ComparisonEntry], conditions: Sequence[str], outputs: RunOutputCache
+    plan: ComparisonPlan,
+    entries: Iterable[ComparisonEntry],
+    conditions: Sequence[str],
+    outputs: RunOutputCache,
 ) -> Iterator[dict[str, Any]]:
     """Yields the result of every run of the learning-rate grid search that has been started."""
     for condition, entry in product(conditions, filter(plan.is_tuned, entries)):
@@ -244,7 +316,9 @@ def _trial_rows(
                     "lr": trial.lr,
                     **{key: stats[key] for key in ("status", "final_loss", "final_top1", "error")},
                     "chosen": trial.lr == chosen,
-                    "at_edge": chosen is not None and trial.lr == chosen and is_at_edge(chosen, plan.lr_grid),
+                    "at_edge": chosen is not None
+                    and trial.lr == chosen
+                    and is_at_edge(chosen, plan.lr_grid),
                     "virtual": trial.is_virtual,
                     "folder": trial.folder.as_posix(),
                 }

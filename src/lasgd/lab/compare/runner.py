@@ -1,6 +1,7 @@
 """Executes the runs of an algorithm comparison as child processes, one at a time, and keeps results.json up to date.
 
-A failed run does not stop the comparison. Starting the comparison again repeats only failed and interrupted runs.
+A failed run does not stop the comparison. Starting the comparison again repeats only failed and
+interrupted runs.
 """
 
 from __future__ import annotations
@@ -12,9 +13,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lasgd.lab.compare.plan import PLAN_FILE, ComparisonPlan, PlannedRun, resume_plan, save_plan, simulate_command
+from lasgd.lab.compare.plan import (
+    PLAN_FILE,
+    ComparisonPlan,
+    PlannedRun,
+    resume_plan,
+    save_plan,
+    simulate_command,
+)
 from lasgd.lab.compare.progress import ComparisonProgress
-from lasgd.lab.compare.results import EXIT_FILE, LOG_FILE, RESULTS_FILE, RunOutputCache, best_lr, compute_results
+from lasgd.lab.compare.results import (
+    EXIT_FILE,
+    LOG_FILE,
+    RESULTS_FILE,
+    RunOutputCache,
+    best_lr,
+    compute_results,
+)
 from lasgd.launcher.processes.child import InterruptCounter, last_line, run_child
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.run_folder.lock import lock_folder
@@ -41,17 +56,26 @@ class ComparisonRunner:
     """
 
     def __init__(
-        self, plan: ComparisonPlan, out: Path, progress: ComparisonProgress, run_limit_s: float | None = None
+        self,
+        plan: ComparisonPlan,
+        out: Path,
+        progress: ComparisonProgress,
+        run_limit_s: float | None = None,
     ) -> None:
         prepare_output_folder(out)
         self.plan = resume_plan(plan, out)
-        self.out, self.progress, self.run_limit_s = out, progress, run_limit_s
+        self.out = out
+        self.progress = progress
+        self.run_limit_s = run_limit_s
         self.outputs = RunOutputCache(out)
         self.interrupts = InterruptCounter()
         self._started: set[PlannedRun] = set()
 
     def run(self) -> ComparisonResult:
-        """Executes all runs of the plan that have not finished yet. Raises LasgdError if files cannot be written."""
+        """Executes all runs of the plan that have not finished yet.
+
+        Raises LasgdError if files cannot be written.
+        """
         with lock_folder(self.out) as lock_fd, self.interrupts.install(), self.progress:
             save_plan(self.plan, self.out)
             self._write_results()
@@ -72,25 +96,36 @@ class ComparisonRunner:
                     yield from filter(self._is_remaining, self.plan.tuning_runs(condition))
                     self._choose_lrs(condition)
                 for run in self.plan.runs(seed, condition):
-                    if self._is_remaining(run) and not (run.lr is None and self.plan.is_tuned(run.entry)):
+                    if self._is_remaining(run) and not (
+                        run.lr is None and self.plan.is_tuned(run.entry)
+                    ):
                         yield run
 
     def _is_remaining(self, run: PlannedRun) -> bool:
         return run not in self._started and self.outputs.read(run).status != "finished"
 
     def _all_runs(self) -> list[PlannedRun]:
-        """Returns all runs of this invocation. `lr` is None in runs whose learning rate is still to be tuned."""
+        """Returns all runs of this invocation.
+
+        `lr` is None in runs whose learning rate is still to be tuned.
+        """
         runs: dict[PlannedRun, None] = {}
         for condition in self.plan.conditions:
             tuning_runs = dict.fromkeys(self.plan.tuning_runs(condition))
             tuned_in_real_runs = {
-                run.entry for run in tuning_runs if not run.is_virtual and self.plan.is_tuned(run.entry)
+                run.entry
+                for run in tuning_runs
+                if not run.is_virtual and self.plan.is_tuned(run.entry)
             }
             runs |= tuning_runs
             for seed in self.plan.seeds:
                 for run in self.plan.runs(seed, condition):
                     # The best real trial doubles as the run of the tuning seed.
-                    if not (run.lr is None and seed == self.plan.tuning_seed and run.entry in tuned_in_real_runs):
+                    if not (
+                        run.lr is None
+                        and seed == self.plan.tuning_seed
+                        and run.entry in tuned_in_real_runs
+                    ):
                         runs[run] = None
         return list(runs)
 
@@ -106,14 +141,19 @@ class ComparisonRunner:
                 lr = self.plan.inherited_lr(entry, condition)
                 lr = lr or best_lr(self.plan.lr_trials(entry, condition), self.outputs)
                 if lr is None:
-                    self.progress.log(f"{entry.label}, {condition}: all runs of the learning-rate grid failed")
+                    self.progress.log(
+                        f"{entry.label}, {condition}: all runs of the learning-rate grid failed"
+                    )
                 else:
                     self.plan = self.plan.with_chosen_lr(condition, entry.label, lr)
                     save_plan(self.plan, self.out)
                     self.progress.log(f"{entry.label}, {condition}: learning rate {lr:g}")
 
     def _execute(self, run: PlannedRun, lock_fd: int) -> None:
-        """Executes one run. Its process inherits `lock_fd`, so the folder stays locked for as long as it lives."""
+        """Executes one run.
+
+        Its process inherits `lock_fd`, so the folder stays locked for as long as it lives.
+        """
         self._started.add(run)
         folder = self.out / run.folder
         if folder.exists():
@@ -125,9 +165,11 @@ class ComparisonRunner:
         command = simulate_command if run.is_virtual else run.entry.command
         start_s = time.monotonic()
         self.progress.start_run(run, lambda: last_line(folder / LOG_FILE))
-        reason, code = None, None
+        reason = None
+        code = None
         try:
-            argv, limit_s = command(settings, folder), self.run_limit_s
+            argv = command(settings, folder)
+            limit_s = self.run_limit_s
             code = run_child(
                 argv,
                 folder / LOG_FILE,
@@ -142,7 +184,9 @@ class ComparisonRunner:
             reason = str(error)
         took_s = time.monotonic() - start_s
         (folder / LOG_FILE).parent.mkdir(parents=True, exist_ok=True)
-        write_json_atomically(folder / EXIT_FILE, {"code": code, "took_s": took_s, "reason": reason})
+        write_json_atomically(
+            folder / EXIT_FILE, {"code": code, "took_s": took_s, "reason": reason}
+        )
         self.progress.end_run(run, self.outputs.read(run))
 
     def _write_results(self) -> dict[str, Any]:
@@ -152,12 +196,18 @@ class ComparisonRunner:
 
 
 def prepare_output_folder(out: Path) -> None:
-    """Creates the output folder of a comparison. Raises ConfigurationError if it has unrelated files or is unusable."""
+    """Creates the output folder of a comparison.
+
+    Raises ConfigurationError if it has unrelated files or is unusable.
+    """
     try:
         if out.is_dir() and not (out / PLAN_FILE).exists() and any(out.iterdir()):
             raise ConfigurationError(
-                f"--out: {out} is not empty and holds no comparison that could be continued. Name another folder."
+                f"--out: {out} is not empty and holds no comparison that could be continued. Name "
+                "another folder."
             )
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigurationError(f"--out: {out} cannot be used as a folder: {error.strerror or error}.") from error
+        raise ConfigurationError(
+            f"--out: {out} cannot be used as a folder: {error.strerror or error}."
+        ) from error

@@ -1,6 +1,7 @@
 """Estimates the throughput of algorithms on a given cluster, with short timing-only simulations.
 
-If a round spans very many local steps, one simulated step represents several of them to keep the simulation short.
+If a round spans very many local steps, one simulated step represents several of them to keep the
+simulation short.
 """
 
 from __future__ import annotations
@@ -13,7 +14,12 @@ from itertools import count, islice
 
 from lasgd.emulation.cluster.compute_models import CHUNK, ComputeModel
 from lasgd.lab.compare.cluster_profile import ClusterProfile
-from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster, collect_result, make_timing_replicas
+from lasgd.lab.simulator.simulation import (
+    SimulationConfig,
+    build_cluster,
+    collect_result,
+    make_timing_replicas,
+)
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.transport.cost import ring_bytes_sent
@@ -23,8 +29,10 @@ from lasgd.library.core.status_header import RankStatusField
 THROUGHPUT_TOLERANCE = 0.05
 """Throughputs that differ by less than this fraction are considered equal."""
 
-PASS_STEPS, MAX_COMPRESSION = 10.0, 32_000.0
-"""An approximation of `wire="auto"`: the model is compressed, by up to that factor, to travel in ten steps."""
+PASS_STEPS = 10.0
+MAX_COMPRESSION = 32_000.0
+"""An approximation of `wire="auto"`: the model is compressed, by up to that factor, to travel in
+ten steps."""
 
 _DELAYED_BY_ONE_ROUND = frozenset({"overlap_local_sgd", "parameter_server"})
 """Algorithms that merge averages one round late, which their staleness counters do not reflect."""
@@ -32,16 +40,22 @@ _DELAYED_BY_ONE_ROUND = frozenset({"overlap_local_sgd", "parameter_server"})
 # Limits that keep a simulation short, about half a second:
 _MAX_STEPS_PER_ROUND = 1000
 _MAX_TOTAL_STEPS = 40_000  # local steps of all ranks together
-_MAX_CACHED_TIMES = 600_000  # step times that are drawn for all ranks together; they are repeated after that
-_STEADY_ROUNDS = 12  # rounds, if all steps of a rank take the same time, so that every round is like the first
-_STEADY_ASYNC_ROUNDS = 200  # the equivalent for non-blocking algorithms, whose rounds end at varying points of a step
+# step times that are drawn for all ranks together; they are repeated after that
+_MAX_CACHED_TIMES = 600_000
+# rounds, if all steps of a rank take the same time, so that every round is like the first
+_STEADY_ROUNDS = 12
+# the equivalent for non-blocking algorithms, whose rounds end at varying points of a step
+_STEADY_ASYNC_ROUNDS = 200
 _MAX_ROUNDS = 3000
 _MIN_ROUNDS = 5
 # Limits for point-to-point algorithms:
-_P2P_STEPS, _STEADY_P2P_STEPS = 400, 40  # maximum number of simulated steps
+# maximum number of simulated steps
+_P2P_STEPS = 400
+_STEADY_P2P_STEPS = 40
 _MIN_P2P_STEPS = 10
 _MIN_P2P_ROUNDS = 10  # minimum number of exchanges, if they run in the background
-_MAX_HEADER_ROUNDS = 500  # approximate maximum of header-only rounds while a rank waits for a server
+# approximate maximum of header-only rounds while a rank waits for a server
+_MAX_HEADER_ROUNDS = 500
 _MIN_GROUPED_STEPS = 25  # minimum number of grouped steps per round
 
 
@@ -62,7 +76,8 @@ class CachedStepTimes:
 
     def durations(self, rank: int) -> Iterator[float]:
         """Yields the step times of `rank` indefinitely, repeating them once the cache is full."""
-        times, sampler = self._times[rank], self._samplers[rank]
+        times = self._times[rank]
+        sampler = self._samplers[rank]
         for step in count():
             index = step % self._capacity
             if index == len(times):
@@ -102,7 +117,9 @@ class _WaitRecorder:
         if not (rounds := len(self._last_join_s)):
             return 0.0, []
         network_s = sum(end_s - join_s for end_s, join_s in self._last_join_s.items())
-        return network_s / rounds, [max(0.0, waited_s - network_s) / rounds for waited_s in self._waited_s]
+        return network_s / rounds, [
+            max(0.0, waited_s - network_s) / rounds for waited_s in self._waited_s
+        ]
 
 
 @dataclass(frozen=True)
@@ -115,7 +132,8 @@ class ThroughputEstimate:
     retention: float
     """The throughput as a fraction of the throughput without communication."""
     staleness_steps: float
-    """The mean number of local steps between snapshot and merge. It is 0 for blocking algorithms."""
+    """The mean number of local steps between snapshot and merge. It is 0 for blocking algorithms.
+    """
     wait_fraction: float
     """The fraction of time that a rank is blocked, averaged over the ranks."""
     bytes_per_s: float
@@ -134,7 +152,8 @@ class ThroughputEstimate:
     """The simulated setting in the syntax of `lasgd compare`, such as `steps-per-round=16`."""
     reason: str = ""
     steps_between_averages: float = 0.0
-    """The local steps in which a fragment is mixed with that of all other ranks. It is 0 if replicas never differ."""
+    """The local steps in which a fragment is mixed with that of all other ranks. It is 0 if
+    replicas never differ."""
     sample_efficiency: float | None = None
     """The training progress per sample relative to `sync_sgd`, or None if it is unknown."""
 
@@ -151,11 +170,13 @@ class ThroughputEstimate:
     def min_efficient_steps(self) -> int | None:
         """Returns the fewest local steps per round with which the network costs less than 5 % of the time.
 
-        A round of H steps takes a H + w, so the network time w is the fraction w / (a H + w). Returns None if H would
-        be impractically large.
+        A round of H steps takes a H + w, so the network time w is the fraction w / (a H + w).
+        Returns None if H would be impractically large.
         """
         step_s = (self.round_s - self.network_wait_s) / self.steps_per_round
-        steps = max(1, math.ceil(self.network_wait_s * (1 / THROUGHPUT_TOLERANCE - 1) / step_s * (1 - 1e-9)))
+        steps = max(
+            1, math.ceil(self.network_wait_s * (1 / THROUGHPUT_TOLERANCE - 1) / step_s * (1 - 1e-9))
+        )
         return steps if steps <= _MAX_STEPS_PER_ROUND else None
 
 
@@ -163,42 +184,64 @@ class ThroughputEstimator:
     """Predicts the throughput of algorithms on one cluster by simulating their timing without gradients."""
 
     def __init__(self, cluster: ClusterProfile, all_reduce: str):
-        self.cluster, self.all_reduce = cluster, all_reduce
+        self.cluster = cluster
+        self.all_reduce = all_reduce
         self.compute = CachedStepTimes(cluster.compute, cluster.ranks)
         n_steps = max(CHUNK, min(4096, 4 * _MAX_TOTAL_STEPS // cluster.ranks))
         times = [self.compute.first(rank, n_steps) for rank in range(cluster.ranks)]
         self.step_s = statistics.median_low(map(statistics.median_low, times))
-        self.ideal_samples_per_s = sum(cluster.batch_size * n_steps / math.fsum(durations) for durations in times)
+        self.ideal_samples_per_s = sum(
+            cluster.batch_size * n_steps / math.fsum(durations) for durations in times
+        )
         self.alone_samples_per_s = cluster.batch_size * n_steps / min(map(math.fsum, times))
         self.is_steady = all(len(set(durations)) == 1 for durations in times)
         self._header_bytes = cluster.ranks * len(RankStatusField) * 8
 
     def round_steps(self, parts: float) -> float:
         """Returns the duration of an fp32 all-reduce of 1 / `parts` of the model, in steps of the median rank."""
-        n_bytes, ranks = self.cluster.vector.nbytes / parts + self._header_bytes, range(self.cluster.ranks)
-        duration_s = self.cluster.network.all_reduce_s(n_bytes, ranks, self.all_reduce, fraction=1 / parts)
+        n_bytes = self.cluster.vector.nbytes / parts + self._header_bytes
+        ranks = range(self.cluster.ranks)
+        duration_s = self.cluster.network.all_reduce_s(
+            n_bytes, ranks, self.all_reduce, fraction=1 / parts
+        )
         return duration_s / self.step_s
 
     def estimate(self, algorithm: Algorithm, steps_per_round: int) -> ThroughputEstimate:
         """Simulates enough rounds of `algorithm` to predict its throughput and staleness."""
         if algorithm.uses_p2p:
             return self._estimate_p2p(algorithm, steps_per_round)
-        fragments = min(MIN_FRAGMENTS, self.cluster.vector.elements) if algorithm.supports_fragments else 1
-        transfer_steps = self.round_steps(1) - self.round_steps(math.inf)  # compression does not shorten the latency
+        fragments = (
+            min(MIN_FRAGMENTS, self.cluster.vector.elements) if algorithm.supports_fragments else 1
+        )
+        # compression does not shorten the latency
+        transfer_steps = self.round_steps(1) - self.round_steps(math.inf)
         max_compression = MAX_COMPRESSION if algorithm.supports_compression else 1.0
         compression = min(max(1.0, transfer_steps / PASS_STEPS), max_compression)
         never_waits = algorithm.communicate is not None
-        round_steps = max(1.0, self.round_steps(fragments * compression)) if never_waits else steps_per_round
-        rounds = (_STEADY_ASYNC_ROUNDS if never_waits else _STEADY_ROUNDS) if self.is_steady else _MAX_ROUNDS
+        round_steps = (
+            max(1.0, self.round_steps(fragments * compression)) if never_waits else steps_per_round
+        )
+        rounds = (
+            (_STEADY_ASYNC_ROUNDS if never_waits else _STEADY_ROUNDS)
+            if self.is_steady
+            else _MAX_ROUNDS
+        )
         round_budget = _MAX_TOTAL_STEPS / (self.cluster.ranks * round_steps)
         group_size = 1
         if round_budget < min(rounds, 2 * _MIN_ROUNDS):
-            group_size = max(1, int(round_steps / _MIN_GROUPED_STEPS)) if never_waits else steps_per_round
+            group_size = (
+                max(1, int(round_steps / _MIN_GROUPED_STEPS)) if never_waits else steps_per_round
+            )
             round_budget *= group_size
         rounds = max(_MIN_ROUNDS, min(rounds, int(round_budget)))
         steps = max(1, round(rounds * round_steps / group_size))
         return self._simulate(
-            algorithm, steps_per_round, steps=steps, group_size=group_size, fragments=fragments, compression=compression
+            algorithm,
+            steps_per_round,
+            steps=steps,
+            group_size=group_size,
+            fragments=fragments,
+            compression=compression,
         )
 
     def filter_p2p_steps(self, steps_per_round: Sequence[int]) -> Sequence[int]:
@@ -212,9 +255,12 @@ class ThroughputEstimator:
         transfer_steps = max(1.0, self.round_steps(1) / steps_per_round)
         max_steps = _STEADY_P2P_STEPS if self.is_steady else _P2P_STEPS
         steps = max(
-            _MIN_P2P_STEPS, min(max_steps, int(_MAX_TOTAL_STEPS / 4 / (self.cluster.ranks**2 * transfer_steps)))
+            _MIN_P2P_STEPS,
+            min(max_steps, int(_MAX_TOTAL_STEPS / 4 / (self.cluster.ranks**2 * transfer_steps))),
         )
-        estimate = self._simulate(algorithm, steps_per_round, steps=steps, group_size=steps_per_round)
+        estimate = self._simulate(
+            algorithm, steps_per_round, steps=steps, group_size=steps_per_round
+        )
         if not estimate.never_waits:
             return estimate
         steps = max(steps, round(_MIN_P2P_ROUNDS * transfer_steps))
@@ -231,7 +277,8 @@ class ThroughputEstimator:
         compression: float = 1.0,
     ) -> ThroughputEstimate:
         """Simulates `steps` steps per rank, each of which represents `group_size` local steps."""
-        network, vector = self.cluster.network, self.cluster.vector
+        network = self.cluster.network
+        vector = self.cluster.vector
         simulation = SimulationConfig(
             algorithm,
             self.cluster.ranks,
@@ -244,19 +291,22 @@ class ThroughputEstimator:
             fragments=fragments,
             all_reduce=self.all_reduce,
         )
-        waits, replicas = _WaitRecorder(self.cluster.ranks), make_timing_replicas(simulation)
+        waits = _WaitRecorder(self.cluster.ranks)
+        replicas = make_timing_replicas(simulation)
         for replica in replicas:
-            # Without a known step time, header-only rounds repeat until the first step ends, which can take hours.
+            # Without a known step time, header-only rounds repeat until the first step ends, which
+            # can take hours.
             replica.counters.recent_s[0] = group_size * self.step_s
         cluster, run_states = build_cluster(simulation, replicas, record=waits)
         cluster.run()
         run = collect_result(cluster, run_states)
-        # The ideal throughput uses the same step times, so that sampling noise cancels in the ratio.
+        # The ideal throughput uses the same step times, so that sampling noise cancels in the
+        # ratio.
         ideal_per_s = sum(rank.counters.samples / rank.compute_s for rank in run.ranks)
         rounds = run_states[0].round or run.rounds  # excludes the final average
-        bytes_sent = statistics.fmean(rank.bytes_sent for rank in run.ranks) - self._final_average_bytes(
-            simulation.vector, run.rounds - rounds
-        )
+        bytes_sent = statistics.fmean(
+            rank.bytes_sent for rank in run.ranks
+        ) - self._final_average_bytes(simulation.vector, run.rounds - rounds)
         median_steps = statistics.median_low(rank.counters.local_steps for rank in run.ranks)
         if algorithm.uses_p2p:
             rounds = statistics.fmean(rank.counters.exchanges for rank in run.ranks)

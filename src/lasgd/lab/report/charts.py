@@ -1,7 +1,8 @@
 """Plots the charts of a report with matplotlib, as inline SVG that follows the page's light or dark mode.
 
-matplotlib only supports fixed colours, so charts are drawn with placeholders that are then replaced by CSS variables.
-Algorithms differ in colour, dash pattern and marker, so that colour-blind readers can distinguish them too.
+matplotlib only supports fixed colours, so charts are drawn with placeholders that are then replaced
+by CSS variables. Algorithms differ in colour, dash pattern and marker, so that colour-blind readers
+can distinguish them too.
 """
 
 from __future__ import annotations
@@ -22,17 +23,23 @@ from lasgd.lab.report.comparison_data import ComparisonData, mean_min_max
 
 LIGHT_COLOURS = ("#0b62a8", "#c4480a", "#0a7d5c", "#a23b80", "#2b8cc4", "#8a6d00", "#4a4a4a")
 DARK_COLOURS = ("#5aa9f0", "#ff9152", "#35c69c", "#e88bc6", "#9fd8ff", "#e2c93c", "#d0d0d0")
-"""Blue, vermilion, green, purple, sky, ochre and grey, after Okabe and Ito, for light and for dark backgrounds."""
+"""Blue, vermilion, green, purple, sky, ochre and grey, after Okabe and Ito, for light and for dark
+backgrounds."""
 
 _DASHES = ("", "5 2.5", "1.5 2")
 _MARKERS = ("o", "s", "^", "D", "v", "P", "X", "<", ">", "p", "h", "*", "d", "8")
 _HATCHES = ("", "////", "....")
 
-_TEXT, _GRID = "#010203", "#040506"
+_TEXT = "#010203"
+_GRID = "#040506"
 """Placeholders for the colours of text and of grid lines."""
 
 _CURVE_POINTS = 80  # on a curve that is averaged over seeds
-_X_LABELS = {"wall_s": "seconds of training", "elapsed_s": "seconds", "samples": "samples of all ranks"}
+_X_LABELS = {
+    "wall_s": "seconds of training",
+    "elapsed_s": "seconds",
+    "samples": "samples of all ranks",
+}
 _RC_PARAMS: Any = {
     "svg.hashsalt": "lasgd",
     "svg.fonttype": "none",
@@ -59,12 +66,22 @@ class PlotStyle:
     """The colour, dash pattern, marker and hatching that identify one algorithm in all charts of a report."""
 
     def __init__(self, index: int):
-        pattern, colour = index // len(LIGHT_COLOURS) % len(_DASHES), index % len(LIGHT_COLOURS)
-        self.index, self.marker = index, _MARKERS[index % len(_MARKERS)]
-        self.colour, self.css_colour = f"#0a0b{colour:02x}", f"var(--c{colour})"  # a placeholder and its replacement
-        self.dashes, self.hatch = _DASHES[pattern], _HATCHES[pattern]
+        pattern = index // len(LIGHT_COLOURS) % len(_DASHES)
+        colour = index % len(LIGHT_COLOURS)
+        self.index = index
+        self.marker = _MARKERS[index % len(_MARKERS)]
+        # a placeholder and its replacement
+        self.colour = f"#0a0b{colour:02x}"
+        self.css_colour = f"var(--c{colour})"
+        self.dashes = _DASHES[pattern]
+        self.hatch = _HATCHES[pattern]
         linestyle = (0, tuple(map(float, self.dashes.split()))) if self.dashes else "-"
-        self.line_options = {"color": self.colour, "linestyle": linestyle, "linewidth": 1.6, "markersize": 3}
+        self.line_options = {
+            "color": self.colour,
+            "linestyle": linestyle,
+            "linewidth": 1.6,
+            "markersize": 3,
+        }
 
 
 Styles = Mapping[str, PlotStyle]
@@ -77,7 +94,10 @@ def assign_styles(labels: Iterable[str]) -> Styles:
 
 
 def plot_logs(logs: Mapping[str, MetricsLog], x_key: str, y_key: str, y_label: str) -> str | None:
-    """Plots `y_key` against `x_key` with one line per named log. Returns SVG, or None if no log has two points."""
+    """Plots `y_key` against `x_key` with one line per named log.
+
+    Returns SVG, or None if no log has two points.
+    """
     axes = _create_axes(y_label)
     for label, style in assign_styles(logs).items():
         if len(points := _extract_points(logs[label], x_key, y_key)) > 1:
@@ -96,35 +116,56 @@ def plot_logs(logs: Mapping[str, MetricsLog], x_key: str, y_key: str, y_label: s
 
 
 def plot_accuracy(data: ComparisonData, condition: str, styles: Styles, x_key: str) -> str | None:
-    """Plots each algorithm's top-1 accuracy against time or samples. Returns SVG, or None without evaluations."""
+    """Plots each algorithm's top-1 accuracy against time or samples.
+
+    Returns SVG, or None without evaluations.
+    """
     axes = _create_axes("top-1", size=(5.2, 3.4), in_percent=True)
     for label, style in styles.items():
-        curves = [_extract_points(run.metrics, x_key, "top1") for run in data.finished_runs(condition, label)]
+        curves = [
+            _extract_points(run.metrics, x_key, "top1")
+            for run in data.finished_runs(condition, label)
+        ]
         _plot_mean_and_range(axes, curves, style, len(styles))
     if axes.has_data() and (target := data.targets.get(condition)) is not None:
         axes.axhline(target, color=_TEXT, linewidth=0.9, linestyle=(0, (2, 2)))
         text = f"target {format_percent(target)}"
         axes.text(0.01, target, text, transform=axes.get_yaxis_transform(), va="bottom", fontsize=8)
     _format_x_axis(axes, x_key)
-    return _to_svg(axes, f"Top-1 against {_X_LABELS[x_key]}, condition {condition}, with a line for each algorithm.")
+    return _to_svg(
+        axes,
+        f"Top-1 against {_X_LABELS[x_key]}, condition {condition}, with a line for each algorithm.",
+    )
 
 
 def plot_consensus(data: ComparisonData, condition: str, styles: Styles) -> str | None:
-    """Plots the distance of the replicas from their mean against samples. Returns SVG, or None if not measured."""
+    """Plots the distance of the replicas from their mean against samples.
+
+    Returns SVG, or None if not measured.
+    """
     axes = _create_axes("distance from the mean")
     for label, style in styles.items():
-        curves = [_extract_points(run.metrics, "samples", "consensus") for run in data.finished_runs(condition, label)]
-        _plot_mean_and_range(axes, [[(x, y) for x, y in curve if y > 0] for curve in curves], style, len(styles))
+        curves = [
+            _extract_points(run.metrics, "samples", "consensus")
+            for run in data.finished_runs(condition, label)
+        ]
+        _plot_mean_and_range(
+            axes, [[(x, y) for x, y in curve if y > 0] for curve in curves], style, len(styles)
+        )
     axes.set_yscale("log")
     lowest, highest = axes.get_ylim()
     axes.yaxis.set_major_formatter("{x:g}")
-    axes.yaxis.set_minor_formatter("{x:g}" if highest < 30 * lowest else "")  # on a long axis these labels overlap
+    # on a long axis these labels overlap
+    axes.yaxis.set_minor_formatter("{x:g}" if highest < 30 * lowest else "")
     _format_x_axis(axes, "samples")
     return _to_svg(axes, f"Consensus distance against samples, condition {condition}.")
 
 
 def plot_staleness(data: ComparisonData, condition: str, styles: Styles) -> str | None:
-    """Plots a histogram of how many steps late each algorithm applied averages. Returns SVG, or None without data."""
+    """Plots a histogram of how many steps late each algorithm applied averages.
+
+    Returns SVG, or None without data.
+    """
     axes = _create_axes("fraction of merges", in_percent=True)
     for label, style in styles.items():
         counts: Counter[str] = Counter()
@@ -133,52 +174,88 @@ def plot_staleness(data: ComparisonData, condition: str, styles: Styles) -> str 
                 counts.update(rank["staleness_steps"].get("histogram"))
         if total := counts.total():
             steps = range(min(map(int, counts)), max(map(int, counts)) + 2)
-            axes.step(steps, [counts[str(step)] / total for step in steps], where="mid", **style.line_options)
+            axes.step(
+                steps,
+                [counts[str(step)] / total for step in steps],
+                where="mid",
+                **style.line_options,
+            )
     axes.locator_params(axis="x", nbins=6, integer=True)
     axes.set(xlabel="staleness, local steps", ylim=(0, None))
     return _to_svg(axes, f"Histogram of staleness, condition {condition}.")
 
 
 def plot_bars(data: ComparisonData, styles: Styles, key: str, y_label: str) -> str | None:
-    """Plots the statistic `key` in percent, one bar per algorithm and cluster condition. Returns SVG, or None."""
+    """Plots the statistic `key` in percent, one bar per algorithm and cluster condition.
+
+    Returns SVG, or None.
+    """
     groups = {condition: data.labels(condition) for condition in data.conditions}
     slots = len(groups) * max(map(len, groups.values()), default=0)
-    axes = _create_axes(y_label, size=(max(3.6, min(9.5, 0.16 * slots + 2.0)), 2.6), in_percent=True)
+    axes = _create_axes(
+        y_label, size=(max(3.6, min(9.5, 0.16 * slots + 2.0)), 2.6), in_percent=True
+    )
     for position, (condition, labels) in enumerate(groups.items()):
         for index, label in enumerate(labels):
-            if summary := mean_min_max(run.stats[key] for run in data.finished_runs(condition, label)):
+            if summary := mean_min_max(
+                run.stats[key] for run in data.finished_runs(condition, label)
+            ):
                 mean, low, high = summary
-                style, width = styles[label], 0.8 / len(labels)
+                style = styles[label]
+                width = 0.8 / len(labels)
                 x = position - 0.4 + (index + 0.5) * width
-                axes.bar(x, mean, width * 0.86, color=style.colour, hatch=style.hatch, edgecolor=_GRID, linewidth=0)
+                axes.bar(
+                    x,
+                    mean,
+                    width * 0.86,
+                    color=style.colour,
+                    hatch=style.hatch,
+                    edgecolor=_GRID,
+                    linewidth=0,
+                )
                 axes.vlines(x, low, high, color=_TEXT, linewidth=0.8)
-    axes.set_xticks(range(len(groups)), [name if len(name) <= 18 else name.replace("+", "+\n") for name in groups])
+    axes.set_xticks(
+        range(len(groups)),
+        [name if len(name) <= 18 else name.replace("+", "+\n") for name in groups],
+    )
     axes.tick_params(axis="x", length=0)
     axes.grid(axis="x", visible=False)
     axes.set_ylim(bottom=0)
-    return _to_svg(axes, f"Bars with the {y_label} by condition and algorithm; lines show the range over seeds.")
+    return _to_svg(
+        axes,
+        f"Bars with the {y_label} by condition and algorithm; lines show the range over seeds.",
+    )
 
 
 def _extract_points(log: MetricsLog, x_key: str, y_key: str) -> list[tuple[float, float]]:
     return [(line[x_key], line[y_key]) for line in log if line.get(y_key) is not None]
 
 
-def _plot_mean_and_range(axes: Any, curves: Sequence[Sequence[Any]], style: PlotStyle, num_bands: int) -> None:
+def _plot_mean_and_range(
+    axes: Any, curves: Sequence[Sequence[Any]], style: PlotStyle, num_bands: int
+) -> None:
     """Plots the mean of several curves as a line and their range as a band, which is fainter if there are many."""
     if not (lines := [np.array(sorted(points), dtype=float) for points in curves if points]):
         return
-    begin, end = max(line[0, 0] for line in lines), min(line[-1, 0] for line in lines)
+    begin = max(line[0, 0] for line in lines)
+    end = min(line[-1, 0] for line in lines)
     if len(lines) == 1 or end <= begin:
         for line in lines:
             axes.plot(line[:, 0], line[:, 1], marker=style.marker, **style.line_options)
         return
     x = np.linspace(begin, end, _CURVE_POINTS)
     y = np.stack([np.interp(x, line[:, 0], line[:, 1]) for line in lines])
-    axes.fill_between(x, y.min(0), y.max(0), color=style.colour, alpha=min(0.2, 0.9 / num_bands), linewidth=0)
-    axes.plot(x, y.mean(0), marker=style.marker, markevery=(4 + style.index % 8, 16), **style.line_options)
+    axes.fill_between(
+        x, y.min(0), y.max(0), color=style.colour, alpha=min(0.2, 0.9 / num_bands), linewidth=0
+    )
+    axes.plot(
+        x, y.mean(0), marker=style.marker, markevery=(4 + style.index % 8, 16), **style.line_options
+    )
 
 
-def _create_axes(y_label: str, size: tuple[float, float] = (5.2, 3.0), in_percent: bool = False) -> Any:
+def _create_axes(
+    y_label: str, size: tuple[float, float] = (5.2, 3.0), in_percent: bool = False
+) -> Any:
     with matplotlib.rc_context(_RC_PARAMS):
         axes = Figure(figsize=size, layout="constrained").add_subplot(ylabel=y_label)
     if in_percent:
@@ -209,7 +286,8 @@ def inline_svg(text: str, description: str) -> str:
     text = re.sub(r"<!--.*?-->", "", text, flags=re.DOTALL)
     used_ids = set(re.findall(r'(?:url\(#|href="#)([^)"]+)', text))
     text = re.sub(r' id="([^"]+)"', lambda match: match[0] if match[1] in used_ids else "", text)
-    # A hundredth of a point is finer than any screen. Numbers between tags are labels and are not rounded.
+    # A hundredth of a point is finer than any screen. Numbers between tags are labels and are not
+    # rounded.
     text = re.sub(r"<[^>]*>", lambda tag: re.sub(r"(\d+\.\d\d)\d+", r"\1", tag[0]), text)
     text = re.sub(r"\s*\n\s*", "\n", text)
     text = re.sub(r"font: ([\d.]+)px [^;\"]*", r"font-size: \1px", text)

@@ -15,23 +15,34 @@ class ComparedRun:
     """One run in a report: its statistics from results.json and, if its folder still exists, its full output."""
 
     def __init__(self, row: Mapping[str, Any], label: str, comparison_folder: Path):
-        self.label, self.condition, self.seed = label, row["condition"], row["seed"]
+        self.label = label
+        self.condition = row["condition"]
+        self.seed = row["seed"]
         self.is_finished = row["status"] == "finished"
-        wait_fraction = row["waited_s"] / row["wall_s"] if row["wall_s"] and row["waited_s"] is not None else None
+        wait_fraction = (
+            row["waited_s"] / row["wall_s"]
+            if row["wall_s"] and row["waited_s"] is not None
+            else None
+        )
         self.stats: dict[str, Any] = {**row, "wait_fraction": wait_fraction}
         self.path = comparison_folder / row["folder"]
         output = read_run_output(self.path)
-        self.metrics, self.ranks = output.metrics, output.record.get("ranks", ())
+        self.metrics = output.metrics
+        self.ranks = output.record.get("ranks", ())
 
 
 class ComparisonData:
     """The merged results of one or more folders written by `lasgd compare`."""
 
     def __init__(self, folders: Sequence[Path]):
-        """Reads the results in `folders`. Raises ConfigurationError if one of them holds no comparison."""
+        """Reads the results in `folders`.
+
+        Raises ConfigurationError if one of them holds no comparison.
+        """
         self.results = [_read_results(folder) for folder in folders]
         self.reference: str = self.results[0]["reference"]
-        self.entries: dict[str, Mapping[str, Any]] = {}  # by label; the order determines the colours
+        # by label; the order determines the colours
+        self.entries: dict[str, Mapping[str, Any]] = {}
         self.targets: dict[str, float | None] = {}  # by condition
         self.runs: list[ComparedRun] = []
         self.baseline_runs: list[ComparedRun] = []
@@ -43,14 +54,22 @@ class ComparisonData:
             for condition in results["conditions"]:
                 if self.targets.get(condition) is None:
                     self.targets[condition] = results["target"]["top1"].get(condition)
-            self.runs += [ComparedRun(row, labels[row["algorithm"]], folder) for row in results["runs"]]
-            self.baseline_runs += [ComparedRun(row, row["algorithm"], folder) for row in results["yardstick"]]
-            self.lr_trials += [row | {"algorithm": labels[row["algorithm"]]} for row in results["grid"]["tried"]]
+            self.runs += [
+                ComparedRun(row, labels[row["algorithm"]], folder) for row in results["runs"]
+            ]
+            self.baseline_runs += [
+                ComparedRun(row, row["algorithm"], folder) for row in results["yardstick"]
+            ]
+            self.lr_trials += [
+                row | {"algorithm": labels[row["algorithm"]]} for row in results["grid"]["tried"]
+            ]
         self.conditions = list(self.targets)
         self.link_emulations = {run.stats["link_emulation"] for run in self.runs} - {None}
         if len(folders) > 1:  # the comparisons may have used different targets
             for run in self.runs:
-                run.stats |= cost_to_target(run.metrics, self.targets[run.condition] if run.is_finished else None)
+                run.stats |= cost_to_target(
+                    run.metrics, self.targets[run.condition] if run.is_finished else None
+                )
 
     def planned_runs(self, condition: str, label: str) -> list[ComparedRun]:
         """Returns all runs of one algorithm under one cluster condition, whether or not they finished."""
@@ -73,34 +92,55 @@ class ComparisonData:
 
     def times_to_target(self, condition: str, label: str) -> dict[int, float]:
         """Returns an algorithm's seconds to the target accuracy by seed, for the seeds that reached it."""
-        times = {run.seed: run.stats["seconds_to_target"] for run in self.finished_runs(condition, label)}
+        times = {
+            run.seed: run.stats["seconds_to_target"] for run in self.finished_runs(condition, label)
+        }
         return {seed: seconds for seed, seconds in times.items() if seconds is not None}
 
     def speedup(self, condition: str, label: str) -> tuple[float, int]:
         """Returns an algorithm's speedup in time to target over the reference, and the number of seeds it is based on.
 
-        Only seeds with which both reached the target count. If there are none, the result is (0.0, 0).
+        Only seeds with which both reached the target count. If there are none, the result is (0.0,
+        0).
         """
-        times, reference = self.times_to_target(condition, label), self.times_to_target(condition, self.reference)
+        times = self.times_to_target(condition, label)
+        reference = self.times_to_target(condition, self.reference)
         if not (seeds := [seed for seed in times if times[seed] and reference.get(seed)]):
             return 0.0, 0
-        return sum(reference[seed] for seed in seeds) / sum(times[seed] for seed in seeds), len(seeds)
+        return sum(reference[seed] for seed in seeds) / sum(times[seed] for seed in seeds), len(
+            seeds
+        )
 
 
 def _read_results(folder: Path) -> Mapping[str, Any]:
     if not (folder / RESULTS_FILE).is_file():
         problem = "is not a folder" if not folder.is_dir() else f"holds no {RESULTS_FILE}"
-        raise ConfigurationError(f"{folder} {problem}. Expected a folder that `lasgd compare` has written.")
+        raise ConfigurationError(
+            f"{folder} {problem}. Expected a folder that `lasgd compare` has written."
+        )
     results = read_json(folder / RESULTS_FILE)
-    required = {"runs", "entries", "conditions", "target", "grid", "reference", "yardstick", "settings", "environment"}
+    required = {
+        "runs",
+        "entries",
+        "conditions",
+        "target",
+        "grid",
+        "reference",
+        "yardstick",
+        "settings",
+        "environment",
+    }
     if not isinstance(results, dict) or not required <= results.keys():
         raise ConfigurationError(
-            f"{folder / RESULTS_FILE} was not written by this version of `lasgd compare`. Run the comparison again."
+            f"{folder / RESULTS_FILE} was not written by this version of `lasgd compare`. Run the "
+            "comparison again."
         )
     return results
 
 
-def _unique_labels(folder: Path, results: Mapping[str, Any], runs: Sequence[ComparedRun]) -> dict[str, str]:
+def _unique_labels(
+    folder: Path, results: Mapping[str, Any], runs: Sequence[ComparedRun]
+) -> dict[str, str]:
     """Maps a comparison's labels to unique ones, by appending its folder name where they collide with `runs`."""
     taken = {(run.label, run.condition, run.seed) for run in runs}
     keys = [(run["algorithm"], run["condition"], run["seed"]) for run in results["runs"]]
@@ -111,7 +151,11 @@ def _unique_labels(folder: Path, results: Mapping[str, Any], runs: Sequence[Comp
         number = 1
         while label in duplicates and any((name, *rest) in taken for _, *rest in keys):
             number += 1
-            name = f"{label} [{folder.name or number}]" if number == 2 else f"{label} [{folder.name} {number - 1}]"
+            name = (
+                f"{label} [{folder.name or number}]"
+                if number == 2
+                else f"{label} [{folder.name} {number - 1}]"
+            )
         names[label] = name
     return names
 

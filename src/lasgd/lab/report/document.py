@@ -10,12 +10,17 @@ import jinja2
 
 from lasgd.lab.report.charts import DARK_COLOURS, LIGHT_COLOURS
 
-BlockKind = Literal["heading", "text", "note", "list", "warnings", "commands", "tables", "charts", "timelines"]
+BlockKind = Literal[
+    "heading", "text", "note", "list", "warnings", "commands", "tables", "charts", "timelines"
+]
 
 
 @dataclass(frozen=True)
 class ReportTable:
-    """A table of formatted text. Each row maps column titles to cells, and `highlighted` holds row indices."""
+    """A table of formatted text.
+
+    Each row maps column titles to cells, and `highlighted` holds row indices.
+    """
 
     rows: Sequence[Mapping[str, str]]
     left_aligned: Collection[str] = ("algorithm", "condition")
@@ -31,7 +36,10 @@ class ReportTable:
         if not self.rows:
             return ""
         rule = [":--" if column in self.left_aligned else "--:" for column in self.rows[0]]
-        rows = [[cell.replace("|", "\\|").replace("\n", " ") for cell in row.values()] for row in self.rows]
+        rows = [
+            [cell.replace("|", "\\|").replace("\n", " ") for cell in row.values()]
+            for row in self.rows
+        ]
         return "\n".join(f"| {' | '.join(line)} |" for line in (self.rows[0], rule, *rows))
 
 
@@ -45,8 +53,9 @@ class ReportDocument:
     def add(self, kind: BlockKind, *items: Any, **options: Any) -> None:
         """Appends a block to the report, omitting empty items and blocks that have none left.
 
-        Items are strings (SVG for `charts`), `ReportTable`s for `tables`, and (label, SVG) pairs for `timelines`.
-        `charts` takes the options `heading`, `caption` and `legend` (line styles by label).
+        Items are strings (SVG for `charts`), `ReportTable`s for `tables`, and (label, SVG) pairs
+        for `timelines`. `charts` takes the options `heading`, `caption` and `legend` (line styles
+        by label).
         """
         if any(items):
             self._blocks.append((kind, [item for item in items if item], options))
@@ -58,7 +67,9 @@ class ReportDocument:
             loader=loader, autoescape=True, trim_blocks=True, undefined=jinja2.StrictUndefined
         )
         template = environment.get_template("report.html.j2")
-        return template.render(title=self._title, blocks=self._blocks, light=LIGHT_COLOURS, dark=DARK_COLOURS)
+        return template.render(
+            title=self._title, blocks=self._blocks, light=LIGHT_COLOURS, dark=DARK_COLOURS
+        )
 
     def to_markdown(self) -> str:
         """Returns the report as Markdown, without its charts and timelines."""
@@ -69,7 +80,10 @@ class ReportDocument:
             elif kind in ("text", "note"):
                 paragraphs += items
             elif kind in ("list", "warnings"):
-                paragraphs += ["**Warnings**" if kind == "warnings" else "", "\n".join(f"- {item}" for item in items)]
+                paragraphs += [
+                    "**Warnings**" if kind == "warnings" else "",
+                    "\n".join(f"- {item}" for item in items),
+                ]
             elif kind == "commands":
                 paragraphs.append("\n".join(["```sh", *items, "```"]))
             elif kind == "tables":

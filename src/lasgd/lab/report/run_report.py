@@ -17,14 +17,19 @@ from lasgd.recipe.display.live import run_warnings
 
 
 def build_run_report(folder: Path) -> ReportDocument:
-    """Returns the report of the training run in `folder`. Raises ConfigurationError if the run has not ended."""
+    """Returns the report of the training run in `folder`.
+
+    Raises ConfigurationError if the run has not ended.
+    """
     output = read_run_output(folder)
     if not (run := output.record):
         raise ConfigurationError(
-            f"{folder} holds no results.json of a comparison, and no run that has ended. To monitor a running job, "
-            f"use lasgd watch {folder}."
+            f"{folder} holds no results.json of a comparison, and no run that has ended. To "
+            f"monitor a running job, use lasgd watch {folder}."
         )
-    progress, samples, settings = read_progress(folder), run["samples"], run["settings"]
+    progress = read_progress(folder)
+    samples = run["samples"]
+    settings = run["settings"]
     total_s = wall_s = training_time_s(run)
     # run.json has only the time since the last resume, and may lack the progress of a failed run.
     if progress and (run["status"] != "finished" or run.get("resumed_from_samples")):
@@ -34,8 +39,12 @@ def build_run_report(folder: Path) -> ReportDocument:
 
     dataset = f" on {Path(settings['data']).name}" if settings.get("data") else ""
     report = ReportDocument(f"{settings.get('model', 'a model')}{dataset}, {run['algorithm']}")
-    ranks, error = format_count(run["world_size"], "rank"), f": {run['error']}" if run.get("error") else ""
-    report.add("text", f"{run['status'].capitalize()}, with {ranks}, after {format_seconds(total_s)}{error}.")
+    ranks = format_count(run["world_size"], "rank")
+    error = f": {run['error']}" if run.get("error") else ""
+    report.add(
+        "text",
+        f"{run['status'].capitalize()}, with {ranks}, after {format_seconds(total_s)}{error}.",
+    )
     report.add("warnings", *run_warnings(run))
     report.add("tables", _results_table(run, samples, total_s))
     report.add(
@@ -47,10 +56,14 @@ def build_run_report(folder: Path) -> ReportDocument:
         heading="Training curves",
     )
     report.add("heading", "Ranks")
-    report.add("tables", ReportTable([_rank_row(rank, wall_s, total_s) for rank in run["ranks"]], ["rank"]))
+    report.add(
+        "tables", ReportTable([_rank_row(rank, wall_s, total_s) for rank in run["ranks"]], ["rank"])
+    )
     report.add("timelines", ("", plot_timeline(folder, wall_s)))
     report.add("heading", "Settings and machine")
-    report.add("tables", _values_table("setting", settings), _values_table("machine", run["environment"]))
+    report.add(
+        "tables", _values_table("setting", settings), _values_table("machine", run["environment"])
+    )
     return report
 
 
@@ -62,9 +75,13 @@ def _results_table(run: Mapping[str, Any], samples: int, total_s: float) -> Repo
         "top-1": format_percent(final.get("top1")),
         "validation loss": format_number(final.get("loss"), ".4f"),
         "fragments": format_number(run.get("fragments")),
-        "replicas identical": {True: "yes", False: "no", None: "not compared"}[run.get("replicas_identical")],
+        "replicas identical": {True: "yes", False: "no", None: "not compared"}[
+            run.get("replicas_identical")
+        ],
     }
-    return ReportTable.from_pairs("result", [(name, value) for name, value in rows.items() if value != "-"])
+    return ReportTable.from_pairs(
+        "result", [(name, value) for name, value in rows.items() if value != "-"]
+    )
 
 
 def _rank_row(rank: Mapping[str, Any], wall_s: float, total_s: float) -> dict[str, str]:
@@ -75,7 +92,9 @@ def _rank_row(rank: Mapping[str, Any], wall_s: float, total_s: float) -> dict[st
         "steps/s": format_number(rank["local_steps"] / total_s if total_s else None, ".1f"),
         "samples": format_number(rank["samples"]),
         "rounds": format_number(rank["rounds"]),
-        "waited": f"{format_seconds(waited_s)} ({format_percent(waited_s / wall_s if wall_s else None)})",
+        "waited": (
+            f"{format_seconds(waited_s)} ({format_percent(waited_s / wall_s if wall_s else None)})"
+        ),
         "staleness, steps": format_number(rank["staleness_steps"]["mean"], ".1f"),
         "max": format_number(rank["staleness_steps"]["max"]),
         "sent": format_bytes(rank["bytes_sent"]),
@@ -83,5 +102,9 @@ def _rank_row(rank: Mapping[str, Any], wall_s: float, total_s: float) -> dict[st
 
 
 def _values_table(title: str, values: Mapping[str, Any]) -> ReportTable:
-    rows = [(name.replace("_", " "), str(value)) for name, value in values.items() if value not in (None, "", [], {})]
+    rows = [
+        (name.replace("_", " "), str(value))
+        for name, value in values.items()
+        if value not in (None, "", [], {})
+    ]
     return ReportTable.from_pairs(title, rows)

@@ -11,7 +11,8 @@ from lasgd.library.common.errors import format_count
 from lasgd.recipe.display.live import OVERRUN_LIMIT
 
 TIE_FACTOR = 1.05
-"""Times to target within this factor of the fastest count as a tie, because seeds vary by about that much."""
+"""Times to target within this factor of the fastest count as a tie, because seeds vary by about
+that much."""
 
 MAX_RUNNERS_UP = 3
 
@@ -20,18 +21,23 @@ def describe_setup(data: ComparisonData) -> str:
     """Returns a sentence that names the dataset, model, budget and scope of a comparison."""
     settings = data.results[0]["settings"]
     seeds = sorted({run.seed for run in data.runs})
-    unit = next((name for name in ("samples", "seconds", "epochs") if settings.get(name) is not None), None)
+    unit = next(
+        (name for name in ("samples", "seconds", "epochs") if settings.get(name) is not None), None
+    )
     budget = f"{settings[unit]:,.12g} {unit}" if unit else "the default budget"
     return (
-        f"{format_count(len(data.entries), 'algorithm')} on {settings['data']}, model {settings['model']}, "
-        f"{format_count(settings['ranks'], 'rank')}, batches of {settings['batch_size']}, {budget}; "
-        f"{format_count(len(data.conditions), 'condition')}, {format_count(len(seeds), 'seed')}."
+        f"{format_count(len(data.entries), 'algorithm')} on {settings['data']}, model "
+        f"{settings['model']}, {format_count(settings['ranks'], 'rank')}, batches of "
+        f"{settings['batch_size']}, {budget}; {format_count(len(data.conditions), 'condition')}, "
+        f"{format_count(len(seeds), 'seed')}."
     )
 
 
 def describe_targets(data: ComparisonData) -> str:
     """Returns a sentence that states the target accuracy of each cluster condition and how it was chosen."""
-    accuracies = ", ".join(f"{format_percent(top1)} in {condition}" for condition, top1 in data.targets.items())
+    accuracies = ", ".join(
+        f"{format_percent(top1)} in {condition}" for condition, top1 in data.targets.items()
+    )
     rules = dict.fromkeys(results["target"]["rule"] for results in data.results)
     return f"Target: {'; '.join(rules)}: {accuracies}."
 
@@ -40,9 +46,12 @@ def describe_ranking(data: ComparisonData, condition: str) -> str:
     """Returns a sentence that ranks the algorithms by their time to target accuracy under one cluster condition."""
     if data.targets[condition] is None:
         return f"there is no target, because no run of {data.reference} has finished."
-    means, partial, unreached = {}, [], []
+    means = {}
+    partial = []
+    unreached = []
     for label in data.labels(condition):
-        times, planned = data.times_to_target(condition, label), len(data.planned_runs(condition, label))
+        times = data.times_to_target(condition, label)
+        planned = len(data.planned_runs(condition, label))
         if len(times) == planned:
             means[label] = sum(times.values()) / planned
         elif times:
@@ -55,17 +64,25 @@ def describe_ranking(data: ComparisonData, condition: str) -> str:
         tied = [label for label in others if means[label] <= TIE_FACTOR * means[first]]
         sentence = f"{first} reached the target first, after {format_seconds(means[first])}"
         if tied:
-            sentence += f", and {', '.join(tied)} within {format_percent(TIE_FACTOR - 1, 0)} of that time"
+            sentence += (
+                f", and {', '.join(tied)} within {format_percent(TIE_FACTOR - 1, 0)} of that time"
+            )
         speedup, seeds = data.speedup(condition, first)
         if first != data.reference and seeds and data.reference in means:
-            sentence += f"; {speedup:.2f} x faster than {data.reference} ({format_seconds(means[data.reference])})"
+            sentence += (
+                f"; {speedup:.2f} x faster than {data.reference} "
+                f"({format_seconds(means[data.reference])})"
+            )
         slower = [label for label in others if label not in tied and label != data.reference]
         if slower:
             runners_up = [
-                f"{label} ({means[label] / means[first]:.2f} x the time)" for label in slower[:MAX_RUNNERS_UP]
+                f"{label} ({means[label] / means[first]:.2f} x the time)"
+                for label in slower[:MAX_RUNNERS_UP]
             ]
             omitted = len(slower) - len(runners_up)
-            sentence += f"; then {', '.join(runners_up)}" + (f" and {omitted} more" if omitted else "")
+            sentence += f"; then {', '.join(runners_up)}" + (
+                f" and {omitted} more" if omitted else ""
+            )
         clauses.append(sentence)
     if partial:
         clauses.append("with some seeds only: " + ", ".join(partial))
@@ -76,12 +93,18 @@ def describe_ranking(data: ComparisonData, condition: str) -> str:
 
 def find_warnings(data: ComparisonData) -> list[str]:
     """Returns warnings about failed runs and unreliable results in a comparison, most serious first."""
-    return [*_failure_warnings(data), *_validity_warnings(data), *_grid_warnings(data), *_seed_warnings(data)]
+    return [
+        *_failure_warnings(data),
+        *_validity_warnings(data),
+        *_grid_warnings(data),
+        *_seed_warnings(data),
+    ]
 
 
 def _failure_warnings(data: ComparisonData) -> Iterator[str]:
     for run in data.runs:
-        status, error = run.stats["status"], run.stats["error"]
+        status = run.stats["status"]
+        error = run.stats["error"]
         if status in ("failed", "interrupted") or (status == "missing" and error):
             status = "not run" if status == "missing" else status
             yield f"{run.label}, {run.condition}, seed {run.seed}: {status}: {error or 'no reason given'}"
@@ -95,9 +118,9 @@ def _validity_warnings(data: ComparisonData) -> Iterator[str]:
         name = f"{label}, {condition}"
         if overruns := _overruns(runs):
             yield (
-                f"{name}: in {len(overruns)} of {format_count(len(runs), 'run')} up to {format_percent(max(overruns))} "
-                f"of the steps took longer than emulated (limit {format_percent(OVERRUN_LIMIT, 0)}): do not rely on "
-                "the rates and times."
+                f"{name}: in {len(overruns)} of {format_count(len(runs), 'run')} up to "
+                f"{format_percent(max(overruns))} of the steps took longer than emulated (limit "
+                f"{format_percent(OVERRUN_LIMIT, 0)}): do not rely on the rates and times."
             )
         differing = [run for run in runs if run.stats["replicas_identical"] is False]
         if differing and data.entries[label]["algorithm"] != BASELINE.algorithm:
@@ -108,7 +131,8 @@ def _validity_warnings(data: ComparisonData) -> Iterator[str]:
         if overruns := _overruns(run for run in data.baseline_runs if run.condition == condition):
             yield (
                 f"{condition}: in {format_count(len(overruns), 'run')} without communication up to "
-                f"{format_percent(max(overruns))} of the steps took longer than emulated, so retention is too high."
+                f"{format_percent(max(overruns))} of the steps took longer than emulated, so "
+                "retention is too high."
             )
     emulation = data.link_emulations - {"none"}
     if len(emulation) > 1:
@@ -125,7 +149,9 @@ def _grid_warnings(data: ComparisonData) -> Iterator[str]:
     at_edge: dict[str, list[str]] = {}
     for trial in data.lr_trials:
         if trial["at_edge"]:
-            at_edge.setdefault(trial["algorithm"], []).append(f"{trial['lr']:g} in {trial['condition']}")
+            at_edge.setdefault(trial["algorithm"], []).append(
+                f"{trial['lr']:g} in {trial['condition']}"
+            )
     for label, rates in at_edge.items():
         yield f"{label}: the best learning rate is at the edge of the grid ({', '.join(rates)}); try a wider grid."
 

@@ -21,19 +21,29 @@ def _format_range(runs: Iterable[ComparedRun], key: str, formatter: Callable[[fl
 
 def time_to_target_table(data: ComparisonData, condition: str) -> ReportTable:
     """Returns a table of each algorithm's time to the target accuracy under one cluster condition, fastest first."""
-    rows, sort_keys = [], {}
+    rows = []
+    sort_keys = {}
     for label in data.labels(condition):
-        runs, planned = data.finished_runs(condition, label), data.planned_runs(condition, label)
+        runs = data.finished_runs(condition, label)
+        planned = data.planned_runs(condition, label)
         times = data.times_to_target(condition, label)
         sort_keys[label] = -len(times) / len(planned), finite_mean(times.values()) or 0.0
         factor, seeds = data.speedup(condition, label)
-        speedup = f"{factor:.2f} x" + ("" if seeds == len(planned) else f" ({seeds} of {len(planned)} seeds)")
+        speedup = f"{factor:.2f} x" + (
+            "" if seeds == len(planned) else f" ({seeds} of {len(planned)} seeds)"
+        )
         row = {
             "algorithm": label,
             "lr": ", ".join(f"{lr:g}" for lr in sorted({run.stats["lr"] for run in planned})),
-            "time to target": _format_range(runs, "seconds_to_target", format_seconds) if times else "not reached",
+            "time to target": _format_range(runs, "seconds_to_target", format_seconds)
+            if times
+            else "not reached",
             "seeds that reached it": f"{len(times)} of {len(planned)}",
-            f"speedup over {data.reference}": "-" if not seeds else "1" if label == data.reference else speedup,
+            f"speedup over {data.reference}": "-"
+            if not seeds
+            else "1"
+            if label == data.reference
+            else speedup,
             "samples to target": _format_range(runs, "samples_to_target", format_number),
             "final top-1": _format_range(runs, "final_top1", format_percent),
             "final loss": _format_range(runs, "final_loss", lambda loss: f"{loss:.3f}"),
@@ -64,24 +74,31 @@ def traffic_table(data: ComparisonData) -> ReportTable:
     rows = []
     for label, condition, runs in data.groups():
         staleness = [run.stats["staleness_steps"] for run in runs]
-        by_rank = mean_min_max([rank["staleness_steps"].get("mean") for run in runs for rank in run.ranks])
+        by_rank = mean_min_max(
+            [rank["staleness_steps"].get("mean") for run in runs for rank in run.ranks]
+        )
         fragments = sorted({run.stats["fragments"] for run in runs if run.stats.get("fragments")})
         row = {
             "algorithm": label,
             "condition": condition,
             "staleness, steps": format_number(finite_mean(s["mean"] for s in staleness), ".1f"),
             "range over ranks": "-" if by_rank is None else f"{by_rank[1]:.1f} to {by_rank[2]:.1f}",
-            "max": format_number(max((s["max"] for s in staleness if s["max"] is not None), default=None)),
+            "max": format_number(
+                max((s["max"] for s in staleness if s["max"] is not None), default=None)
+            ),
             "fragments": ", ".join(map(str, fragments)) or "-",
             "sent by a rank": format_bytes(finite_mean(run.stats["bytes_sent"] for run in runs)),
-            "sent by all, per 1,000 samples": format_bytes(finite_mean(_bytes_per_1000(run) for run in runs)),
+            "sent by all, per 1,000 samples": format_bytes(
+                finite_mean(_bytes_per_1000(run) for run in runs)
+            ),
         }
         rows.append(row)
     return ReportTable(rows)
 
 
 def _bytes_per_1000(run: ComparedRun) -> float | None:
-    samples, ranks = run.stats["samples"], run.ranks
+    samples = run.stats["samples"]
+    ranks = run.ranks
     return 1000 * sum(rank["bytes_sent"] for rank in ranks) / samples if samples and ranks else None
 
 
@@ -92,7 +109,8 @@ def lr_grid_table(data: ComparisonData) -> ReportTable:
     for trial in data.lr_trials:
         cells.setdefault((trial["algorithm"], trial["condition"]), {})[trial["lr"]] = trial
     rows = [
-        {"algorithm": label, "condition": condition} | {f"lr {lr:g}": _format_trial(trials.get(lr)) for lr in values}
+        {"algorithm": label, "condition": condition}
+        | {f"lr {lr:g}": _format_trial(trials.get(lr)) for lr in values}
         for (label, condition), trials in cells.items()
     ]
     return ReportTable(rows)
@@ -112,7 +130,11 @@ def runs_table(data: ComparisonData) -> ReportTable:
     rows = []
     for run in data.runs:
         stats = run.stats
-        status = stats["status"] if run.is_finished else f"{stats['status']}: {stats['error'] or 'not run yet'}"
+        status = (
+            stats["status"]
+            if run.is_finished
+            else f"{stats['status']}: {stats['error'] or 'not run yet'}"
+        )
         row = {
             "algorithm": run.label,
             "condition": run.condition,
@@ -128,13 +150,19 @@ def runs_table(data: ComparisonData) -> ReportTable:
         }
         rows.append(row)
     unfinished = [index for index, run in enumerate(data.runs) if not run.is_finished]
-    return ReportTable(rows, left_aligned=["algorithm", "condition", "status", "folder"], highlighted=unfinished)
+    return ReportTable(
+        rows, left_aligned=["algorithm", "condition", "status", "folder"], highlighted=unfinished
+    )
 
 
 def settings_table(data: ComparisonData) -> ReportTable:
     """Returns a table of the training settings that all compared runs share."""
     hidden = {"algorithm", "condition", "seed"}
-    rows = [(name.replace("_", "-"), value) for name, value in _merge_section(data, "settings") if name not in hidden]
+    rows = [
+        (name.replace("_", "-"), value)
+        for name, value in _merge_section(data, "settings")
+        if name not in hidden
+    ]
     return ReportTable.from_pairs("setting", rows)
 
 
@@ -143,7 +171,8 @@ def overrides_table(data: ComparisonData) -> ReportTable:
     rows = []
     for label, entry in data.entries.items():
         overrides = ", ".join(
-            f"{name.replace('_', '-')} {_format_value(value)}" for name, value in entry["own"].items()
+            f"{name.replace('_', '-')} {_format_value(value)}"
+            for name, value in entry["own"].items()
         )
         rows.append({"entry": label, "algorithm": entry["algorithm"], "overrides": overrides})
     return ReportTable(rows, ("entry", "algorithm", "overrides"))
@@ -152,7 +181,9 @@ def overrides_table(data: ComparisonData) -> ReportTable:
 def machine_table(data: ComparisonData) -> ReportTable:
     """Returns a table of the hardware and software versions with which the comparison ran."""
     rows = [(name.replace("_", " "), value) for name, value in _merge_section(data, "environment")]
-    return ReportTable.from_pairs("machine", [*rows, ("links", ", ".join(sorted(data.link_emulations)) or "-")])
+    return ReportTable.from_pairs(
+        "machine", [*rows, ("links", ", ".join(sorted(data.link_emulations)) or "-")]
+    )
 
 
 def _merge_section(data: ComparisonData, section: str) -> Iterator[tuple[str, str]]:

@@ -1,7 +1,8 @@
 """Draws an SVG timeline of when each rank computed, waited and averaged, for ten seconds in the middle of a run.
 
-The timeline has a fixed number of columns, each of which shows the fraction of its time spent computing and waiting.
-The image is therefore small and accurate for steps of a millisecond as well as for steps of a second.
+The timeline has a fixed number of columns, each of which shows the fraction of its time spent
+computing and waiting. The image is therefore small and accurate for steps of a millisecond as well
+as for steps of a second.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from lasgd.library.run_folder.timeline import read_chrome_trace
 WINDOW_S = 10.0
 COLUMNS = 800
 LEVELS = 8  # fractions are rounded to eighths
-ROW_HEIGHT, BAR_HEIGHT, ROUND_HEIGHT, MARGIN = 20, 11, 4, 44
+ROW_HEIGHT = 20
+BAR_HEIGHT = 11
+ROUND_HEIGHT = 4
+MARGIN = 44
 BOUNDARY_COLUMNS = 5  # local steps of at least this length have a mark at their end
 
 _COMPUTE_KINDS = frozenset({"compute", "update"})
@@ -39,14 +43,20 @@ class TimelineRow:
     """The end times of the local steps that are long enough to be marked individually."""
 
 
-def build_rows(events: Iterable[Mapping[str, Any]], begin_s: float, end_s: float) -> list[TimelineRow]:
+def build_rows(
+    events: Iterable[Mapping[str, Any]], begin_s: float, end_s: float
+) -> list[TimelineRow]:
     """Converts the Chrome trace intervals between `begin_s` and `end_s` into one chart row per rank."""
     per_s = COLUMNS / max(1e-9, end_s - begin_s)
     intervals: dict[int, list[tuple[str, float, float]]] = {}
     for event in events:
-        begin, end = event["ts"] * 1e-6, (event["ts"] + event["dur"]) * 1e-6
+        begin = event["ts"] * 1e-6
+        end = (event["ts"] + event["dur"]) * 1e-6
         if end > begin_s and begin < end_s:
-            columns = (max(0.0, (begin - begin_s) * per_s), min(float(COLUMNS), (end - begin_s) * per_s))
+            columns = (
+                max(0.0, (begin - begin_s) * per_s),
+                min(float(COLUMNS), (end - begin_s) * per_s),
+            )
             intervals.setdefault(event["pid"], []).append((event["name"], *columns))
     return [_build_row(rank, intervals[rank]) for rank in sorted(intervals)]
 
@@ -54,10 +64,18 @@ def build_rows(events: Iterable[Mapping[str, Any]], begin_s: float, end_s: float
 def _build_row(rank: int, intervals: Sequence[tuple[str, float, float]]) -> TimelineRow:
     computing = [(begin, end) for kind, begin, end in intervals if kind in _COMPUTE_KINDS]
     waiting = [(begin, end) for kind, begin, end in intervals if kind == "wait"]
-    ends = [end for kind, begin, end in intervals if kind == "compute" and end - begin >= BOUNDARY_COLUMNS]
+    ends = [
+        end
+        for kind, begin, end in intervals
+        if kind == "compute" and end - begin >= BOUNDARY_COLUMNS
+    ]
     rounds = [(begin, end) for kind, begin, end in intervals if kind in _ROUND_KINDS]
     return TimelineRow(
-        rank, column_coverage(computing), column_coverage(waiting), rounds=_merge_close(sorted(rounds)), boundaries=ends
+        rank,
+        column_coverage(computing),
+        column_coverage(waiting),
+        rounds=_merge_close(sorted(rounds)),
+        boundaries=ends,
     )
 
 
@@ -69,8 +87,11 @@ def column_coverage(intervals: Sequence[tuple[float, float]], columns: int = COL
         if end - begin < 1.0 and int(begin) == int(end):
             total[int(begin)] += end - begin
             continue
-        first, last = int(begin), min(int(np.ceil(end)), columns)
-        total[first:last] += np.minimum(edges[first + 1 : last + 1], end) - np.maximum(edges[first:last], begin)
+        first = int(begin)
+        last = min(int(np.ceil(end)), columns)
+        total[first:last] += np.minimum(edges[first + 1 : last + 1], end) - np.maximum(
+            edges[first:last], begin
+        )
     return np.clip(total[:columns], 0.0, 1.0)
 
 
@@ -88,11 +109,14 @@ def _merge_close(rounds: Sequence[tuple[float, float]]) -> list[tuple[float, flo
 def plot_timeline(folder: Path, wall_s: float | None) -> str | None:
     """Returns the SVG timeline of the run in `folder`, which took `wall_s`, or None if its trace is unreadable."""
     try:
-        events = [event for event in read_chrome_trace(folder / "timeline.json.gz") if event["ph"] == "X"]
+        events = [
+            event for event in read_chrome_trace(folder / "timeline.json.gz") if event["ph"] == "X"
+        ]
     except DataError:
         return None
     total_s = wall_s or max((event["ts"] + event["dur"] for event in events), default=0.0) * 1e-6
-    begin_s, end_s = max(0.0, (total_s - WINDOW_S) / 2), min(total_s, (total_s + WINDOW_S) / 2)
+    begin_s = max(0.0, (total_s - WINDOW_S) / 2)
+    end_s = min(total_s, (total_s + WINDOW_S) / 2)
     rows = build_rows(events, begin_s, end_s)
     if not rows or end_s <= begin_s:
         return None
@@ -111,7 +135,9 @@ def _draw_row(row: TimelineRow, top: int) -> str:
     # A short wait is drawn too, as an eighth, unless the whole column is drawn as computing.
     wait = np.where((wait == 0) & (row.wait > 0.02) & (compute < LEVELS), 1, wait)
     base = top + 2 + BAR_HEIGHT
-    elements = [f'<text x="{MARGIN - 6}" y="{top + BAR_HEIGHT + 1}" text-anchor="end">rank {row.rank}</text>']
+    elements = [
+        f'<text x="{MARGIN - 6}" y="{top + BAR_HEIGHT + 1}" text-anchor="end">rank {row.rank}</text>'
+    ]
     elements.append(_draw_bars(compute, np.zeros_like(compute), base, kind="compute"))
     elements.append(_draw_bars(wait, compute, base, kind="wait"))
     if row.boundaries:
@@ -119,18 +145,22 @@ def _draw_row(row: TimelineRow, top: int) -> str:
         elements.append(f'<path class="boundary" d="{marks}"/>')
     if row.rounds:  # each bar is shortened slightly, to leave a gap before the next one
         bars = [(MARGIN + begin, max(0.4, end - begin - 0.5)) for begin, end in row.rounds]
-        marks = "".join(f"M{x:.1f} {base + 1}h{width:.1f}v{ROUND_HEIGHT}H{x:.1f}z" for x, width in bars)
+        marks = "".join(
+            f"M{x:.1f} {base + 1}h{width:.1f}v{ROUND_HEIGHT}H{x:.1f}z" for x, width in bars
+        )
         elements.append(f'<path class="round" d="{marks}"/>')
     return "".join(elements)
 
 
 def _draw_bars(levels: np.ndarray, below: np.ndarray, base: float, kind: str) -> str:
     """Returns an SVG path of bars of height `levels` stacked on `below`, merging adjacent bars of equal size."""
-    marks, x = [], 0
+    marks = []
+    x = 0
     for (level, start), group in groupby(zip(levels.tolist(), below.tolist(), strict=True)):
         width = len(list(group))
         if level:
-            y, height = base - (start + level) * BAR_HEIGHT / LEVELS, level * BAR_HEIGHT / LEVELS
+            y = base - (start + level) * BAR_HEIGHT / LEVELS
+            height = level * BAR_HEIGHT / LEVELS
             marks.append(f"M{MARGIN + x} {y:.4g}h{width}v{height:.4g}h-{width}z")
         x += width
     return f'<path class="{kind}" d="{"".join(marks)}"/>' if marks else ""
@@ -143,5 +173,7 @@ def _draw_axis(begin_s: float, end_s: float, top: int) -> str:
     elements = []
     for index in range(first, int(np.floor(end_s / step + 1e-9)) + 1):
         x = MARGIN + (index * step - begin_s) * per_s
-        elements.append(f'<text x="{x:.1f}" y="{top + 11}" text-anchor="middle">{index * step:g} s</text>')
+        elements.append(
+            f'<text x="{x:.1f}" y="{top + 11}" text-anchor="middle">{index * step:g} s</text>'
+        )
     return "".join(elements)

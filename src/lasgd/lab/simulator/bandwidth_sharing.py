@@ -1,11 +1,12 @@
 """A flow-level model of how concurrent messages share the bandwidth of network links.
 
-Rates are max-min fair: no message could be faster without slowing down one that is at most as fast. TCP approximates
-this on shared links, and SimGrid's network models compute it.
+Rates are max-min fair: no message could be faster without slowing down one that is at most as fast.
+TCP approximates this on shared links, and SimGrid's network models compute it.
 
-A new message gets less bandwidth than an older one. TCP doubles its congestion window with each acknowledged window
-until the link's queue is full (slow start), and a full queue is shared in proportion to the windows. A message's
-weight grows in the same way. Source: RFC 5681, Allman, Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
+A new message gets less bandwidth than an older one. TCP doubles its congestion window with each
+acknowledged window until the link's queue is full (slow start), and a full queue is shared in
+proportion to the windows. A message's weight grows in the same way. Source: RFC 5681, Allman,
+Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
 """
 
 from __future__ import annotations
@@ -27,14 +28,17 @@ def max_min_rates(
     capacities: Mapping[Link, float],
     weights: Sequence[float] | None = None,
 ) -> list[float]:
-    """Returns the max-min fair rate of each flow. A flow is given as the distinct links that it crosses.
+    """Returns the max-min fair rate of each flow.
 
-    Progressive filling: all rates rise from 0, in proportion to `weights` (None: equally). When a link is full, the
-    flows that cross it keep their rates, and the others rise further. A flow that crosses no link of finite
-    capacity has the rate math.inf.
+    A flow is given as the distinct links that it crosses.
+
+    Progressive filling: all rates rise from 0, in proportion to `weights` (None: equally). When a
+    link is full, the flows that cross it keep their rates, and the others rise further. A flow that
+    crosses no link of finite capacity has the rate math.inf.
     Source: Bertsekas & Gallager (1992), Data Networks, 2nd edition, section 6.5.2.
 
-    With F flows over paths of length p: O(F p log(F p)). Raises ValueError for a capacity that is not positive.
+    With F flows over paths of length p: O(F p log(F p)). Raises ValueError for a capacity that is
+    not positive.
     """
     rates = [math.inf] * len(flows)
     weights = [1.0] * len(flows) if weights is None else weights
@@ -45,12 +49,15 @@ def max_min_rates(
                 crossing.setdefault(link, []).append(flow)
     remaining = {link: capacities[link] for link in crossing}
     rising = {link: len(crossed_by) for link, crossed_by in crossing.items()}
-    slope = {link: math.fsum(weights[flow] for flow in crossed_by) for link, crossed_by in crossing.items()}
+    slope = {
+        link: math.fsum(weights[flow] for flow in crossed_by)
+        for link, crossed_by in crossing.items()
+    }
     for link, capacity in remaining.items():
         if not capacity > 0:
             raise ValueError(f"capacity of {link} is {capacity}; expected more than 0")
-    # (level at which the link is full, tie breaker, link). A level is too low once flows have stopped rising
-    # because of other links; it is corrected when it comes to the top.
+    # (level at which the link is full, tie breaker, link). A level is too low once flows have
+    # stopped rising because of other links; it is corrected when it comes to the top.
     heap = [(remaining[link] / slope[link], order, link) for order, link in enumerate(crossing)]
     heapq.heapify(heap)
     level = 0.0
@@ -97,7 +104,8 @@ class _NetworkFlow:
 
     def set_window(self, window_bytes: float, full_bytes: float) -> None:
         """Sets the congestion window, capped at `full_bytes`, and the remaining bytes at which it doubles next."""
-        self.window_bytes, self.full_bytes = min(window_bytes, full_bytes), full_bytes
+        self.window_bytes = min(window_bytes, full_bytes)
+        self.full_bytes = full_bytes
         is_full = self.window_bytes == full_bytes
         self.event_bytes = 0.0 if is_full else max(self.remaining_bytes - self.window_bytes, 0.0)
 
@@ -109,9 +117,9 @@ class NetworkFlowSimulator:
         event_s, flow = flows.next_event()          # valid until another message is started
         for at_s, flow in flows.advance(event_s):   # arrivals, each returned once
 
-    A message occupies its links until its last byte is sent, and arrives one latency later. Ties are broken by start
-    order. When messages start, end or grow their windows, the rates of all messages that are connected to them through
-    shared links are recomputed, once per instant.
+    A message occupies its links until its last byte is sent, and arrives one latency later. Ties
+    are broken by start order. When messages start, end or grow their windows, the rates of all
+    messages that are connected to them through shared links are recomputed, once per instant.
     """
 
     def __init__(self, network: NetworkModel) -> None:
@@ -119,12 +127,16 @@ class NetworkFlowSimulator:
         self._now_s = -math.inf
         self._flows: dict[int, _NetworkFlow] = {}
         self._flows_by_link: dict[LinkId, dict[int, _NetworkFlow]] = {}
-        self._dirty_links: dict[LinkId, None] = {}  # links whose rates are out of date; a dictionary keeps the order
-        self._events: list[tuple[float, int]] = []  # a heap; an entry is valid while it equals its flow's `event_s`
+        # links whose rates are out of date; a dictionary keeps the order
+        self._dirty_links: dict[LinkId, None] = {}
+        # a heap; an entry is valid while it equals its flow's `event_s`
+        self._events: list[tuple[float, int]] = []
         self._arrivals: list[MessageArrival] = []
         self._started = 0
 
-    def start(self, now_s: float, source: int, target: int, n_bytes: float, weight: float = 1.0) -> int:
+    def start(
+        self, now_s: float, source: int, target: int, n_bytes: float, weight: float = 1.0
+    ) -> int:
         """Starts a message, whose rate on a shared link is proportional to `weight`, and returns its flow id.
 
         Raises ValueError if `n_bytes` is negative.
@@ -134,9 +146,15 @@ class NetworkFlowSimulator:
         if now_s != self._now_s:
             self._move_to(now_s)
         network = self._network
-        path = tuple(r for r in network.path(source, target) if network.capacity(r) != math.inf) if n_bytes else ()
+        path = (
+            tuple(r for r in network.path(source, target) if network.capacity(r) != math.inf)
+            if n_bytes
+            else ()
+        )
         latency_s = network.message_latency_s(source, target)
-        flow = _NetworkFlow(self._started, path, latency_s, weight, since_s=now_s, remaining_bytes=float(n_bytes))
+        flow = _NetworkFlow(
+            self._started, path, latency_s, weight, since_s=now_s, remaining_bytes=float(n_bytes)
+        )
         self._started += 1
         self._flows[flow.id] = flow
         if path:
@@ -163,7 +181,8 @@ class NetworkFlowSimulator:
     def advance(self, now_s: float) -> list[MessageArrival]:
         """Advances time to `now_s` and returns the messages whose transmission has ended since the last call."""
         self._move_to(now_s)
-        arrivals, self._arrivals = self._arrivals, []
+        arrivals = self._arrivals
+        self._arrivals = []
         return arrivals
 
     def _move_to(self, now_s: float) -> None:
@@ -208,13 +227,18 @@ class NetworkFlowSimulator:
         flows = [affected[id] for id in sorted(affected)]
         capacities = {link: self._network.capacity(link) for link in links}
         weights = [flow.weight * flow.window_bytes for flow in flows]
-        for flow, rate in zip(flows, max_min_rates([flow.path for flow in flows], capacities, weights), strict=True):
+        for flow, rate in zip(
+            flows, max_min_rates([flow.path for flow in flows], capacities, weights), strict=True
+        ):
             if rate != flow.rate:
                 self._set_rate(flow, rate)
 
     def _set_rate(self, flow: _NetworkFlow, rate: float) -> None:
         now_s = self._now_s
-        flow.remaining_bytes = max(flow.remaining_bytes - flow.rate * (now_s - flow.since_s), flow.event_bytes)
-        flow.rate, flow.since_s = rate, now_s
+        flow.remaining_bytes = max(
+            flow.remaining_bytes - flow.rate * (now_s - flow.since_s), flow.event_bytes
+        )
+        flow.rate = rate
+        flow.since_s = now_s
         flow.event_s = now_s + (flow.remaining_bytes - flow.event_bytes) / rate
         heapq.heappush(self._events, (flow.event_s, flow.id))

@@ -1,7 +1,8 @@
 """The discrete-event simulator, which runs an algorithm's coroutines on every rank of a cluster in virtual time.
 
-Each rank runs the same `compute`, `communicate` and `exchange` coroutines as a real rank. The simulator answers their
-requests after the modeled delay. Simultaneous events run in scheduling order, so simulations are deterministic.
+Each rank runs the same `compute`, `communicate` and `exchange` coroutines as a real rank. The
+simulator answers their requests after the modeled delay. Simultaneous events run in scheduling
+order, so simulations are deterministic.
 
     request           answered
     ComputeGradient   after the rank's next step time
@@ -13,8 +14,9 @@ requests after the modeled delay. Simultaneous events run in scheduling order, s
     WaitAllReduce     when the background all-reduce has finished
     WaitGossipEnd   when the rank's `exchange` coroutine has returned
 
-Real ranks compute the same progress and schedule, so simulated ranks share one run state, which processes each round
-once. With point-to-point algorithms, steps that would start after the end of the run are skipped and take no time.
+Real ranks compute the same progress and schedule, so simulated ranks share one run state, which
+processes each round once. With point-to-point algorithms, steps that would start after the end of
+the run are skipped and take no time.
 """
 
 from __future__ import annotations
@@ -33,7 +35,13 @@ from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
-from lasgd.lab.simulator.rank_state import PENDING, PerRankRunState, RankCoroutine, SimulatedRank, TimelineCallback
+from lasgd.lab.simulator.rank_state import (
+    PENDING,
+    PerRankRunState,
+    RankCoroutine,
+    SimulatedRank,
+    TimelineCallback,
+)
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.library.algorithms.registry import Algorithm, CoroutineFactory
 from lasgd.library.common.errors import ConfigurationError, InternalError, format_ranks
@@ -64,7 +72,8 @@ class CommunicationModel:
     """Everything that determines how long the all-reduces and messages of a simulation take."""
 
     all_reduce_s: Callable[[int, float], float]
-    """Maps (bytes, fraction of all parameters) to the duration of an all-reduce after the last rank has joined."""
+    """Maps (bytes, fraction of all parameters) to the duration of an all-reduce after the last rank
+    has joined."""
     vector_bytes: int
     """The size of all averaged parameters."""
     network: NetworkModel | None = None
@@ -74,7 +83,10 @@ class CommunicationModel:
 
 
 class SimulatedCluster:
-    """Runs one training algorithm on a set of simulated ranks in virtual time. An instance can run only once."""
+    """Runs one training algorithm on a set of simulated ranks in virtual time.
+
+    An instance can run only once.
+    """
 
     def __init__(
         self,
@@ -88,20 +100,27 @@ class SimulatedCluster:
     ):
         """`run_states` tracks progress and schedule: one for all ranks, or one per rank if they never communicate.
 
-        `record` receives the timeline of the first `recorded_ranks` ranks (by default, all). `means` receives the mean
-        of the replicas for evaluation. Raises ConfigurationError if there are no ranks.
+        `record` receives the timeline of the first `recorded_ranks` ranks (by default, all).
+        `means` receives the mean of the replicas for evaluation. Raises ConfigurationError if there
+        are no ranks.
         """
         if not ranks:
             raise ConfigurationError("a cluster needs at least one rank")
-        self.clock, self.ranks, self.rounds = EventClock(), ranks, 0
+        self.clock = EventClock()
+        self.ranks = ranks
+        self.rounds = 0
         self.ended_s: float | None = None
-        """The virtual time at which training ended or was stopped. For independent ranks, when the first one ended."""
+        """The virtual time at which training ended or was stopped. For independent ranks, when the
+        first one ended."""
         self.average_s = 0.0
         """The virtual time from the end of training until the final average was complete."""
         self.was_stopped = False
         self.fault_records: list[FaultRecord] = []
-        self._algorithm, self._run_states, self._communication = algorithm, run_states, communication
-        self._record, self._means = record, means
+        self._algorithm = algorithm
+        self._run_states = run_states
+        self._communication = communication
+        self._record = record
+        self._means = means
         self._recorded_ranks = len(ranks) if recorded_ranks is None else recorded_ranks
         # Coroutines by rank. A list is empty if the algorithm has no such coroutine.
         self._compute: list[RankCoroutine] = []
@@ -109,7 +128,8 @@ class SimulatedCluster:
         self._exchange: list[RankCoroutine] = []
         self._p2p: P2PRequestHandler | None = None
         self._all_reduce = InMemoryAllReduce(ranks, run_states[0])
-        self._joined: dict[int, RankCoroutine] = {}  # by rank: the coroutines that have joined the next all-reduce
+        # by rank: the coroutines that have joined the next all-reduce
+        self._joined: dict[int, RankCoroutine] = {}
         self._in_flight: ScheduledCall | None = None  # the completion of the running all-reduce
         self._all_reduce_bytes_sent = 0  # per rank
         self._first_bucket_s = 0.0  # when the slowest rank had filled its first gradient bucket
@@ -126,10 +146,15 @@ class SimulatedCluster:
         return [self.ranks[rank] for rank in self._members]
 
     def run(self) -> None:
-        """Simulates until all ranks have finished or `stop` is called. Raises InternalError on a deadlock."""
+        """Simulates until all ranks have finished or `stop` is called.
+
+        Raises InternalError on a deadlock.
+        """
         was_collecting = gc.isenabled()
         if all(rank.work is None for rank in self.ranks):
-            gc.disable()  # the collector would traverse every coroutine repeatedly, and there is no garbage to find
+            # the collector would traverse every coroutine repeatedly, and there is no garbage to
+            # find
+            gc.disable()
         try:
             self._start()
             self.clock.run()
@@ -146,13 +171,20 @@ class SimulatedCluster:
                 rank.replica.apply_final_average()
         for rank in self.ranks:
             rank.bytes_sent += self._all_reduce_bytes_sent
-        # These refer to the cluster, and the cycle would keep all replicas alive until the next garbage collection.
-        self._compute, self._communicate, self._exchange, self._p2p = [], [], [], None
+        # These refer to the cluster, and the cycle would keep all replicas alive until the next
+        # garbage collection.
+        self._compute = []
+        self._communicate = []
+        self._exchange = []
+        self._p2p = None
 
     def stop(self) -> None:
-        """Ends the simulation immediately, without a final average. Safe to call from a signal handler.
+        """Ends the simulation immediately, without a final average.
 
-        Unlike a real run, it does not wait for the next round, which may be hours of computation away.
+        Safe to call from a signal handler.
+
+        Unlike a real run, it does not wait for the next round, which may be hours of computation
+        away.
         """
         self.clock.stop()
 
@@ -171,13 +203,19 @@ class SimulatedCluster:
         self._exchange = self._create_coroutines(self._algorithm.exchange, self._resume)
         if self._algorithm.uses_p2p:
             assert self._communication.network is not None, "messages need a network"
-            network = limit_to_round_time(self._communication.network, self._communication.vector_bytes)
-            self._p2p = P2PRequestHandler(self.clock, network, (self._compute, self._exchange), self._resume)
+            network = limit_to_round_time(
+                self._communication.network, self._communication.vector_bytes
+            )
+            self._p2p = P2PRequestHandler(
+                self.clock, network, (self._compute, self._exchange), self._resume
+            )
         for coroutines in (self._compute, self._communicate, self._exchange):
             for coroutine in coroutines[: len(self._members)]:  # the remaining ranks join later
                 self._resume(coroutine)
 
-    def _create_coroutines(self, factory: CoroutineFactory | None, callback: Callable) -> list[RankCoroutine]:
+    def _create_coroutines(
+        self, factory: CoroutineFactory | None, callback: Callable
+    ) -> list[RankCoroutine]:
         if factory is None:
             return []
         coroutines = []
@@ -185,7 +223,11 @@ class SimulatedCluster:
             run_state = self._run_states[index % len(self._run_states)]
             if self._algorithm.communicate is None:
                 run_state = PerRankRunState(run_state)
-            record = partial(self._record, index) if self._record is not None and index < self._recorded_ranks else None
+            record = (
+                partial(self._record, index)
+                if self._record is not None and index < self._recorded_ranks
+                else None
+            )
             coroutine = RankCoroutine(
                 callback=callback,
                 send=factory(rank.replica, run_state).send,
@@ -204,10 +246,13 @@ class SimulatedCluster:
 
     def _resume(self, coroutine: RankCoroutine, answer: Answer = None) -> None:
         """Runs an algorithm coroutine and answers its requests, until it returns or has to wait in virtual time."""
-        send, rank, clock = coroutine.send, coroutine.rank, self.clock
+        send = coroutine.send
+        rank = coroutine.rank
+        clock = self.clock
         try:
             while answer is not PENDING:
-                request, answer = send(answer), None
+                request = send(answer)
+                answer = None
                 if type(request) is StepOptimizer:
                     if rank.left_s is None:  # otherwise the step was skipped
                         if rank.work is not None:
@@ -238,7 +283,10 @@ class SimulatedCluster:
         self._resume(coroutine)
 
     def _handle(self, coroutine: RankCoroutine, request: object) -> Answer:
-        """Executes a coroutine's communication request. Returns the answer, or PENDING if the coroutine has to wait."""
+        """Executes a coroutine's communication request.
+
+        Returns the answer, or PENDING if the coroutine has to wait.
+        """
         match request:
             case WaitNextRound():
                 self._schedule_round(coroutine, request)
@@ -267,12 +315,15 @@ class SimulatedCluster:
             case requests.WaitNextGossip() if self._p2p is not None:
                 return self._p2p.schedule_exchange(coroutine, request)
             case _:
-                raise InternalError(f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}")
+                raise InternalError(
+                    f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}"
+                )
         coroutine.wait_start_s = self.clock.now_s
         return PENDING
 
     def _stop_training(self, coroutine: RankCoroutine) -> None:
-        rank, counters = coroutine.rank, coroutine.rank.counters
+        rank = coroutine.rank
+        counters = coroutine.rank.counters
         if rank.left_s is None:
             rank.left_s, rank.compute_s = self.clock.now_s, counters.boundary_s - counters.waited_s
             counters.has_left = True
@@ -283,7 +334,8 @@ class SimulatedCluster:
             self._stop_training(coroutine)
         elif self._exchange and coroutine is self._exchange[coroutine.index]:
             compute = self._compute[coroutine.index]
-            if compute.rank.left_s is not None and compute.wait_start_s is not None:  # in WaitGossipEnd
+            # in WaitGossipEnd
+            if compute.rank.left_s is not None and compute.wait_start_s is not None:
                 compute.wait_start_s = None
                 self._resume(compute)
         self._check_end(coroutine.run_state)
@@ -298,7 +350,9 @@ class SimulatedCluster:
 
     def _schedule_round(self, coroutine: RankCoroutine, request: WaitNextRound) -> None:
         if coroutine.arrived_s is not None:
-            self.clock.at(max(coroutine.arrived_s + request.not_before_s, self.clock.now_s), coroutine)
+            self.clock.at(
+                max(coroutine.arrived_s + request.not_before_s, self.clock.now_s), coroutine
+            )
         elif coroutine.rank.counters.local_steps or coroutine.rank.left_s is not None:
             self.clock.at(self.clock.now_s + request.not_before_s, coroutine)
         else:
@@ -306,11 +360,22 @@ class SimulatedCluster:
 
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
         """Adds a rank to the next all-reduce, and starts the all-reduce if all members have joined."""
-        now_s, replica, sent = self.clock.now_s, coroutine.rank.replica, request.sent
-        row = header_row(replica.counters, sent.weight, replica.health, coroutine.round_s, coroutine.round_fragments)
+        now_s = self.clock.now_s
+        replica = coroutine.rank.replica
+        sent = request.sent
+        row = header_row(
+            replica.counters,
+            sent.weight,
+            replica.health,
+            coroutine.round_s,
+            coroutine.round_fragments,
+        )
         _HEADER_ROW.pack_into(self._header_bytes, coroutine.row * _HEADER_ROW.size, *row)
-        coroutine.request, coroutine.joined_s = request, now_s
-        coroutine.round_fragments = len(replica.fragments) if sent.purpose is RoundPurpose.ORDINARY else 0
+        coroutine.request = request
+        coroutine.joined_s = now_s
+        coroutine.round_fragments = (
+            len(replica.fragments) if sent.purpose is RoundPurpose.ORDINARY else 0
+        )
         if request.exact and coroutine.is_compute:
             self._stop_training(coroutine)
         if sent.is_gradient:
@@ -327,8 +392,11 @@ class SimulatedCluster:
         self._joined = {}
         sizes = {coroutine.request.sent.values.nbytes for coroutine in joined}
         if len(sizes) > 1:
-            raise InternalError(f"round {self.rounds + 1}: ranks contribute vectors of {sorted(sizes)} bytes")
-        request, now_s = joined[0].request, self.clock.now_s
+            raise InternalError(
+                f"round {self.rounds + 1}: ranks contribute vectors of {sorted(sizes)} bytes"
+            )
+        request = joined[0].request
+        now_s = self.clock.now_s
         n_bytes = self._all_reduce.wire_bytes(request)
         if request.exact:
             self._check_end(joined[0].run_state)
@@ -348,14 +416,27 @@ class SimulatedCluster:
         self._in_flight = None
         self.rounds += 1
         all_requests: list[Any] = [coroutine.request for coroutine in joined]
-        request, is_async, now_s, run_state = all_requests[0], joined[0].is_async, self.clock.now_s, self._run_states[0]
+        request = all_requests[0]
+        is_async = joined[0].is_async
+        now_s = self.clock.now_s
+        run_state = self._run_states[0]
         mean = self._all_reduce.mean(all_requests, self._header)
         blocks_training = joined[0].is_compute and not request.exact and not is_async
         if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
-        collector = None if request.exact or request.sent.purpose is not RoundPurpose.ORDINARY else self._means
-        if collector is not None and not blocks_training and isinstance(mean.values, Tensor) and mean.values.numel():
-            collector.take(request.sent.begin, mean.values, run_state)  # no replica ever equals a background mean
+        collector = (
+            None
+            if request.exact or request.sent.purpose is not RoundPurpose.ORDINARY
+            else self._means
+        )
+        if (
+            collector is not None
+            and not blocks_training
+            and isinstance(mean.values, Tensor)
+            and mean.values.numel()
+        ):
+            # no replica ever equals a background mean
+            collector.take(request.sent.begin, mean.values, run_state)
         n_bytes = self._all_reduce.wire_bytes(request) + self._header.nbytes
         self._all_reduce_bytes_sent += ring_bytes_sent(n_bytes, len(joined))
         for coroutine in joined:
@@ -371,13 +452,22 @@ class SimulatedCluster:
         if is_async:
             return  # each rank detects the end of the run when it reads the result
         self._check_end(joined[0].run_state)
-        if collector is not None and (blocks_training or self._algorithm.uses_p2p) and collector.is_wanted(run_state):
-            replicas = [rank.replica for rank in self.ranks]  # all equal after a blocking all-reduce
-            vector = mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
+        if (
+            collector is not None
+            and (blocks_training or self._algorithm.uses_p2p)
+            and collector.is_wanted(run_state)
+        ):
+            # all equal after a blocking all-reduce
+            replicas = [rank.replica for rank in self.ranks]
+            vector = (
+                mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
+            )
             collector.take(0, vector, run_state)
 
     def _deliver_async(self, coroutine: RankCoroutine, mean: AllReduceResult) -> None:
-        start_s, coroutine.wait_start_s, coroutine.is_async = coroutine.wait_start_s, None, False
+        start_s = coroutine.wait_start_s
+        coroutine.wait_start_s = None
+        coroutine.is_async = False
         if start_s is None:
             coroutine.async_result = mean
         else:
@@ -389,7 +479,10 @@ class SimulatedCluster:
         waits = []
         if self._joined:
             missing = _abbreviate([rank for rank in self._members if rank not in self._joined])
-            waits.append(f"{_abbreviate(sorted(self._joined))} in round {self.rounds + 1} wait for {missing}.")
+            waits.append(
+                f"{_abbreviate(sorted(self._joined))} in round {self.rounds + 1} wait for "
+                f"{missing}."
+            )
         for coroutine in (*self._compute, *self._exchange):
             if coroutine.gradient_waiters:
                 waits.append(f"rank {coroutine.index} waits for its first gradient.")
@@ -397,9 +490,14 @@ class SimulatedCluster:
                 source = "any rank" if receive.peer is None else f"rank {receive.peer}"
                 waits.append(f"rank {coroutine.index} waits for a message from {source}.")
         if waits:
-            raise InternalError(f"deadlock at virtual time {self.now_s:g} s: {' '.join(waits[:_MAX_RANKS_IN_ERROR])}")
+            raise InternalError(
+                f"deadlock at virtual time {self.now_s:g} s: "
+                f"{' '.join(waits[:_MAX_RANKS_IN_ERROR])}"
+            )
 
 
 def _abbreviate(ranks: Sequence[int]) -> str:
     omitted = len(ranks) - _MAX_RANKS_IN_ERROR
-    return format_ranks(ranks[:_MAX_RANKS_IN_ERROR]) + (f" and {omitted} more" if omitted > 0 else "")
+    return format_ranks(ranks[:_MAX_RANKS_IN_ERROR]) + (
+        f" and {omitted} more" if omitted > 0 else ""
+    )

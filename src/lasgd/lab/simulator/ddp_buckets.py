@@ -1,16 +1,18 @@
 """A model of how torch's DistributedDataParallel (DDP) overlaps the all-reduce of gradients with the backward pass.
 
-The gradients of the last layers are ready first. DDP collects them into buckets, a small one and then larger ones, and
-all-reduces each bucket as soon as it is full. The model assumes that the backward pass fills the buckets evenly:
+The gradients of the last layers are ready first. DDP collects them into buckets, a small one and
+then larger ones, and all-reduces each bucket as soon as it is full. The model assumes that the
+backward pass fills the buckets evenly:
 
     local step   |-- forward, 1/3 --|----------- backward, 2/3 -----------|
                                        ^ first bucket full                ^ last bucket full
 
-The all-reduces of a step end when the last bucket has been all-reduced, which begins when that bucket is full, or when
-the whole vector has been, which begins when the last rank has filled its first bucket: whichever is later.
+The all-reduces of a step end when the last bucket has been all-reduced, which begins when that
+bucket is full, or when the whole vector has been, which begins when the last rank has filled its
+first bucket: whichever is later.
 
-Sources: S. Li et al., "PyTorch Distributed: Experiences on Accelerating Data Parallel Training" (2020), arXiv
-2006.15704; the sizes are torch's defaults.
+Sources: S. Li et al., "PyTorch Distributed: Experiences on Accelerating Data Parallel Training"
+(2020), arXiv 2006.15704; the sizes are torch's defaults.
 """
 
 from __future__ import annotations

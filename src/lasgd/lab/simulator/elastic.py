@@ -5,8 +5,9 @@
     a rank joins          it enters the group, adopts the mean of the others, and then starts training
     the run ends          ranks that are disconnected at that time are excluded from the final average
 
-As on real ranks, `plan_transition` decides how the members resynchronize. Unlike there, forming a group takes no time,
-an absence shorter than HEARTBEAT_TIMEOUT_S only delays the round, and the shared progress is never rolled back.
+As on real ranks, `plan_transition` decides how the members resynchronize. Unlike there, forming a
+group takes no time, an absence shorter than HEARTBEAT_TIMEOUT_S only delays the round, and the
+shared progress is never rolled back.
 """
 
 from __future__ import annotations
@@ -21,26 +22,41 @@ from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.library.communication.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
-from lasgd.library.core.algorithm_requests import AllReduceMean, Answer, FailedResponse, WaitNextRound
-from lasgd.library.core.membership_transition import MembershipTransition, MemberSyncState, plan_transition
+from lasgd.library.core.algorithm_requests import (
+    AllReduceMean,
+    Answer,
+    FailedResponse,
+    WaitNextRound,
+)
+from lasgd.library.core.membership_transition import (
+    MembershipTransition,
+    MemberSyncState,
+    plan_transition,
+)
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.run_folder.records import FaultRecord
 
 
 class ElasticCluster(SimulatedCluster):
-    """A simulated cluster with fault injection. `ranks` lists the initial members first, then the ranks that join."""
+    """A simulated cluster with fault injection.
+
+    `ranks` lists the initial members first, then the ranks that join.
+    """
 
     def __init__(self, *arguments: Any, faults: FaultPlan, **options: Any):
         """Raises ConfigurationError if the algorithm does not support membership changes."""
         super().__init__(*arguments, **options)
         if not self._algorithm.supports_elastic:
-            raise ConfigurationError(f"--faults: {self._algorithm.name} does not support elastic training. Use lasgd.")
+            raise ConfigurationError(
+                f"--faults: {self._algorithm.name} does not support elastic training. Use lasgd."
+            )
         self._faults, self._run_state = faults, self._run_states[0]
         self._dead: set[int] = set()
         self._disconnected: set[int] = set()
         self._entering: set[int] = set()  # the ranks that wait for the next generation
         self._not_training: set[int] = set()  # joining ranks that do not have the model yet
-        self._suspended: set[int] = set()  # ranks whose next round is scheduled when they enter a generation
+        # ranks whose next round is scheduled when they enter a generation
+        self._suspended: set[int] = set()
         self._latest_round = dict.fromkeys(self._members, 0)  # by rank; new ranks have no entry
         self._steps_at_round = [0] * len(self.ranks)
         self._next_rank = len(self._members)
@@ -52,12 +68,16 @@ class ElasticCluster(SimulatedCluster):
                 self._call_later(fault.at.seconds, self._inject_due, [fault])
 
     def run(self) -> None:
-        """Simulates until all ranks have finished or `stop` is called. Raises LasgdError if all ranks were killed."""
+        """Simulates until all ranks have finished or `stop` is called.
+
+        Raises LasgdError if all ranks were killed.
+        """
         super().run()
         if not self._members and self._run_state.end is None and not self.was_stopped:
             raise LasgdError(
-                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left that has the model, "
-                "because --faults has killed them all. Keep one alive, or let another rank join earlier."
+                f"virtual time {self.now_s:.6g} s, round {self._run_state.round}: no rank is left "
+                "that has the model, because --faults has killed them all. Keep one alive, or let "
+                "another rank join earlier."
             )
 
     def _call_later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
@@ -70,15 +90,25 @@ class ElasticCluster(SimulatedCluster):
         self._due_faults += faults
         while self._due_faults and self._run_state.end is None:
             fault = self._due_faults[0]
-            if self._faults.must_postpone(fault, self._surviving_members()) and self._dead.isdisjoint(fault.lost):
+            if self._faults.must_postpone(
+                fault, self._surviving_members()
+            ) and self._dead.isdisjoint(fault.lost):
                 return
             why_not = self._inject(self._due_faults.pop(0))
             happened_s = None if why_not else self.clock.now_s
-            record = FaultRecord(fault=str(fault), happened_s=happened_s, round=self._run_state.round, why_not=why_not)
+            record = FaultRecord(
+                fault=str(fault),
+                happened_s=happened_s,
+                round=self._run_state.round,
+                why_not=why_not,
+            )
             self.fault_records.append(record)
 
     def _inject(self, fault: Fault) -> str | None:
-        """Injects one fault into the simulation. Returns None on success, or the reason why it was impossible."""
+        """Injects one fault into the simulation.
+
+        Returns None on success, or the reason why it was impossible.
+        """
         targets = fault.lost or fault.ranks
         for rank in targets:
             if rank in self._dead or rank in self._disconnected or rank >= self._next_rank:
@@ -89,7 +119,8 @@ class ElasticCluster(SimulatedCluster):
             self._admit(self._next_rank)
             self._next_rank += 1
         elif fault.kind == "nan":
-            layout = getattr(self.ranks[targets[0]].replica, "layout", None)  # a SizeOnlyReplica has no values
+            # a SizeOnlyReplica has no values
+            layout = getattr(self.ranks[targets[0]].replica, "layout", None)
             for slot in () if layout is None else layout.slots:
                 slot.tensor().detach().fill_(float("nan"))
         elif fault.kind == "kill":
@@ -103,7 +134,8 @@ class ElasticCluster(SimulatedCluster):
 
     def _kill(self, rank: int) -> None:
         for coroutine in (self._compute[rank], self._communicate[rank]):
-            coroutine.callback, coroutine.gradient_waiters = lambda _: None, ()
+            coroutine.callback = lambda _: None
+            coroutine.gradient_waiters = ()
         self._stop_training(self._compute[rank])
         self._dead.add(rank)
         self._not_training.discard(rank)
@@ -116,7 +148,8 @@ class ElasticCluster(SimulatedCluster):
                 self.clock.postpone(event, duration_s)
             return
         for rank in ranks:
-            self._compute[rank].run_state = copy.copy(self._run_state)  # the rank misses all further updates
+            # the rank misses all further updates
+            self._compute[rank].run_state = copy.copy(self._run_state)
             self._disconnected.add(rank)
             self._evict(rank)
         self._call_later(duration_s, self._reconnect, ranks)
@@ -145,14 +178,21 @@ class ElasticCluster(SimulatedCluster):
         return [rank for rank in self._members if rank not in lost]
 
     def _start_generation(self) -> None:
-        """Forms a new group of the reachable ranks. An unfinished round fails, but the final average is retried."""
-        members = sorted([*self._surviving_members(), *(self._entering if self._run_state.end is None else ())])
+        """Forms a new group of the reachable ranks.
+
+        An unfinished round fails, but the final average is retried.
+        """
+        members = sorted(
+            [*self._surviving_members(), *(self._entering if self._run_state.end is None else ())]
+        )
         transition = plan_transition([self._member_status(rank) for rank in members])
         interrupted: list[Any] = [self._joined[rank] for rank in sorted(self._joined)]
         if self._in_flight is not None:
             (interrupted,) = self._in_flight.arguments
             self._in_flight.cancel()
-        self._has_lost_member, self._in_flight, self._joined = False, None, {}
+        self._has_lost_member = False
+        self._in_flight = None
+        self._joined = {}
         self._entering = set() if transition else set(members)
         self._set_members(members if transition else [])
         for row, rank in enumerate(self._members):
@@ -160,7 +200,9 @@ class ElasticCluster(SimulatedCluster):
         retries = [coroutine for coroutine in interrupted if coroutine.request.exact]
         for coroutine in interrupted:
             if coroutine.index not in self._dead and not coroutine.request.exact:
-                self._resume(coroutine, FailedResponse(PeerError("the group's members are changing")))
+                self._resume(
+                    coroutine, FailedResponse(PeerError("the group's members are changing"))
+                )
         if transition is None:
             return  # until a rank that has the model returns
         self._apply_transition(transition)
@@ -173,9 +215,12 @@ class ElasticCluster(SimulatedCluster):
 
     def _member_status(self, rank: int) -> MemberSyncState:
         # The simulation has a single history, so the round alone identifies a rank's state.
-        replica, generation = self.ranks[rank].replica, "simulated" if rank in self._latest_round else ""
+        replica = self.ranks[rank].replica
+        generation = "simulated" if rank in self._latest_round else ""
         steps_alone = replica.counters.local_steps - self._steps_at_round[rank]
-        return MemberSyncState(rank, generation, self._latest_round.get(rank, 0), replica.health, steps_alone)
+        return MemberSyncState(
+            rank, generation, self._latest_round.get(rank, 0), replica.health, steps_alone
+        )
 
     def _apply_transition(self, transition: MembershipTransition) -> None:
         position = self.ranks[transition.source].replica.cycle_position
@@ -198,7 +243,11 @@ class ElasticCluster(SimulatedCluster):
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
         if coroutine.index in self._members:
             return super()._join(coroutine, request)
-        return PENDING if request.exact else FailedResponse(PeerError("this rank is currently not a member"))
+        return (
+            PENDING
+            if request.exact
+            else FailedResponse(PeerError("this rank is currently not a member"))
+        )
 
     def _start_all_reduce(self) -> None:
         if not self._has_lost_member:
@@ -221,11 +270,16 @@ class ElasticCluster(SimulatedCluster):
         due = [fault for fault in self._round_faults if fault.at.is_due(self._run_state.round, 0.0)]
         self._round_faults = [fault for fault in self._round_faults if fault not in due]
         self._inject_due(due)
-        if (self._entering or self._run_state.change_due) and not self._has_lost_member and self._run_state.end is None:
+        if (
+            (self._entering or self._run_state.change_due)
+            and not self._has_lost_member
+            and self._run_state.end is None
+        ):
             self._start_generation()
 
     def _check_end(self, run_state: SharedRunState) -> None:
         super()._check_end(run_state)
         if self.ended_s is not None:
             for rank in self._disconnected:
-                self._compute[rank].run_state = self._run_state  # so that the rank stops training too
+                # so that the rank stops training too
+                self._compute[rank].run_state = self._run_state

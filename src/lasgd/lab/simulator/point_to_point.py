@@ -12,27 +12,40 @@ from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkM
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
-from lasgd.library.core.algorithm_requests import Answer, Receive, ReceivedMessage, Send, StopResponse, WaitNextGossip
+from lasgd.library.core.algorithm_requests import (
+    Answer,
+    Receive,
+    ReceivedMessage,
+    Send,
+    StopResponse,
+    WaitNextGossip,
+)
 
 
 class SimulatedConnections:
     """Simulates one TCP connection per ordered pair of ranks, on which messages are transmitted in FIFO order.
 
-    Concurrent TCP transfers get randomly unequal fractions of a link. That matters: with equal rates, ranks that once
-    contacted a server simultaneously would stay in lockstep, and the link would be idle in between. Each message
-    therefore has a random weight, drawn with a fixed seed.
+    Concurrent TCP transfers get randomly unequal fractions of a link. That matters: with equal
+    rates, ranks that once contacted a server simultaneously would stay in lockstep, and the link
+    would be idle in between. Each message therefore has a random weight, drawn with a fixed seed.
     """
 
     def __init__(self, clock: EventClock, network: NetworkModel):
-        self._clock, self._flows = clock, NetworkFlowSimulator(network)
-        self._rng, self._weight_sigma = random.Random(0), network.flow_weight_sigma
-        self._queues: dict[tuple[int, int], deque[tuple[int, ScheduledCall]]] = {}  # the first entry is in transmission
+        self._clock = clock
+        self._flows = NetworkFlowSimulator(network)
+        self._rng = random.Random(0)
+        self._weight_sigma = network.flow_weight_sigma
+        # the first entry is in transmission
+        self._queues: dict[tuple[int, int], deque[tuple[int, ScheduledCall]]] = {}
         self._connection_of_flow: dict[int, tuple[int, int]] = {}
         self._next_update: ScheduledCall | None = None
         self._next_update_s = math.inf
 
     def send(self, source: int, target: int, n_bytes: int, on_arrival: ScheduledCall) -> None:
-        """Sends `n_bytes` and schedules `on_arrival` for when they arrive. A rank's message to itself takes no time."""
+        """Sends `n_bytes` and schedules `on_arrival` for when they arrive.
+
+        A rank's message to itself takes no time.
+        """
         if source == target:
             self._clock.at(self._clock.now_s, on_arrival)
             return
@@ -44,15 +57,19 @@ class SimulatedConnections:
     def _transmit(self, connection: tuple[int, int]) -> None:
         weight = self._rng.lognormvariate(0.0, self._weight_sigma) if self._weight_sigma else 1.0
         n_bytes, _ = self._queues[connection][0]
-        self._connection_of_flow[self._flows.start(self._clock.now_s, *connection, n_bytes, weight)] = connection
-        self._schedule_update(self._clock.now_s)  # runs after the other messages of this instant have started
+        self._connection_of_flow[
+            self._flows.start(self._clock.now_s, *connection, n_bytes, weight)
+        ] = connection
+        # runs after the other messages of this instant have started
+        self._schedule_update(self._clock.now_s)
 
     def _schedule_update(self, time_s: float) -> None:
         """Schedules the next check for finished transfers at `time_s`, unless an earlier check is scheduled."""
         if time_s < self._next_update_s:
             if self._next_update is not None:
                 self._next_update.cancel()
-            self._next_update, self._next_update_s = ScheduledCall(self._update), time_s
+            self._next_update = ScheduledCall(self._update)
+            self._next_update_s = time_s
             self._clock.at(time_s, self._next_update)
 
     def _update(self) -> None:
@@ -79,12 +96,20 @@ class P2PRequestHandler:
         channels: Sequence[Sequence[RankCoroutine]],
         resume: Callable[[RankCoroutine, Answer], None],
     ):
-        """`channels[channel][rank]` is the coroutine that receives a message. `resume` passes an answer to one."""
-        self._clock, self._channels, self._resume = clock, channels, resume
+        """`channels[channel][rank]` is the coroutine that receives a message.
+
+        `resume` passes an answer to one.
+        """
+        self._clock = clock
+        self._channels = channels
+        self._resume = resume
         self._connections = SimulatedConnections(clock, network)
 
     def send(self, sender: RankCoroutine, request: Send) -> None:
-        """Starts transmitting a copy of the request's tensor to the peer. The sender does not wait for the arrival."""
+        """Starts transmitting a copy of the request's tensor to the peer.
+
+        The sender does not wait for the arrival.
+        """
         values = None if request.values is None else request.values.clone()
         message = ReceivedMessage(sender.index, values, request.weight, request.tag)
         n_bytes = MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
@@ -108,14 +133,17 @@ class P2PRequestHandler:
     def schedule_exchange(self, coroutine: RankCoroutine, request: WaitNextGossip) -> Answer:
         """Schedules a rank's next exchange with a peer, `not_before_s` after the previous one started.
 
-        The first exchange waits for the rank's first gradient. Returns `StopResponse` after the run, else PENDING.
+        The first exchange waits for the rank's first gradient. Returns `StopResponse` after the
+        run, else PENDING.
         """
         if coroutine.run_state.end is not None:
             return StopResponse()
         call = coroutine.next_exchange = ScheduledCall(self._start_exchange, coroutine)
         compute = self._channels[0][coroutine.index]
         if coroutine.exchange_start_s is not None:
-            self._clock.at(max(self._clock.now_s, coroutine.exchange_start_s + request.not_before_s), call)
+            self._clock.at(
+                max(self._clock.now_s, coroutine.exchange_start_s + request.not_before_s), call
+            )
         elif coroutine.rank.counters.local_steps or compute.timer.has_gradient:
             self._clock.at(self._clock.now_s, call)
         else:
@@ -142,7 +170,10 @@ class P2PRequestHandler:
     def _deliver(self, receiver: RankCoroutine, message: ReceivedMessage) -> None:
         if receiver.has_ended:
             return
-        if receiver.pending_receive is None or receiver.pending_receive.peer not in (None, message.source):
+        if receiver.pending_receive is None or receiver.pending_receive.peer not in (
+            None,
+            message.source,
+        ):
             if receiver.inbox is None:
                 receiver.inbox = deque()
             receiver.inbox.append(message)
@@ -150,7 +181,11 @@ class P2PRequestHandler:
         receiver.pending_receive = None
         if receiver.is_compute:
             receiver.end_wait(self._clock.now_s)
-        elif receiver.record is not None and message.values is not None and receiver.wait_start_s is not None:
+        elif (
+            receiver.record is not None
+            and message.values is not None
+            and receiver.wait_start_s is not None
+        ):
             receiver.record("exchange", receiver.wait_start_s, self._clock.now_s)
         self._resume(receiver, message)
 
@@ -161,5 +196,7 @@ def limit_to_round_time(network: NetworkModel, vector_bytes: int) -> NetworkMode
     if not network.round_s or n == 1:
         return network
     limit = 2 * (n - 1) / n * vector_bytes / network.round_s
-    up, down = ([min(network.capacity((kind, rank)), limit) for rank in range(n)] for kind in ("up", "down"))
+    up, down = (
+        [min(network.capacity((kind, rank)), limit) for rank in range(n)] for kind in ("up", "down")
+    )
     return dataclasses.replace(network, up_bytes_per_s=up, down_bytes_per_s=down)

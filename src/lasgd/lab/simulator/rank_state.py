@@ -21,17 +21,22 @@ from lasgd.library.core.rank_counters import IntervalCallback, RankCounters, Ste
 from lasgd.library.core.run_state import SharedRunState
 
 TimelineCallback = Callable[[int, str, float, float], None]
-"""Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`, `update`, `exchange`."""
+"""Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`,
+`update`, `exchange`."""
 
 PENDING: Any = object()
-"""Returned by a request handler instead of an answer: the coroutine stays suspended until a later event resumes it."""
+"""Returned by a request handler instead of an answer: the coroutine stays suspended until a later
+event resumes it."""
 
 
 class SimulatedTrainer(Protocol):
     """Computes a simulated rank's real gradients and optimizer steps, in simulations that train a model."""
 
     def begin(self) -> None:
-        """May start the next gradient in the background. The parameters do not change until `gradient` is called."""
+        """May start the next gradient in the background.
+
+        The parameters do not change until `gradient` is called.
+        """
         ...
 
     def gradient(self) -> None:
@@ -39,7 +44,10 @@ class SimulatedTrainer(Protocol):
         ...
 
     def update(self, progress: float) -> None:
-        """Takes an optimizer step. `progress`, from 0 to 1, is the position in the learning-rate schedule."""
+        """Takes an optimizer step.
+
+        `progress`, from 0 to 1, is the position in the learning-rate schedule.
+        """
         ...
 
 
@@ -83,7 +91,8 @@ class RankCoroutine:
     record: IntervalCallback | None
     has_ended: bool = False
     duration_s: float = 0.0  # of the current or latest local step
-    gradient_waiters: tuple[tuple[ScheduledEvent, float], ...] = ()  # (event, delay) after the rank's first gradient
+    # (event, delay) after the rank's first gradient
+    gradient_waiters: tuple[tuple[ScheduledEvent, float], ...] = ()
     wait_start_s: float | None = None
     # All-reduces
     request: AllReduceMean | None = None
@@ -100,8 +109,12 @@ class RankCoroutine:
     exchange_start_s: float | None = None  # of the latest exchange
 
     def end_wait(self, now_s: float, drops_step: bool = False) -> None:
-        """Records that training was blocked on a message until `now_s`. `drops_step` discards the unfinished step."""
-        start_s, self.wait_start_s = self.wait_start_s, None
+        """Records that training was blocked on a message until `now_s`.
+
+        `drops_step` discards the unfinished step.
+        """
+        start_s = self.wait_start_s
+        self.wait_start_s = None
         if start_s is not None and self.rank.left_s is None:
             self.timer.record_wait(start_s, now_s, drops_step=drops_step)
 

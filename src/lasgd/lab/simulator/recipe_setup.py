@@ -24,11 +24,19 @@ from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import ShardBatchDataset
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import budget, make_algorithm, make_model, make_optimizer, open_dataset, pick_device
+from lasgd.recipe.setup import (
+    budget,
+    make_algorithm,
+    make_model,
+    make_optimizer,
+    open_dataset,
+    pick_device,
+)
 
 DEFAULT_STEP_S = 0.1
 BYTES_PER_TIMING_RANK = 20_000
-"""An upper bound on the memory of a rank without gradients. benchmarks/simulator/scale.py measures it."""
+"""An upper bound on the memory of a rank without gradients. benchmarks/simulator/scale.py measures
+it."""
 
 
 @dataclass(frozen=True)
@@ -43,56 +51,80 @@ class SimulatedWorkload:
 
 
 def load_workload(settings: SimulationSettings) -> SimulatedWorkload:
-    """Opens the dataset and creates the model for a simulation. Raises ConfigurationError or DataError."""
+    """Opens the dataset and creates the model for a simulation.
+
+    Raises ConfigurationError or DataError.
+    """
     if settings.model_bytes is not None:
         term = OptionTermParser("--model-bytes", settings.model_bytes, {"": "102MB"})
         if (n_bytes := term.parse_quantity(term.text, SIZE)) < 4:
             term.fail("a vector needs at least one element of 4 bytes")
         if settings.compute == "measured":
-            raise ConfigurationError("--compute measured needs a model to measure; with --model-bytes give a duration.")
+            raise ConfigurationError(
+                "--compute measured needs a model to measure; with --model-bytes give a duration."
+            )
         return SimulatedWorkload(ModelSize(int(n_bytes) // 4))
     data = open_dataset(settings)
     model = make_model(settings, data).to(pick_device(settings.device))
     layout = FlatLayout(model)
-    step_s = _measure_step_s(settings, model, data) if settings.compute == "measured" else DEFAULT_STEP_S
-    return SimulatedWorkload(ModelSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model, step_s)
+    step_s = (
+        _measure_step_s(settings, model, data) if settings.compute == "measured" else DEFAULT_STEP_S
+    )
+    return SimulatedWorkload(
+        ModelSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model, step_s
+    )
 
 
-def build_cluster_models(settings: SimulationSettings, default_step_s: float) -> tuple[ComputeModel, NetworkModel]:
+def build_cluster_models(
+    settings: SimulationSettings, default_step_s: float
+) -> tuple[ComputeModel, NetworkModel]:
     """Returns the models of step times and of the network that --condition, --network and --compute describe.
 
-    Raises ConfigurationError for invalid or contradictory options, and DataError for an unreadable trace file.
+    Raises ConfigurationError for invalid or contradictory options, and DataError for an unreadable
+    trace file.
     """
-    spec, world_size, joining_ranks = settings.condition, settings.world_size, settings.faults.joining_ranks
+    spec = settings.condition
+    world_size = settings.world_size
+    joining_ranks = settings.faults.joining_ranks
     if settings.compute is not None and spec.step_s is not None:
         raise ConfigurationError(
-            f"--compute {settings.compute} and step= in --condition {spec} both set the step time. Keep one."
+            f"--compute {settings.compute} and step= in --condition {spec} both set the step time. "
+            "Keep one."
         )
     if settings.network is not None:
         if spec.bandwidth_bytes_per_s is not None:
             raise ConfigurationError(
-                f"--network {settings.network} and link= in --condition {spec} both describe the links. Keep one."
+                f"--network {settings.network} and link= in --condition {spec} both describe the "
+                "links. Keep one."
             )
         spec = replace(spec, network=parse_network(settings.network, world_size, joining_ranks))
     if settings.compute not in (None, "measured"):
         spec = replace(spec, compute=parse_compute(settings.compute, world_size, settings.seed))
     network = spec.network_model(world_size, joining_ranks)
     if network.nodes is not None and joining_ranks:
-        raise ConfigurationError("--faults: ranks cannot join a --network with nodes. Remove `join=` or `nodes=`.")
-    network.all_reduce_s(0, range(world_size), settings.all_reduce)  # raises if the method does not suit the network
+        raise ConfigurationError(
+            "--faults: ranks cannot join a --network with nodes. Remove `join=` or `nodes=`."
+        )
+    # raises if the method does not suit the network
+    network.all_reduce_s(0, range(world_size), settings.all_reduce)
     return spec.compute_model(world_size, settings.seed, default_step_s), network
 
 
 def check_memory(ranks: int, replica: ModelSize | None = None, vectors: int = 1) -> None:
     """Raises ConfigurationError if the simulated ranks would not fit into memory.
 
-    Each rank holds `vectors` tensors of the size `replica`. If `replica` is None, the ranks compute no gradients.
+    Each rank holds `vectors` tensors of the size `replica`. If `replica` is None, the ranks compute
+    no gradients.
     """
     needed = ranks * (BYTES_PER_TIMING_RANK if replica is None else vectors * replica.nbytes)
     available = available_bytes()
     if needed > available:
         size = "" if replica is None else f" of {vectors} times {replica.nbytes / 1e6:.3g} MB each"
-        advice = "Use fewer ranks" if replica is None else "Use fewer ranks, a smaller model, or --no-gradients"
+        advice = (
+            "Use fewer ranks"
+            if replica is None
+            else "Use fewer ranks, a smaller model, or --no-gradients"
+        )
         raise ConfigurationError(
             f"--ranks: {ranks:,} replicas{size} need about {needed / 1e9:.3g} GB of memory, and "
             f"{available / 1e9:.3g} GB are free. {advice}."
@@ -103,7 +135,9 @@ def available_bytes() -> int:
     """Returns the memory that this process may still allocate, within the limits of the machine and its cgroup."""
     available = psutil.virtual_memory().available
     try:
-        limit, used = (int(Path(f"/sys/fs/cgroup/memory.{name}").read_text()) for name in ("max", "current"))
+        limit, used = (
+            int(Path(f"/sys/fs/cgroup/memory.{name}").read_text()) for name in ("max", "current")
+        )
     except (OSError, ValueError):  # there is no control group, or its limit is "max"
         return available
     return min(available, max(0, limit - used))
@@ -135,7 +169,10 @@ def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageS
 
 
 def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) -> SimulationConfig:
-    """Converts command-line settings into a `SimulationConfig`. Raises ConfigurationError or DataError."""
+    """Converts command-line settings into a `SimulationConfig`.
+
+    Raises ConfigurationError or DataError.
+    """
     compute, network = build_cluster_models(settings, workload.default_step_s)
     return SimulationConfig(
         make_algorithm(settings),

@@ -4,7 +4,8 @@
                               network=NetworkModel(64, 2.5e6), vector=ModelSize(391_466), samples=64 * 32 * 200)
     simulate(config).samples_per_s
 
-`simulate` computes no gradients. To train real models, pass replicas and trainers to `build_cluster`.
+`simulate` computes no gradients. To train real models, pass replicas and trainers to
+`build_cluster`.
 """
 
 from __future__ import annotations
@@ -82,28 +83,44 @@ class SimulationResult:
 
     @property
     def samples_per_s(self) -> float:
-        """The total throughput in samples per virtual second. Each rank's rate counts until that rank finished."""
+        """The total throughput in samples per virtual second.
+
+        Each rank's rate counts until that rank finished.
+        """
         return sum(rank.counters.samples / (rank.left_s or self.virtual_s) for rank in self.ranks)
 
     @property
     def steps_per_s(self) -> float:
         """The number of local steps per virtual second, summed over all ranks."""
-        return sum(rank.counters.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks)
+        return sum(
+            rank.counters.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks
+        )
 
     @property
     def wait_fraction(self) -> float:
         """The fraction of time in which training was blocked on communication, averaged over the ranks."""
-        return sum(rank.counters.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks) / len(self.ranks)
+        return sum(
+            rank.counters.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks
+        ) / len(self.ranks)
 
     @property
     def staleness_steps(self) -> float:
         """The mean number of local steps between sending weights and applying their average, or 0 without any."""
         merges = sum(rank.counters.staleness.merges for rank in self.ranks)
-        return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges if merges else 0.0
+        return (
+            sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges
+            if merges
+            else 0.0
+        )
 
 
-def simulate(simulation: SimulationConfig, record: TimelineCallback | None = None) -> SimulationResult:
-    """Runs a simulation without gradients. Raises ConfigurationError, or InternalError if the ranks deadlock."""
+def simulate(
+    simulation: SimulationConfig, record: TimelineCallback | None = None
+) -> SimulationResult:
+    """Runs a simulation without gradients.
+
+    Raises ConfigurationError, or InternalError if the ranks deadlock.
+    """
     cluster, run_states = build_cluster(simulation, make_timing_replicas(simulation), record=record)
     cluster.run()
     return collect_result(cluster, run_states)
@@ -111,8 +128,13 @@ def simulate(simulation: SimulationConfig, record: TimelineCallback | None = Non
 
 def make_timing_replicas(simulation: SimulationConfig) -> list[SizeOnlyReplica]:
     """Returns a replica without parameter values for every rank of a simulation, including joining ranks."""
-    vector, batch_size, fragments = simulation.vector, simulation.batch_size, simulation.initial_fragments
-    return [SizeOnlyReplica(vector, RankCounters(batch_size, rank), fragments) for rank in range(simulation.slots)]
+    vector = simulation.vector
+    batch_size = simulation.batch_size
+    fragments = simulation.initial_fragments
+    return [
+        SizeOnlyReplica(vector, RankCounters(batch_size, rank), fragments)
+        for rank in range(simulation.slots)
+    ]
 
 
 def build_cluster(
@@ -125,7 +147,8 @@ def build_cluster(
     means: MeanCollector | None = None,
 ) -> tuple[SimulatedCluster, list[SharedRunState]]:
     """Returns a simulated cluster ready to run on `replicas`, and its progress records (shared, or one per rank)."""
-    algorithm, network = simulation.algorithm, simulation.network
+    algorithm = simulation.algorithm
+    network = simulation.network
     run_states = [
         SharedRunState(
             simulation.ranks,
@@ -151,20 +174,32 @@ def build_cluster(
     ]
 
     def all_reduce_s(n_bytes: int, fraction: float) -> float:
-        return network.all_reduce_s(n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction)
+        return network.all_reduce_s(
+            n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction
+        )
 
     buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets)
-    # Fault injection adds membership checks to every rank's every round, which large simulations should not pay for.
-    cluster_class = partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
-    return cluster_class(algorithm, ranks, run_states, communication, record, recorded_ranks, means), run_states
+    # Fault injection adds membership checks to every rank's every round, which large simulations
+    # should not pay for.
+    cluster_class = (
+        partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
+    )
+    return cluster_class(
+        algorithm, ranks, run_states, communication, record, recorded_ranks, means
+    ), run_states
 
 
-def collect_result(cluster: SimulatedCluster, run_states: Sequence[SharedRunState]) -> SimulationResult:
+def collect_result(
+    cluster: SimulatedCluster, run_states: Sequence[SharedRunState]
+) -> SimulationResult:
     """Returns the duration, sample count and per-rank totals of a simulated cluster that has finished."""
-    local_samples = sum(rank.counters.samples for rank in cluster.ranks)  # independent ranks share no total
+    # independent ranks share no total
+    local_samples = sum(rank.counters.samples for rank in cluster.ranks)
     return SimulationResult(
-        virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks) if len(run_states) > 1 else cluster.ended_s or 0.0,
+        virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks)
+        if len(run_states) > 1
+        else cluster.ended_s or 0.0,
         samples=local_samples if len(run_states) > 1 else run_states[0].samples,
         rounds=cluster.rounds,
         fragments=len(cluster.ranks[0].replica.fragments),

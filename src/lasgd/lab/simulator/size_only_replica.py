@@ -1,6 +1,7 @@
 """A stand-in for `Replica` without tensors, for simulations that measure time and compute no gradients.
 
-It tracks only the number of parameters, their division into fragments, and the staleness of pending corrections.
+It tracks only the number of parameters, their division into fragments, and the staleness of pending
+corrections.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from lasgd.library.core.replica_health import Health
 
 
 class SizeOnlyTensor(NamedTuple):
-    """A stand-in for a tensor that has only a size. The tensor operations that algorithms use are no-ops on it."""
+    """A stand-in for a tensor that has only a size.
+
+    The tensor operations that algorithms use are no-ops on it.
+    """
 
     elements: int
     nbytes: int
@@ -25,13 +29,23 @@ class SizeOnlyTensor(NamedTuple):
         return self.elements
 
     def clone(self, *factors: float) -> SizeOnlyTensor:
-        """A no-op that stands in for unary tensor operations in simulations without gradients. Returns `self`."""
+        """A no-op that stands in for unary tensor operations in simulations without gradients.
+
+        Returns `self`.
+        """
         return self
 
-    def copy_(self, other: SizeOnlyTensor, weight: float = 1.0, *, alpha: float = 1.0) -> SizeOnlyTensor:
-        """A no-op that stands in for binary tensor operations. Raises ValueError if the sizes differ."""
+    def copy_(
+        self, other: SizeOnlyTensor, weight: float = 1.0, *, alpha: float = 1.0
+    ) -> SizeOnlyTensor:
+        """A no-op that stands in for binary tensor operations.
+
+        Raises ValueError if the sizes differ.
+        """
         if other != self:
-            raise ValueError(f"size mismatch: {self.elements} elements and {other.elements} elements")
+            raise ValueError(
+                f"size mismatch: {self.elements} elements and {other.elements} elements"
+            )
         return self
 
     zero_ = mul_ = div_ = clone
@@ -92,7 +106,10 @@ class SizeOnlyReplica:
         self._health, self._fragments_to_recover = health, len(self.fragments)
 
     def next_fragment(self, fragments: int) -> SizeOnlyModelFragment:
-        """Returns the next model slice to average. A new number of `fragments` applies after the last slice."""
+        """Returns the next model slice to average.
+
+        A new number of `fragments` applies after the last slice.
+        """
         self._fragment_index += 1
         if self._fragment_index == len(self.fragments):
             self._fragment_index = 0
@@ -100,7 +117,9 @@ class SizeOnlyReplica:
             self._recut(fragments)
         return self.fragments[self._fragment_index]
 
-    def snapshot(self, fragment: SizeOnlyModelFragment, momentum: float = 0.0, treatment: Any = None) -> AllReduceInput:
+    def snapshot(
+        self, fragment: SizeOnlyModelFragment, momentum: float = 0.0, treatment: Any = None
+    ) -> AllReduceInput:
         """Returns the fragment's placeholder for the all-reduce, and records the local step to measure staleness."""
         self._sent_step = self.counters.local_steps
         return fragment.sent
@@ -145,7 +164,9 @@ class SizeOnlyReplica:
         """Stops applying averaging corrections, in preparation for the final average."""
         self._is_frozen = True
 
-    def adopt(self, fragment: SizeOnlyModelFragment, outcome: AllReduceResult | FailedResponse) -> None:
+    def adopt(
+        self, fragment: SizeOnlyModelFragment, outcome: AllReduceResult | FailedResponse
+    ) -> None:
         """Ignores the final average of a fragment, because a timing simulation has no values."""
 
     def apply_final_average(self) -> None:
@@ -157,7 +178,9 @@ class SizeOnlyReplica:
         pending = self._pending
         if not pending or self._is_frozen or self._fragments_to_recover:
             return
-        steps, snapshot_step, staleness = self.counters.local_steps, self._snapshot_step, self.counters.staleness
+        steps = self.counters.local_steps
+        snapshot_step = self._snapshot_step
+        staleness = self.counters.staleness
         for index in sorted(pending):  # the order in which `Replica` applies them
             staleness.add(steps - snapshot_step[index])
         pending.clear()
@@ -173,7 +196,11 @@ class SizeOnlyReplica:
         self._cut(fragments)
         self._pending = []
         for fragment in self.fragments:
-            steps = [step for old, step in pending if old.begin < fragment.end and fragment.begin < old.end]
+            steps = [
+                step
+                for old, step in pending
+                if old.begin < fragment.end and fragment.begin < old.end
+            ]
             if steps:
                 self._snapshot_step[fragment.index] = min(steps)
                 self._pending.append(fragment.index)
@@ -189,8 +216,11 @@ class ModelSize:
     def __init__(self, elements: int, element_bytes: int = 4):
         """Raises ValueError for an empty vector."""
         if elements < 1 or element_bytes < 1:
-            raise ValueError(f"elements is {elements}, element_bytes {element_bytes}; expected at least 1")
-        self.elements, self.element_bytes = elements, element_bytes
+            raise ValueError(
+                f"elements is {elements}, element_bytes {element_bytes}; expected at least 1"
+            )
+        self.elements = elements
+        self.element_bytes = element_bytes
         self._cuts: dict[int, tuple[SizeOnlyModelFragment, ...]] = {}
 
     @property
@@ -211,4 +241,6 @@ class ModelSize:
     def _fragment(self, index: int, begin: int, end: int) -> SizeOnlyModelFragment:
         values: Any = SizeOnlyTensor(end - begin, (end - begin) * self.element_bytes)
         sent = AllReduceInput(values, weight=1.0, begin=begin)
-        return SizeOnlyModelFragment(index, begin, end, sent=sent, gradient=replace(sent, is_gradient=True))
+        return SizeOnlyModelFragment(
+            index, begin, end, sent=sent, gradient=replace(sent, is_gradient=True)
+        )

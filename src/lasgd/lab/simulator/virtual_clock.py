@@ -1,11 +1,12 @@
 """The simulator's event queue, which advances virtual time from one scheduled event to the next.
 
-As in SimPy, timestamps are kept in a heap. Each is stored only once, and a dictionary maps it to its events, because
-thousands of identical ranks have simultaneous events.
+As in SimPy, timestamps are kept in a heap. Each is stored only once, and a dictionary maps it to
+its events, because thousands of identical ranks have simultaneous events.
 
-With thousands of unequal ranks, a heap of all timestamps would not fit into the CPU cache. Time is therefore divided
-into windows: the heap holds the current window, and each later window is an unordered list, as in a calendar queue
-(R. Brown (1988), Calendar queues, Communications of the ACM 31(10)).
+With thousands of unequal ranks, a heap of all timestamps would not fit into the CPU cache. Time is
+therefore divided into windows: the heap holds the current window, and each later window is an
+unordered list, as in a calendar queue (R. Brown (1988), Calendar queues, Communications of the ACM
+31(10)).
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from typing import Any, Protocol
 from lasgd.library.common.errors import ConfigurationError
 
 TARGET_WINDOW_SIZE = 128
-"""The number of timestamps that a window should hold: about as many as fit into the CPU's L1 cache."""
+"""The number of timestamps that a window should hold: about as many as fit into the CPU's L1 cache.
+"""
 
 MAX_WINDOW_SIZE = 1024
 """Windows are narrowed when the current one holds more timestamps than this."""
@@ -48,7 +50,16 @@ class ScheduledCall:
 class EventClock:
     """The current virtual time in seconds, and the queue of scheduled events."""
 
-    __slots__ = ("_events", "_heap", "_later", "_width_s", "_window", "_windows", "is_stopped", "now_s")
+    __slots__ = (
+        "_events",
+        "_heap",
+        "_later",
+        "_width_s",
+        "_window",
+        "_windows",
+        "is_stopped",
+        "now_s",
+    )
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -69,8 +80,8 @@ class EventClock:
         if scheduled is event:
             if not self.now_s <= time_s < math.inf:
                 raise ConfigurationError(
-                    f"virtual time {self.now_s:g} s: an event cannot be scheduled for {time_s:g} s. Expected step "
-                    "times from 0 s on, and links on which every round ends."
+                    f"virtual time {self.now_s:g} s: an event cannot be scheduled for {time_s:g} "
+                    "s. Expected step times from 0 s on, and links on which every round ends."
                 )
             if self._width_s and int(time_s / self._width_s) > self._window:
                 self._add_to_window(int(time_s / self._width_s), time_s)
@@ -93,7 +104,8 @@ class EventClock:
 
     def run(self) -> None:
         """Runs the scheduled events in time order, until none is left or `stop` is called."""
-        times, events_by_time = self._heap, self._events
+        times = self._heap
+        events_by_time = self._events
         while not self.is_stopped:
             if not times and not self._open_window():
                 return
@@ -110,7 +122,10 @@ class EventClock:
                 events.callback(events)
 
     def _open_window(self) -> bool:
-        """Moves the timestamps of the calendar queue's next window into the heap. Returns False if there is none."""
+        """Moves the timestamps of the calendar queue's next window into the heap.
+
+        Returns False if there is none.
+        """
         if not self._windows:
             return False
         self._window = heappop(self._windows)
@@ -123,7 +138,8 @@ class EventClock:
         times = sorted(self._heap)
         for later in self._later.values():
             times += later
-        self._later, self._windows = {}, []
+        self._later = {}
+        self._windows = []
         middle = MAX_WINDOW_SIZE // 2
         self._width_s = (times[middle] - times[0]) / middle * TARGET_WINDOW_SIZE
         self._window = int(times[0] / self._width_s)

@@ -1,1 +1,4 @@
-"""Makes an unchanged single-process training program a rank of a run. See docs/design/0043-unchanged-programs.md."""
+"""Makes an unchanged single-process training program a rank of a run.
+
+See docs/design/0043-unchanged-programs.md.
+"""

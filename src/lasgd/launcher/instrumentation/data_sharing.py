@@ -1,10 +1,12 @@
 """Divides the batches of the program's training loader among the ranks.
 
-All ranks draw from one `SampleSchedule`, in which a batch takes as many positions as its rank's batch size. A *pass* is
-one iteration over the loader, which the program calls an epoch. The length of the loader is this rank's expected share.
+All ranks draw from one `SampleSchedule`, in which a batch takes as many positions as its rank's
+batch size. A *pass* is one iteration over the loader, which the program calls an epoch. The length
+of the loader is this rank's expected share.
 
-Many trainers rely on that length, so a pass has exactly that many batches until some rank's program has shown that it
-accepts more. From then on, the run is *flexible*: a pass lasts until all ranks together have covered the epoch.
+Many trainers rely on that length, so a pass has exactly that many batches until some rank's program
+has shown that it accepts more. From then on, the run is *flexible*: a pass lasts until all ranks
+together have covered the epoch.
 """
 
 from __future__ import annotations
@@ -22,8 +24,10 @@ from lasgd.library.core.sample_cursor import SampleCursor
 from lasgd.library.core.sample_schedule import SampleSchedule
 from lasgd.library.runtime.engine.rank_context import RankContext
 
-MIN_SURPLUS_SHARE, MIN_SURPLUS_BATCHES = 0.05, 3
-"""A program is offered more batches than its loader's length only if so many are left over for it."""
+MIN_SURPLUS_SHARE = 0.05
+MIN_SURPLUS_BATCHES = 3
+"""A program is offered more batches than its loader's length only if so many are left over for it.
+"""
 
 
 @dataclass(eq=False)
@@ -32,14 +36,16 @@ class Pass:
 
     loader: LoaderInfo
     is_shared: bool
-    """Whether its batches come from the schedule. Otherwise it yields all data, until an optimizer steps in it."""
+    """Whether its batches come from the schedule. Otherwise it yields all data, until an optimizer
+    steps in it."""
     number: int | None = None
     """How many passes with optimizer steps precede it. It is None until its own first step."""
     drawn: int = 0
     received: int = 0
     """How many of the drawn batches the program has received. The others are being loaded."""
     is_direct: bool = False
-    """False if another sampler wraps the loader's, to repeat it or to skip batches. It then cannot be lengthened."""
+    """False if another sampler wraps the loader's, to repeat it or to skip batches. It then cannot
+    be lengthened."""
     is_exhausted: bool = False
     """Whether all its batches have been drawn."""
     is_closed: bool = False
@@ -58,14 +64,20 @@ class PassTracker:
         """The latest pass over the training loader in which an optimizer has stepped."""
         self.last_drawn: tuple[Pass, int] | None = None
         """The pass that has just yielded a batch, and the number of batches that it has yielded."""
-        self._in_flight: weakref.WeakKeyDictionary[Any, deque[tuple[Pass, int]]] = weakref.WeakKeyDictionary()
-        self._latest: weakref.WeakKeyDictionary[Any, Pass] = weakref.WeakKeyDictionary()  # by iterator
+        self._in_flight: weakref.WeakKeyDictionary[Any, deque[tuple[Pass, int]]] = (
+            weakref.WeakKeyDictionary()
+        )
+        # by iterator
+        self._latest: weakref.WeakKeyDictionary[Any, Pass] = weakref.WeakKeyDictionary()
         self._passes = 0
         self._lookahead: int | None = None
 
     @property
     def trained(self) -> int:
-        """The batches of the current pass, up to the one being trained on. Some loaders fetch one batch ahead."""
+        """The batches of the current pass, up to the one being trained on.
+
+        Some loaders fetch one batch ahead.
+        """
         if (current := self.current) is None:
             return 0
         is_ahead = current.is_direct and not current.is_closed
@@ -79,7 +91,8 @@ class PassTracker:
 
     def on_drawn(self, iterator: Any) -> None:
         """Assigns the batch that was just drawn to the `iterator` of a DataLoader."""
-        drawn, self.last_drawn = self.last_drawn, None
+        drawn = self.last_drawn
+        self.last_drawn = None
         if drawn is not None:
             drawn[0].is_direct = iterator._index_sampler is drawn[0].loader.sampler()
             self._in_flight.setdefault(iterator, deque()).append(drawn)
@@ -104,7 +117,8 @@ class PassTracker:
         self.current, counts = stepped, stepped.received_at_steps
         if len(counts) < 2 and stepped.received not in counts:
             counts.append(stepped.received)
-            # A skipped step, as of a GradScaler, resembles fetching ahead. A later pass corrects that.
+            # A skipped step, as of a GradScaler, resembles fetching ahead. A later pass corrects
+            # that.
             if len(counts) == 2 and stepped.is_direct and self._lookahead != 0:
                 self._lookahead = _estimate_lookahead(*counts)
 
@@ -120,23 +134,36 @@ def _estimate_lookahead(first: int, second: int) -> int | None:
     return first - 1 if first <= 2 else None
 
 
-def create_schedule(batchings: Mapping[int, Batching], shares: Mapping[int, float]) -> SampleSchedule:
+def create_schedule(
+    batchings: Mapping[int, Batching], shares: Mapping[int, float]
+) -> SampleSchedule:
     """Returns the schedule with which the initial ranks start. It adapts to their speeds by itself.
 
-    It begins with the planned `shares`, so that a resumed program skips the batches on which it has trained before.
+    It begins with the planned `shares`, so that a resumed program skips the batches on which it has
+    trained before.
     """
     size = max(each.positions for each in batchings.values())
     batch_sizes = {rank: each.batch_size for rank, each in batchings.items()}
-    step_times = {rank: batch_size / shares.get(rank, 1.0) for rank, batch_size in batch_sizes.items()}
-    speeds = {rank: (batch_sizes[rank], each / max(step_times.values())) for rank, each in step_times.items()}
+    step_times = {
+        rank: batch_size / shares.get(rank, 1.0) for rank, batch_size in batch_sizes.items()
+    }
+    speeds = {
+        rank: (batch_sizes[rank], each / max(step_times.values()))
+        for rank, each in step_times.items()
+    }
     return replace(SampleSchedule.create((size, 0), (size, 1), None, batch_sizes), speeds=speeds)
 
 
 class SharedEpochs:
-    """This rank's share of the training data. Only the thread that iterates over the loader uses it."""
+    """This rank's share of the training data.
+
+    Only the thread that iterates over the loader uses it.
+    """
 
     def __init__(self, loader: LoaderInfo, seed: int, share: float, tracker: PassTracker):
-        self.key, self.batch_size, self._batches = loader.key, loader.batch_size, loader.batches
+        self.key = loader.key
+        self.batch_size = loader.batch_size
+        self._batches = loader.batches
         self.share = share
         """This rank's expected fraction of an epoch."""
         self.length = max(1, round(share * loader.batches))
@@ -147,7 +174,8 @@ class SharedEpochs:
         """Returns whether this rank's program is known to be able to."""
         self.is_cut_short: Callable[[], bool] = bool
         """Returns whether passes should end after their first batch, because the run is over."""
-        self._seed, self._tracker = seed, tracker
+        self._seed = seed
+        self._tracker = tracker
         self._cursor: SampleCursor | None = None
         self._epoch_size = loader.batching.positions
         self.first_epoch = 0
@@ -157,7 +185,8 @@ class SharedEpochs:
     @property
     def epochs(self) -> float:
         """The progress of the program in epochs. It is an integer only at the end of a pass."""
-        current, trained = self._tracker.current, self._tracker.trained
+        current = self._tracker.current
+        trained = self._tracker.trained
         if current is None or current.number is None:
             return 0.0
         if current.is_closed or trained == self.length:
@@ -170,7 +199,10 @@ class SharedEpochs:
         return self._tracker.trained > self.length
 
     def start(self, context: RankContext, first_pass: Pass | None, has_joined: bool) -> None:
-        """Starts drawing from the run's schedule. What the `first_pass` has drawn counts as this rank's."""
+        """Starts drawing from the run's schedule.
+
+        What the `first_pass` has drawn counts as this rank's.
+        """
         run_state = context.run_state
         assert context.shared_data is not None and run_state.sample_schedule is not None
         cursor = SampleCursor(context.replica.counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
@@ -183,9 +215,15 @@ class SharedEpochs:
         self._cursor = context.shared_data.cursor = cursor
         self._last_shared = first_pass
 
-    def initial_order(self, loader: LoaderInfo, rank: int, shares: Mapping[int, float]) -> Iterator[Any]:
+    def initial_order(
+        self, loader: LoaderInfo, rank: int, shares: Mapping[int, float]
+    ) -> Iterator[Any]:
         """Yields all batches of the first epoch, beginning with this rank's, for passes before the first step."""
-        queue = create_schedule(dict.fromkeys(shares, loader.batching), shares).extended(rank, 1).queue(rank)
+        queue = (
+            create_schedule(dict.fromkeys(shares, loader.batching), shares)
+            .extended(rank, 1)
+            .queue(rank)
+        )
         first = queue[0][0] // self.batch_size
         for offset in range(self._batches):
             yield loader.batch((first + offset) % self._batches, self._seed)
@@ -208,19 +246,23 @@ class SharedEpochs:
 
     def _draw(self, current: Pass) -> Any:
         """Returns the next batch of a shared pass, or None at its end."""
-        cursor, previous = self._cursor, self._last_shared
+        cursor = self._cursor
+        previous = self._last_shared
         assert cursor is not None
         if current is not previous:
             self._last_shared = current
             is_continued = previous is not None and previous.is_exhausted and not previous.is_direct
-            if not is_continued:  # the batches that the previous pass has loaded ahead were discarded
+            # the batches that the previous pass has loaded ahead were discarded
+            if not is_continued:
                 cursor.rewind(keep=0)
         if current.drawn and self._is_complete(current, cursor):
             return None
         if drawn := cursor.draw(self.batch_size):
             return current.loader.batch_at(drawn, self._epoch_size, self._seed)
         # A rank that has just joined is not in the schedule until the next round.
-        return current.loader.batch(self.first_epoch * self._batches + current.drawn % self._batches, self._seed)
+        return current.loader.batch(
+            self.first_epoch * self._batches + current.drawn % self._batches, self._seed
+        )
 
     def _is_complete(self, current: Pass, cursor: SampleCursor) -> bool:
         if self.is_cut_short():
@@ -229,7 +271,9 @@ class SharedEpochs:
             return current.drawn >= self.length
         epoch_end = (self.first_epoch + current.number + 1) * self._epoch_size
         if self.is_flexible() or current.drawn > self.length:
-            return cursor.next_position() is not None and not cursor.peek(self.batch_size, epoch_end)
+            return cursor.next_position() is not None and not cursor.peek(
+                self.batch_size, epoch_end
+            )
         if current.drawn < self.length:
             return False
         surplus = max(MIN_SURPLUS_BATCHES, round(MIN_SURPLUS_SHARE * self.length)) * self.batch_size

@@ -18,9 +18,13 @@ from torch.optim import Optimizer
 
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
-_SEARCH, _SUBJECT = "find|finder|search|scale|tune|auto", "lr|learning_rate|batch|batch_size"
-TRIAL_FUNCTION = re.compile(f"(^|_)(({_SEARCH})_?({_SUBJECT})|({_SUBJECT})_?({_SEARCH})|range_test)(_|$)")
-"""The names of functions that search for a learning rate or a batch size, such as `lr_find` and `scale_batch_size`."""
+_SEARCH = "find|finder|search|scale|tune|auto"
+_SUBJECT = "lr|learning_rate|batch|batch_size"
+TRIAL_FUNCTION = re.compile(
+    f"(^|_)(({_SEARCH})_?({_SUBJECT})|({_SUBJECT})_?({_SEARCH})|range_test)(_|$)"
+)
+"""The names of functions that search for a learning rate or a batch size, such as `lr_find` and
+`scale_batch_size`."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +39,9 @@ class TrainedObjects:
     def as_module(self) -> nn.Module:
         """Returns a new module that contains all models and copies, under names that are equal on all ranks."""
         models = {f"model{index or ''}": model for index, model in enumerate(self.models)}
-        return nn.ModuleDict(models | {f"copy{index or ''}": copy for index, copy in enumerate(self.copies)})
+        return nn.ModuleDict(
+            models | {f"copy{index or ''}": copy for index, copy in enumerate(self.copies)}
+        )
 
     def describe_plain_layers(self) -> str:
         """Returns how many activation and pooling layers of each kind the models have, which no shape reveals."""
@@ -49,7 +55,9 @@ class Registry:
     """The live modules and optimizers of a process, in the order of their creation, which is equal on all ranks."""
 
     def __init__(self) -> None:
-        self._objects: weakref.WeakValueDictionary[int, nn.Module | Optimizer] = weakref.WeakValueDictionary()
+        self._objects: weakref.WeakValueDictionary[int, nn.Module | Optimizer] = (
+            weakref.WeakValueDictionary()
+        )
         self._numbers = itertools.count()
 
     def add(self, created: nn.Module | Optimizer) -> None:
@@ -60,7 +68,8 @@ class Registry:
         """Returns what is trained by `stepping` and by the optimizers that may start later, except `unused` ones."""
         gc.collect()  # discarded models would otherwise be found on some ranks and not on others
         objects = list({id(each): each for each in self._objects.values()}.values())
-        optimizers, trained = [stepping], _ids(optimizer_parameters([stepping]))
+        optimizers = [stepping]
+        trained = _ids(optimizer_parameters([stepping]))
         for other in objects:
             if not isinstance(other, Optimizer) or other in unused:
                 continue
@@ -69,16 +78,23 @@ class Registry:
                 trained |= parameters
 
         outermost = _outermost([each for each in objects if isinstance(each, nn.Module)])
-        models, remaining = [], set(trained)
-        for module in sorted(outermost, key=lambda module: -len(trained & _ids(module.parameters()))):
+        models = []
+        remaining = set(trained)
+        for module in sorted(
+            outermost, key=lambda module: -len(trained & _ids(module.parameters()))
+        ):
             if not remaining.isdisjoint(parameters := _ids(module.parameters())):
                 models.append(module)
                 remaining -= parameters
         if remaining:
-            models.append(_hold([each for each in optimizer_parameters(optimizers) if id(each) in remaining]))
+            models.append(
+                _hold([each for each in optimizer_parameters(optimizers) if id(each) in remaining])
+            )
 
         signatures = [_signature(model) for model in models]
-        untrained = [module for module in outermost if trained.isdisjoint(_ids(module.parameters()))]
+        untrained = [
+            module for module in outermost if trained.isdisjoint(_ids(module.parameters()))
+        ]
         copies = [module for module in untrained if _signature(module) in signatures]
         return TrainedObjects(models, copies, optimizers)
 
@@ -95,7 +111,10 @@ def _outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:
 
 
 def _unwrap(module: nn.Module) -> nn.Module:
-    """Removes wrappers that have no weights of their own, as from `torch.compile`. They often rename things."""
+    """Removes wrappers that have no weights of their own, as from `torch.compile`.
+
+    They often rename things.
+    """
     children = [child for child in module.children() if _has_weights(child, recurse=True)]
     if len(children) == 1 and not _has_weights(module, recurse=False):
         return _unwrap(children[0])
@@ -134,7 +153,11 @@ def find_search() -> str | None:
 
 def uses_lasgd() -> bool:
     """Returns whether the program has imported lasgd itself, and so decides on its own what is averaged."""
-    if any("lasgd" in frame.f_code.co_names for frame in calling_frames() if frame.f_code.co_name != "<module>"):
+    if any(
+        "lasgd" in frame.f_code.co_names
+        for frame in calling_frames()
+        if frame.f_code.co_name != "<module>"
+    ):
         return True
     for name, module in list(sys.modules.items()):
         if name == "lasgd.launcher.ray":

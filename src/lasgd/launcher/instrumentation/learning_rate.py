@@ -22,7 +22,9 @@ def find_leading(statuses: Sequence[ProgramStatus]) -> ProgramStatus:
     """Returns the status of the rank whose schedule is furthest advanced, whether that counts epochs or steps."""
     statuses = [status for status in statuses if any(status.learning_rates)] or statuses
     foremost = max(status.position.epochs for status in statuses)
-    candidates = [status for status in statuses if status.position.epochs >= foremost - MAX_LAG_EPOCHS]
+    candidates = [
+        status for status in statuses if status.position.epochs >= foremost - MAX_LAG_EPOCHS
+    ]
     return max(candidates, key=lambda status: status.position.steps)
 
 
@@ -47,7 +49,11 @@ def find_undivided_length(scheduler: Any, samples: int, batch_size: int) -> int 
     for length in lengths:
         if not isinstance(length, int) or (epochs := round(length / batches)) < 1:
             continue
-        if length in (epochs * math.floor(batches), epochs * math.ceil(batches), epochs * samples // batch_size):
+        if length in (
+            epochs * math.floor(batches),
+            epochs * math.ceil(batches),
+            epochs * samples // batch_size,
+        ):
             return length
     return None
 
@@ -82,14 +88,17 @@ class SchedulerPacing:
 
     def __init__(self) -> None:
         self.has_manual_schedule = False
-        """Whether the learning rate has changed within a pass without a scheduler, so that it cannot be paced."""
+        """Whether the learning rate has changed within a pass without a scheduler, so that it
+        cannot be paced."""
         self._calls: Counter[Any] = Counter()  # in the current pass
-        self._rates: Sequence[float] | None = None  # of the latest step, unless a scheduler has been called since
+        # of the latest step, unless a scheduler has been called since
+        self._rates: Sequence[float] | None = None
         self._is_stepping = False
 
     def begin_pass(self) -> None:
         """Starts counting the calls of a new pass."""
-        self._calls, self._rates = Counter(), None
+        self._calls = Counter()
+        self._rates = None
 
     def observe_step(self, rates: Sequence[float]) -> None:
         """Records the learning rates of an optimizer step."""

@@ -1,8 +1,8 @@
 """Decides whether a program may get more batches in a pass than `len(loader)` has announced.
 
-A function that trains for one epoch often computes the index of the last batch before its loop, and then fails or
-miscounts after that batch. Code that asks for the length to create a scheduler, to draw a progress bar, or to divide a
-sum after the loop, does not.
+A function that trains for one epoch often computes the index of the last batch before its loop, and
+then fails or miscounts after that batch. Code that asks for the length to create a scheduler, to
+draw a progress bar, or to divide a sum after the loop, does not.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ from lasgd.launcher.instrumentation.discovery import calling_frames
 
 
 class LengthUse:
-    """Observes which functions ask for the length of the training loader. Owned by the thread that iterates."""
+    """Observes which functions ask for the length of the training loader.
+
+    Owned by the thread that iterates.
+    """
 
     def __init__(self, needs_exact_length: bool):
         self.needs_exact_length = needs_exact_length
         """Whether the user or the program's code has shown that no pass may exceed the length."""
         self._setup_functions: set[CodeType] = set()
-        self._first_lines: dict[CodeType, int] = {}  # on which each function has asked for the length
+        # on which each function has asked for the length
+        self._first_lines: dict[CodeType, int] = {}
 
     def on_setup(self) -> None:
         """Called when an optimizer or a scheduler has been created."""

@@ -17,16 +17,20 @@ from lasgd.library.runtime.data.random_state import seeded_random_state, use_ran
 from lasgd.library.runtime.data.sampler_tree import copy_for_pass, nested_samplers
 
 SUMMARY_READS = 8
-"""The compared samples are read this often, to tell their constant parts from random augmentation."""
+"""The compared samples are read this often, to tell their constant parts from random augmentation.
+"""
 HASHED_INDICES = 8
 MIN_TRAINING_RATIO = 2
-"""A loader is not for training, even if it is shuffled, if an earlier one has this many times its samples."""
+"""A loader is not for training, even if it is shuffled, if an earlier one has this many times its
+samples."""
 
 
 def batch_sampler_of(loader: DataLoader[Any]) -> Any:
     """Returns the object that yields the indices of each batch, or None if the loader reads a stream."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    is_indexed = not isinstance(loader.dataset, IterableDataset) and isinstance(loader.dataset, Sized)
+    is_indexed = not isinstance(loader.dataset, IterableDataset) and isinstance(
+        loader.dataset, Sized
+    )
     has_own_class = type(sampler).__module__ != "builtins"
     inner = [each for each in nested_samplers(sampler) if isinstance(each, Sampler)]
     is_finite = isinstance(sampler, Sized) and all(isinstance(each, Sized) for each in inner)
@@ -40,16 +44,23 @@ class LoaderInfo:
         self.sampler = weakref.ref(sampler)
         self.samples, self.batches = len(loader.dataset), len(sampler)  # type: ignore[arg-type]
         self.has_plain_batches = type(sampler) is BatchSampler
-        """Whether a batch is any `batch_size` consecutive samples of the order, so that ranks may use other sizes."""
+        """Whether a batch is any `batch_size` consecutive samples of the order, so that ranks may
+        use other sizes."""
         mean_size = max(1, round(self.samples / max(1, self.batches)))
-        self.batch_size: int = sampler.batch_size if self.has_plain_batches else loader.batch_size or mean_size
+        self.batch_size: int = (
+            sampler.batch_size if self.has_plain_batches else loader.batch_size or mean_size
+        )
         """The usual number of samples in a batch."""
         self.is_shuffled = not any(map(_is_sequential, nested_samplers(sampler)))
         self.reported_length: int | None = None
-        """The number of batches in the pass that has just ended, by which the program may divide its sums."""
-        self._dataset = weakref.ref(loader.dataset) if hasattr(loader.dataset, "__weakref__") else None
+        """The number of batches in the pass that has just ended, by which the program may divide
+        its sums."""
+        self._dataset = (
+            weakref.ref(loader.dataset) if hasattr(loader.dataset, "__weakref__") else None
+        )
         self._held_dataset = loader.dataset if self._dataset is None else None
-        # A dataset may open files that the workers must not inherit, so it is read by a worker if there are any.
+        # A dataset may open files that the workers must not inherit, so it is read by a worker if
+        # there are any.
         self._worker_options: dict[str, Any] = {
             "num_workers": min(1, loader.num_workers),
             "worker_init_fn": loader.worker_init_fn,
@@ -75,11 +86,14 @@ class LoaderInfo:
     def describe(self) -> DataDescription:
         """Returns the description that other ranks compare with their own."""
         batches = [[0, self.samples // 2, self.samples - 1]] * SUMMARY_READS
-        reads = DataLoader(self.dataset, batch_sampler=batches, collate_fn=summarize, **self._worker_options)
+        reads = DataLoader(
+            self.dataset, batch_sampler=batches, collate_fn=summarize, **self._worker_options
+        )
         try:
             with use_random_state(seeded_random_state(0)):
                 summaries = [summary[:MAX_SUMMARY_LENGTH] for summary in reads]
-        except Exception:  # the dataset takes other keys than integers, or has an error that the program will meet
+        except Exception:
+            # the dataset takes other keys than integers, or has an error that the program will meet
             summaries = []
         return DataDescription(self.samples, summaries)
 
@@ -87,7 +101,8 @@ class LoaderInfo:
         """Returns the indices of a batch, where `number` counts the batches of all epochs."""
         epoch, offset = divmod(number, self.batches)
         order = self._order(epoch, seed)
-        return order[offset % len(order)]  # a sampler that drops incomplete buckets may yield fewer than its length
+        # a sampler that drops incomplete buckets may yield fewer than its length
+        return order[offset % len(order)]
 
     def batch_at(self, positions: Ranges, epoch_size: int, seed: int) -> Any:
         """Returns the indices of the batch at these `positions` of a schedule with `epoch_size` of them per epoch."""
@@ -95,7 +110,11 @@ class LoaderInfo:
         is_own_batch = epoch_size == self.batching.positions and begin % self.batch_size == 0
         if not self.has_plain_batches or (is_own_batch and end - begin == self.batch_size):
             return self.batch(begin // self.batch_size, seed)
-        return [self._index_at(position, epoch_size, seed) for each in positions for position in range(*each)]
+        return [
+            self._index_at(position, epoch_size, seed)
+            for each in positions
+            for position in range(*each)
+        ]
 
     def _index_at(self, position: int, epoch_size: int, seed: int) -> Any:
         epoch, offset = divmod(position, epoch_size)
@@ -107,30 +126,42 @@ class LoaderInfo:
     def order_hash(self, seed: int) -> int:
         """Returns a checksum of the first indices, which differs if the sampler has its own source of randomness."""
         order = self._order(0, seed)
-        first = list(islice(chain.from_iterable(order), HASHED_INDICES)) if self.has_plain_batches else order[0]
+        first = (
+            list(islice(chain.from_iterable(order), HASHED_INDICES))
+            if self.has_plain_batches
+            else order[0]
+        )
         return zlib.crc32(repr(summarize(first)).encode())
 
     def _order(self, epoch: int, seed: int) -> list[Any]:
         if epoch not in self._orders:
             epoch_seed = (seed + epoch) % 2**63
             with use_random_state(seeded_random_state(epoch_seed)):
-                batches: Iterable[Any] = copy_for_pass(self.sampler(), self.dataset, epoch, epoch_seed)
+                batches: Iterable[Any] = copy_for_pass(
+                    self.sampler(), self.dataset, epoch, epoch_seed
+                )
                 # Samplers may reuse the list that they yield.
                 order = [list(batch) if isinstance(batch, list) else batch for batch in batches]
-            self._orders = {other: each for other, each in self._orders.items() if abs(other - epoch) == 1}
+            self._orders = {
+                other: each for other, each in self._orders.items() if abs(other - epoch) == 1
+            }
             self._orders[epoch] = order
         return self._orders[epoch]
 
 
 def guess_training_loader(loaders: Sequence[LoaderInfo], latest: LoaderInfo) -> LoaderInfo | None:
     """Returns the likeliest training loader among `loaders`, which are in the order of their creation."""
-    candidates, most_samples = [], 0
+    candidates = []
+    most_samples = 0
     for loader in loaders:
         if loader.batches and MIN_TRAINING_RATIO * loader.samples > most_samples:
             candidates.append(loader)
         most_samples = max(most_samples, loader.samples)
-    # In a tie `latest` wins, because the others may be left over from attempts with other batch sizes.
-    return max(candidates, key=lambda each: (each.is_shuffled, each.samples, each is latest), default=None)
+    # In a tie `latest` wins, because the others may be left over from attempts with other batch
+    # sizes.
+    return max(
+        candidates, key=lambda each: (each.is_shuffled, each.samples, each is latest), default=None
+    )
 
 
 def _is_sequential(sampler: Any) -> bool:

@@ -15,25 +15,32 @@ from lasgd.library.runtime.monitoring.stats import TrainingStats
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
 FOREIGN_WEIGHTS = (
-    "the program evaluates or saves weights that it has written into the model itself, such as a moving average. "
-    "They are not replaced by the mean, so they may differ slightly between the machines"
+    "the program evaluates or saves weights that it has written into the model itself, such as a "
+    "moving average. They are not replaced by the mean, so they may differ slightly between the "
+    "machines"
 )
 WRITTEN_WEIGHTS = (
-    "the program keeps writing to its weights between steps, as for a mask or a clamp. The mean that it evaluates and "
-    "saves may not satisfy that constraint, so apply it again to the saved model, or use torch.nn.utils.prune"
+    "the program keeps writing to its weights between steps, as for a mask or a clamp. The mean "
+    "that it evaluates and saves may not satisfy that constraint, so apply it again to the saved "
+    "model, or use torch.nn.utils.prune"
 )
 FAILED_BEYOND_LENGTH = (
-    "the program has failed after it received more batches than len(loader), because this machine is faster than "
-    "estimated. If that is the cause, pass --exact-length to `lasgd run` on every machine"
+    "the program has failed after it received more batches than len(loader), because this machine "
+    "is faster than estimated. If that is the cause, pass --exact-length to `lasgd run` on every "
+    "machine"
 )
 NEVER_SHOWN = (
-    "warning: the program has ended without calling eval() or state_dict() on its model, or torch.save. If it has "
-    "stored the weights in another way, they are this rank's own and not the mean. Call model.eval() before that"
+    "warning: the program has ended without calling eval() or state_dict() on its model, or "
+    "torch.save. If it has stored the weights in another way, they are this rank's own and not the "
+    "mean. Call model.eval() before that"
 )
 
 
 def say(text: str) -> None:
-    """Prints lines to standard error. On a terminal they replace the program's progress bar, which redraws itself."""
+    """Prints lines to standard error.
+
+    On a terminal they replace the program's progress bar, which redraws itself.
+    """
     with contextlib.suppress(OSError, ValueError, AttributeError):
         lines = "".join(f"lasgd: {line}\n" for line in escape_controls(text).splitlines())
         sys.stderr.write(f"\r\x1b[K{lines}" if sys.stderr.isatty() else lines)
@@ -45,15 +52,21 @@ def describe_objects(objects: TrainedObjects) -> str:
     optimized = set(map(id, optimizer_parameters(objects.optimizers)))
     lines = [f"model: {_describe_model(model, optimized)}" for model in objects.models]
     lines += [
-        f"copy of the model: {type(copy).__name__}, averaged if it is a moving average" for copy in objects.copies
+        f"copy of the model: {type(copy).__name__}, averaged if it is a moving average"
+        for copy in objects.copies
     ]
     names = ", ".join(type(optimizer).__name__ for optimizer in objects.optimizers)
-    lines.append(f"optimizer: {names}. As with DDP, the batch size is per rank, and the learning rate is for all")
+    lines.append(
+        f"optimizer: {names}. As with DDP, the batch size is per rank, and the learning rate is "
+        "for all"
+    )
     return "\n".join(lines)
 
 
 def _describe_model(model: nn.Module, optimized: set[int]) -> str:
-    trained = sum(each.numel() for each in model.parameters() if each.requires_grad and id(each) in optimized)
+    trained = sum(
+        each.numel() for each in model.parameters() if each.requires_grad and id(each) in optimized
+    )
     others = sum(parameter.numel() for parameter in model.parameters()) - trained
     description = f"{type(model).__name__} with {trained:,} trained parameters"
     return f"{description} and {others:,} others" if others else description
@@ -63,8 +76,8 @@ def describe_data(samples: int, batches: int, length: int, plan: Plan) -> str:
     """Returns the lines for a training loader that is divided among the ranks."""
     shares = ", ".join(f"rank {rank} {share:.0%}" for rank, share in plan.shares.items())
     return (
-        f"data: {samples:,} samples in {batches:,} batches, of which this rank takes about {length:,} per epoch\n"
-        f"shares, from {plan.basis}: {shares}"
+        f"data: {samples:,} samples in {batches:,} batches, of which this rank takes about "
+        f"{length:,} per epoch\nshares, from {plan.basis}: {shares}"
     )
 
 
@@ -72,65 +85,76 @@ def describe_progress(stats: TrainingStats, unit: str) -> str:
     """Returns the periodic progress line."""
     speed = f", {stats.samples_per_s:,.1f} per second" if stats.samples_per_s else ""
     return (
-        f"{format_count(len(stats.ranks), 'rank')}, {stats.samples:,} {unit}{speed}, {stats.rounds:,} averaging rounds"
+        f"{format_count(len(stats.ranks), 'rank')}, {stats.samples:,} {unit}{speed}, "
+        f"{stats.rounds:,} averaging rounds"
     )
 
 
 def describe_contributions(samples_by_rank: Mapping[int, int], unit: str) -> str:
     """Returns the final summary."""
     total = max(1, sum(samples_by_rank.values()))
-    parts = [f"rank {rank} {count:,} ({count / total:.0%})" for rank, count in sorted(samples_by_rank.items())]
+    parts = [
+        f"rank {rank} {count:,} ({count / total:.0%})"
+        for rank, count in sorted(samples_by_rank.items())
+    ]
     return f"training has finished after {total:,} {unit}: {', '.join(parts)}"
 
 
 def describe_coverage(coverage: float, samples_by_rank: Mapping[int, int]) -> str:
     """Returns the warning that the ranks together cover only this fraction of each epoch."""
     fastest = max(samples_by_rank.values())
-    speeds = ", ".join(f"{count / fastest:.2f} for rank {rank}" for rank, count in sorted(samples_by_rank.items()))
+    speeds = ", ".join(
+        f"{count / fastest:.2f} for rank {rank}" for rank, count in sorted(samples_by_rank.items())
+    )
     return (
-        f"warning: the ranks together cover only {coverage:.0%} of the data in each epoch. Another rank is slower than "
-        "estimated or was lost, and this program takes no more batches than it has planned. A run that follows a "
-        f"finished one uses the measured speeds. To set them yourself, pass --speed: {speeds}"
+        f"warning: the ranks together cover only {coverage:.0%} of the data in each epoch. Another "
+        "rank is slower than estimated or was lost, and this program takes no more batches than it "
+        "has planned. A run that follows a finished one uses the measured speeds. To set them "
+        f"yourself, pass --speed: {speeds}"
     )
 
 
 def describe_unshared_loader(samples: int, batches: int) -> str:
     """Returns the warning that the program trains on a loader that is not divided."""
     return (
-        f"warning: the program now trains on another loader, with {samples:,} samples in {batches:,} batches. Only the "
-        "first training loader is divided, so each rank trains on all of this one. The models are still averaged"
+        f"warning: the program now trains on another loader, with {samples:,} samples in "
+        f"{batches:,} batches. Only the first training loader is divided, so each rank trains on "
+        "all of this one. The models are still averaged"
     )
 
 
 def describe_undivided_schedule(scheduler: object, length: int, share: float) -> str:
     """Returns the warning that a learning rate schedule of `length` steps counts the batches of all ranks."""
     return (
-        f"warning: the {length:,} steps of {type(scheduler).__name__} seem to count all batches of the dataset, but "
-        f"this rank takes only {share:.0%} of them, so the schedule will not reach its end. Compute its length from "
-        "len(loader) instead of len(dataset)"
+        f"warning: the {length:,} steps of {type(scheduler).__name__} seem to count all batches of "
+        f"the dataset, but this rank takes only {share:.0%} of them, so the schedule will not "
+        "reach its end. Compute its length from len(loader) instead of len(dataset)"
     )
 
 
 def describe_duplicate_batches(ranks: Sequence[int]) -> str:
     """Returns the warning that a program without a DataLoader gives several ranks the same data."""
     return (
-        f"warning: {format_ranks(ranks)} train on the same batches, so more machines gain nothing. The program picks "
-        "its batches in a fixed order, which lasgd cannot divide. It must use a DataLoader, or draw random batches"
+        f"warning: {format_ranks(ranks)} train on the same batches, so more machines gain nothing. "
+        "The program picks its batches in a fixed order, which lasgd cannot divide. It must use a "
+        "DataLoader, or draw random batches"
     )
 
 
 def describe_simultaneous_end(rank: int) -> str:
     """Returns the warning that this program has ended before it could learn that the program of `rank` has."""
     return (
-        f"warning: this program and that of rank {rank} have ended at the same time after different amounts of "
-        "training. Their last checkpoints hold means from different moments, and either one is valid"
+        f"warning: this program and that of rank {rank} have ended at the same time after "
+        "different amounts of training. Their last checkpoints hold means from different moments, "
+        "and either one is valid"
     )
 
 
 def describe_sized_stream(ranks: int) -> str:
     """Returns the warning that the program has asked for the length of a loader over an IterableDataset."""
     return (
-        f"warning: the length of the program's IterableDataset counts the data of all {ranks} ranks, and each one gets "
-        "only its part. A learning rate schedule that is computed from that length will not reach its end. Set the "
-        "number of steps instead, or use a dataset with indices"
+        f"warning: the length of the program's IterableDataset counts the data of all {ranks} "
+        "ranks, and each one gets only its part. A learning rate schedule that is computed from "
+        "that length will not reach its end. Set the number of steps instead, or use a dataset "
+        "with indices"
     )

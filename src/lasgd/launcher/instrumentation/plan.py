@@ -19,7 +19,10 @@ _Summary = Annotated[list[float], Meta(max_length=MAX_SUMMARY_LENGTH)]
 
 
 class DataDescription(NamedTuple):
-    """Identifies the training data of a rank. All fields are empty if the program has no suitable DataLoader."""
+    """Identifies the training data of a rank.
+
+    All fields are empty if the program has no suitable DataLoader.
+    """
 
     samples: Count = 0
     summaries: Annotated[list[_Summary], Meta(max_length=16)] = []  # noqa: RUF012
@@ -60,7 +63,10 @@ class Plan:
 
 
 def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
-    """Exchanges the ranks' proposals. Collective. Raises DataError if their data differs, and PeerError."""
+    """Exchanges the ranks' proposals.
+
+    Collective. Raises DataError if their data differs, and PeerError.
+    """
 
     def exchange() -> list[Proposal]:
         if not group.is_joining:
@@ -69,7 +75,12 @@ def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
             group.rendezvous.share_startup_value("plan", encode(proposals))
             return proposals
         stored = group.rendezvous.share_startup_value("plan", b"") or b""
-        return decode(stored, "the lighthouse", "the plan", schema=Annotated[list[Proposal], Meta(min_length=1)])
+        return decode(
+            stored,
+            "the lighthouse",
+            "the plan",
+            schema=Annotated[list[Proposal], Meta(min_length=1)],
+        )
 
     initial = group.wait_retrying(exchange, timeout_s)
     if group.is_joining:
@@ -93,7 +104,11 @@ def wait_batchings(group: RankGroup, own: Batching | None, timeout_s: float) -> 
             return {}
         payloads = group.wait_exchange("batching", encode(own), timeout_s)
         batchings = decode_all(payloads, group.members, "its batch size", schema=Batching | None)
-        return {rank: each for rank, each in zip(group.members, batchings, strict=True) if each is not None}
+        return {
+            rank: each
+            for rank, each in zip(group.members, batchings, strict=True)
+            if each is not None
+        }
 
     return group.wait_retrying(exchange, timeout_s)
 
@@ -104,13 +119,15 @@ def _check_same_data(owners: Sequence[str], descriptions: Sequence[DataDescripti
     for owner, other in zip(owners, descriptions, strict=True):
         if first.samples != other.samples:
             raise DataError(
-                f"{owners[0]} has {first.samples:,} training samples, but {owner} has {other.samples:,}. {remedy}"
+                f"{owners[0]} has {first.samples:,} training samples, but {owner} has "
+                f"{other.samples:,}. {remedy}"
             )
         if not (first.summaries and other.summaries):
             continue
         # A single read may differ because of a rare augmentation.
         if all(differs(summary, *other.summaries) for summary in first.summaries):
             raise DataError(
-                f"the training samples differ between {owners[0]} and {owner}. {remedy}. If the program lists "
-                "files or draws random numbers to build the dataset, it must sort the list or set a seed"
+                f"the training samples differ between {owners[0]} and {owner}. {remedy}. If the "
+                "program lists files or draws random numbers to build the dataset, it must sort "
+                "the list or set a seed"
             )

@@ -1,6 +1,7 @@
 """Gives each further rank of a machine its own working directory, so that ranks do not overwrite each other's files.
 
-The directory mirrors the real one with symbolic links. A link is replaced by a copy before it is opened for writing.
+The directory mirrors the real one with symbolic links. A link is replaced by a copy before it is
+opened for writing.
 """
 
 from __future__ import annotations
@@ -13,14 +14,18 @@ from pathlib import Path
 from typing import Any
 
 PARENT = "lasgd-ranks"
-"""The folder, in the real working directory, that holds one mirror for each local rank except the first."""
+"""The folder, in the real working directory, that holds one mirror for each local rank except the
+first."""
 
 MAX_MIRRORED_ENTRIES = 2000
 """A folder with more files than this is taken for a dataset, and is linked as a whole."""
 
 
 def create_mirror(source: Path, local_rank: int) -> Path:
-    """Returns the working directory of `local_rank`. Files that the rank has written in earlier runs are kept."""
+    """Returns the working directory of `local_rank`.
+
+    Files that the rank has written in earlier runs are kept.
+    """
     mirror = source / PARENT / str(local_rank)
     _link_entries(source, mirror)
     return mirror
@@ -53,7 +58,10 @@ def copy_on_write(mirror: str) -> None:
 
 
 def detach(path: object, mirror: str, keeps_content: bool) -> None:
-    """Removes `path` if it is a link in `mirror`. With `keeps_content`, a copy of the linked file takes its place."""
+    """Removes `path` if it is a link in `mirror`.
+
+    With `keeps_content`, a copy of the linked file takes its place.
+    """
     if not isinstance(path, str | bytes | os.PathLike):
         return
     link = Path(os.fsdecode(path))

@@ -21,7 +21,10 @@ from lasgd.library.common.rank_state_file import STATE_FILE
 
 
 def claim_rank() -> bool:
-    """Makes this process the rank until it exits. Returns False if another process of the command is or was."""
+    """Makes this process the rank until it exits.
+
+    Returns False if another process of the command is or was.
+    """
     if multiprocessing.parent_process() is not None:  # a worker of a DataLoader or of a pool
         return False
     state_file = Path(os.environ[STATE_FILE])
@@ -56,11 +59,14 @@ class ExitMonitor:
         """Whether the program has raised an exception or asked for an exit code other than 0."""
         self.is_stop_requested = False
         """Whether the program's own handler has received SIGTERM or SIGINT."""
-        self._pid, self._handler = os.getpid(), None
+        self._pid = os.getpid()
+        self._handler = None
         sys.excepthook = self._on_exception
         for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
             if hasattr(module, name):
-                setattr(module, name, functools.partial(self._on_exit_request, getattr(module, name)))
+                setattr(
+                    module, name, functools.partial(self._on_exit_request, getattr(module, name))
+                )
 
     def call_at_exit(self, callback: Callable[[], None]) -> None:
         """Makes `callback` the first exit handler of this process, in place of an earlier one."""
@@ -79,7 +85,9 @@ class ExitMonitor:
             elif callable(handler):
                 signal.signal(signum, functools.partial(self._on_signal, handler))
 
-    def _on_exception(self, kind: type[BaseException], error: BaseException, traceback: Any) -> None:
+    def _on_exception(
+        self, kind: type[BaseException], error: BaseException, traceback: Any
+    ) -> None:
         self.has_failed = True
         if os.getpid() == self._pid:
             record_error(error)

@@ -26,10 +26,19 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from lasgd.launcher.instrumentation import messages
 from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker, SharedEpochs
-from lasgd.launcher.instrumentation.discovery import Registry, calling_frames, find_search, uses_lasgd
+from lasgd.launcher.instrumentation.discovery import (
+    Registry,
+    calling_frames,
+    find_search,
+    uses_lasgd,
+)
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing, find_undivided_length
 from lasgd.launcher.instrumentation.length_use import LengthUse
-from lasgd.launcher.instrumentation.loaders import LoaderInfo, batch_sampler_of, guess_training_loader
+from lasgd.launcher.instrumentation.loaders import (
+    LoaderInfo,
+    batch_sampler_of,
+    guess_training_loader,
+)
 from lasgd.launcher.instrumentation.plan import DataDescription, Plan, Proposal, wait_plan
 from lasgd.launcher.instrumentation.process_exit import ExitMonitor, claim_rank, exit_with_error
 from lasgd.launcher.instrumentation.program_run import ProgramRun
@@ -48,16 +57,19 @@ if TYPE_CHECKING:
     from lasgd.library.communication.rendezvous.group import RankGroup
 
 START_TIMEOUT_S = 1800.0
-"""How long ranks wait for each other's first step, which may follow compilation or the caching of a dataset."""
+"""How long ranks wait for each other's first step, which may follow compilation or the caching of a
+dataset."""
 PROGRESS_INTERVAL_S = 30.0
 MIN_COVERAGE = 0.9
-"""A rank warns if the ranks together train on less than this fraction of the samples of its epochs."""
+"""A rank warns if the ranks together train on less than this fraction of the samples of its epochs.
+"""
 CHECK_STEPS = 10
 """The number of steps after which --check ends the program."""
 UNSHARED_WARNING_STEPS = 3
 """A single step without a new batch of the training loader may follow a validation."""
 GRACE_S = 3.0
-"""After the run has ended, the program keeps getting whole epochs for this long, in case it is nearly finished."""
+"""After the run has ended, the program keeps getting whole epochs for this long, in case it is
+nearly finished."""
 
 Original = Callable[..., Any]
 
@@ -66,12 +78,19 @@ class Program:
     """The state of the instrumentation in one process."""
 
     def __init__(self, settings: ProgramSettings):
-        self._settings, self._pid = settings, os.getpid()
-        self._registry, self._tracker, self._pacing = Registry(), PassTracker(), SchedulerPacing()
-        self._loaders: dict[int, LoaderInfo] = {}  # by the ID of a live sampler; the garbage collector removes entries
+        self._settings = settings
+        self._pid = os.getpid()
+        self._registry = Registry()
+        self._tracker = PassTracker()
+        self._pacing = SchedulerPacing()
+        # by the ID of a live sampler; the garbage collector removes entries
+        self._loaders: dict[int, LoaderInfo] = {}
         self._trial_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        # Those that have been created before the run, each with the data that was divided at that time.
-        self._schedulers: weakref.WeakKeyDictionary[Any, SharedEpochs | None] = weakref.WeakKeyDictionary()
+        # Those that have been created before the run, each with the data that was divided at that
+        # time.
+        self._schedulers: weakref.WeakKeyDictionary[Any, SharedEpochs | None] = (
+            weakref.WeakKeyDictionary()
+        )
         self._length_use = LengthUse(settings.needs_exact_length)
         self._is_passive = False
         self._own_calls = threading.local()
@@ -83,10 +102,14 @@ class Program:
         self._new_batches = 0  # of the training loader, since the latest step
         self._received: list[Pass] = []  # the passes from which batches have come since then
         self._unshared_steps = 0  # in a row, on batches of other loaders only
-        self._paired_steps = 0  # in a row, on batches of several loaders that look like the training loader
+        # in a row, on batches of several loaders that look like the training loader
+        self._paired_steps = 0
         self._last_stream: weakref.ref[Any] | None = None
-        self._training_streams: weakref.WeakKeyDictionary[Any, SharedStream] = weakref.WeakKeyDictionary()
-        self._reads: dict[tuple[Any, int], tuple[int, bool]] = {}  # by line: its last step, and if that is a habit
+        self._training_streams: weakref.WeakKeyDictionary[Any, SharedStream] = (
+            weakref.WeakKeyDictionary()
+        )
+        # by line: its last step, and if that is a habit
+        self._reads: dict[tuple[Any, int], tuple[int, bool]] = {}
         self._progress_due_s = 0.0
         self._has_warned_of_coverage = False
 
@@ -124,7 +147,10 @@ class Program:
     def add_module(self, module: nn.Module) -> None:
         """Called when a module has been created, copied or loaded."""
         if type(module).__module__.startswith("deepspeed."):
-            self.reject("DeepSpeed divides the training among its own processes. Run the program without DeepSpeed")
+            self.reject(
+                "DeepSpeed divides the training among its own processes. Run the program without "
+                "DeepSpeed"
+            )
         if self._run is None:
             self._registry.add(module)
 
@@ -136,12 +162,17 @@ class Program:
             loader.reported_length = None  # a scheduler is about to be sized
 
     def add_loader(self, loader: DataLoader[Any]) -> Any:
-        """Called when a loader has been created. Returns its batch sampler if the calls of that must be reported."""
+        """Called when a loader has been created.
+
+        Returns its batch sampler if the calls of that must be reported.
+        """
         if not self._is_active or get_worker_info() is not None:
             return None
         with self._internal():
             sampler = batch_sampler_of(loader)
-            if sampler is None or any(id(each) in self._loaders for each in nested_samplers(sampler)):
+            if sampler is None or any(
+                id(each) in self._loaders for each in nested_samplers(sampler)
+            ):
                 return None
             try:
                 info = LoaderInfo(loader, sampler)
@@ -173,7 +204,12 @@ class Program:
         if torch.is_grad_enabled():
             return False
         current = self._tracker.current
-        return current is None or current.loader is not loader or self._data is None or self._data.epochs.is_integer()
+        return (
+            current is None
+            or current.loader is not loader
+            or self._data is None
+            or self._data.epochs.is_integer()
+        )
 
     def iterate_sampler(self, original: Original, sampler: Any) -> Iterator[Any]:
         """Returns `iter(sampler)`."""
@@ -181,14 +217,20 @@ class Program:
         if loader is None or not self._is_active:
             return original(sampler)
         loader.reported_length = None
-        data, run, group = self._shared_data(loader), self._run, self._group
+        data = self._shared_data(loader)
+        run = self._run
+        group = self._group
         batches = _lazily(original, sampler)
         if data is None or group is None:
             return self._iterate_whole(Pass(loader, is_shared=False), batches)
         self._length_use.on_pass()
         if run is None and loader.is_shuffled:
             batches = data.initial_order(loader, group.rank, self._plan.shares)
-        is_training = run is not None and torch.is_grad_enabled() and any(each.training for each in run.objects.models)
+        is_training = (
+            run is not None
+            and torch.is_grad_enabled()
+            and any(each.training for each in run.objects.models)
+        )
         return data.iterate(Pass(loader, is_shared=is_training), batches)
 
     def _iterate_whole(self, current: Pass, batches: Iterator[Any]) -> Iterator[Any]:
@@ -219,9 +261,17 @@ class Program:
             self._data = SharedEpochs(loader, self._plan.seed, share, self._tracker)
 
     def after_iterator_created(self, iterator: Any) -> None:
-        """Gives the workers of the training loader a seed of this rank's own. They may start before the first step."""
+        """Gives the workers of the training loader a seed of this rank's own.
+
+        They may start before the first step.
+        """
         loader = self._loaders.get(id(iterator._index_sampler))
-        if loader is not None and self._group is not None and self._data is not None and self._data.key == loader.key:
+        if (
+            loader is not None
+            and self._group is not None
+            and self._data is not None
+            and self._data.key == loader.key
+        ):
             iterator._base_seed = (iterator._base_seed + self._group.rank * RANK_STRIDE) % 2**62
 
     def after_iterator_reset(self, iterator: Any) -> None:
@@ -238,7 +288,9 @@ class Program:
             return original(iterator)
         try:
             batch = (
-                self._next_of_stream(original, iterator) if iterator in self._training_streams else original(iterator)
+                self._next_of_stream(original, iterator)
+                if iterator in self._training_streams
+                else original(iterator)
             )
         except StopIteration:
             self._close_pass(iterator)
@@ -259,15 +311,24 @@ class Program:
     def _next_of_stream(self, original: Original, iterator: Any) -> Any:
         """Reads one batch for each rank, and returns this rank's."""
         assert self._run is not None
-        rank, members = self._run.averaging.rank, self._run.averaging.run_state.members
-        return self._training_streams[iterator].next_batch(lambda: original(iterator), rank, members)
+        rank = self._run.averaging.rank
+        members = self._run.averaging.run_state.members
+        return self._training_streams[iterator].next_batch(
+            lambda: original(iterator), rank, members
+        )
 
     def _close_pass(self, iterator: Any) -> None:
         self._last_stream = None
         closed = self._tracker.pass_of(iterator)
-        if closed is None or closed.is_closed or self._data is None or closed.loader.key != self._data.key:
+        if (
+            closed is None
+            or closed.is_closed
+            or self._data is None
+            or closed.loader.key != self._data.key
+        ):
             return
-        trained, closed.is_closed = self._tracker.trained, True
+        trained = self._tracker.trained
+        closed.is_closed = True
         if closed.is_direct:
             closed.loader.reported_length = closed.received
         if closed is self._tracker.current and not self._data.is_cut_short():
@@ -279,7 +340,8 @@ class Program:
         """Called before every `optimizer.step()`."""
         if os.getpid() != self._pid and not self._is_passive and not uses_lasgd():
             self._train_alone()
-        if not self._is_active or optimizer is self._stepping:  # its step calls that of its base class
+        # its step calls that of its base class
+        if not self._is_active or optimizer is self._stepping:
             return
         if self._run is None and not self._is_first_step(optimizer):
             return
@@ -306,8 +368,8 @@ class Program:
             if run.over_since_s is not None and not was_over:
                 self._report_end()
                 messages.say(
-                    f"the program of rank {run.exchange.ended_by} has ended. This one now runs to its own end with the "
-                    "final weights, which further steps do not change"
+                    f"the program of rank {run.exchange.ended_by} has ended. This one now runs to "
+                    "its own end with the final weights, which further steps do not change"
                 )
             elif self._settings.is_check and run.steps >= CHECK_STEPS:
                 self._end_check()
@@ -319,7 +381,8 @@ class Program:
 
     def step_scheduler(self, original: Original, scheduler: Any, *args: Any, **kwargs: Any) -> Any:
         """Runs `scheduler.step()`."""
-        if self._run is None and scheduler not in self._schedulers and not find_search():  # in its constructor
+        # in its constructor
+        if self._run is None and scheduler not in self._schedulers and not find_search():
             self._length_use.on_setup()
             self._schedulers[scheduler] = self._data
         if args or kwargs or self._data is None or self._run is None:
@@ -329,7 +392,10 @@ class Program:
     def _is_first_step(self, optimizer: Optimizer) -> bool:
         if search := find_search():
             if not self._trial_optimizers:
-                messages.say(f"the steps in {search}() are taken for a search of hyperparameters, and are not averaged")
+                messages.say(
+                    f"the steps in {search}() are taken for a search of hyperparameters, and are "
+                    "not averaged"
+                )
             self._trial_optimizers.add(optimizer)
             self._received = []
             return False
@@ -337,22 +403,31 @@ class Program:
         if not self._wait_connected(loader and loader.loader, must_train=True):
             return False
         with self._internal():
-            return unwrap_optimizers(optimizer)[0] is optimizer  # otherwise the optimizer inside it steps next
+            # otherwise the optimizer inside it steps next
+            return unwrap_optimizers(optimizer)[0] is optimizer
 
     def _training_pass(self) -> Pass | None:
         """Returns the pass of the largest loader from which the program has batches that it has not trained on yet."""
-        # A pass that has just ended may be a validation. Otherwise it has so few batches that its end was fetched.
+        # A pass that has just ended may be a validation. Otherwise it has so few batches that its
+        # end was fetched.
         candidates = [each for each in self._received if not each.is_closed or each.received <= 2]
         candidates = [each for each in candidates if not each.is_evaluation] or candidates
         candidates.reverse()
-        return max(candidates, key=lambda each: (each.loader.is_shuffled, each.loader.samples), default=None)
+        return max(
+            candidates,
+            key=lambda each: (each.loader.is_shuffled, each.loader.samples),
+            default=None,
+        )
 
     def _assign_step(self) -> None:
         """Concludes from an optimizer step that the program trains on the batches which it has received last."""
-        received, self._received = self._received, []
+        received = self._received
+        self._received = []
         if self._data is None:
             if self._last_stream is not None and (stream := self._last_stream()) is not None:
-                self._training_streams.setdefault(stream, SharedStream(stream._num_yielded)).on_step()
+                self._training_streams.setdefault(
+                    stream, SharedStream(stream._num_yielded)
+                ).on_step()
             return
         self._check_single_loader([each for each in received if each.loader.key == self._data.key])
         for stepped in reversed(received):
@@ -376,8 +451,9 @@ class Program:
         self._paired_steps = self._paired_steps + 1 if len(open_passes) > 1 else 0
         if self._paired_steps == UNSHARED_WARNING_STEPS:
             raise ConfigurationError(
-                f"each step of the program uses two loaders of {passes[0].loader.samples:,} samples, and they cannot "
-                "be divided among the ranks together. Use one loader, for example over a torch.utils.data.StackDataset"
+                f"each step of the program uses two loaders of {passes[0].loader.samples:,} "
+                "samples, and they cannot be divided among the ranks together. Use one loader, for "
+                "example over a torch.utils.data.StackDataset"
             )
 
     # Reading the model
@@ -385,7 +461,9 @@ class Program:
     def before_eval(self, module: nn.Module) -> None:
         """Called when `module` is switched to evaluation mode."""
         run = self._run
-        if run is not None and any(module is each for each in [*run.objects.models, *run.objects.copies]):
+        if run is not None and any(
+            module is each for each in [*run.objects.models, *run.objects.copies]
+        ):
             self._show_unless_habitual()
 
     @contextlib.contextmanager
@@ -411,14 +489,20 @@ class Program:
 
     def _may_show(self) -> bool:
         is_between_steps = self._run is not None and self._stepping is None
-        return is_between_steps and self._is_active and threading.get_ident() == self._training_thread
+        return (
+            is_between_steps and self._is_active and threading.get_ident() == self._training_thread
+        )
 
     def _show_unless_habitual(self) -> None:
         """Shows the shared model, except to code that reads the model in every step, as for a moving average."""
         if not self._may_show():
             return
         assert self._run is not None
-        outside_torch = (each for each in calling_frames() if not _is_library_frame(each.f_globals.get("__name__")))
+        outside_torch = (
+            each
+            for each in calling_frames()
+            if not _is_library_frame(each.f_globals.get("__name__"))
+        )
         caller = next(outside_torch, None)
         site = (None, 0) if caller is None else (caller.f_code, caller.f_lineno)
         step = self._run.averaging.counters.local_steps
@@ -432,7 +516,10 @@ class Program:
     # The start and the end
 
     def _wait_connected(self, loader: LoaderInfo | None, must_train: bool = False) -> bool:
-        """Makes this process the rank and agrees with the others on the plan. Returns False if it is not the rank."""
+        """Makes this process the rank and agrees with the others on the plan.
+
+        Returns False if it is not the rank.
+        """
         if self._group is not None:
             return True
         with self._internal():
@@ -457,40 +544,60 @@ class Program:
     def _train_alone(self) -> None:
         self._is_passive = True
         messages.say(
-            f"warning: process {os.getpid()} of the command trains a model alone, because it is a worker, or another "
-            "process is or was this machine's rank"
+            f"warning: process {os.getpid()} of the command trains a model alone, because it is a "
+            "worker, or another process is or was this machine's rank"
         )
 
     def _start_run(self, optimizer: Optimizer) -> None:
         assert self._group is not None
-        objects, first_pass = self._registry.find_trained(optimizer, self._trial_optimizers), self._training_pass()
+        objects = self._registry.find_trained(optimizer, self._trial_optimizers)
+        first_pass = self._training_pass()
         messages.say(messages.describe_objects(objects))
         must_match: dict[str, Any] = {"the seed of the data": self._plan.seed}
         must_match["the layers without parameters"] = objects.describe_plain_layers()
         if first_pass is None:
             self._data = None
             messages.say(
-                "data: no DataLoader of known length. Each rank takes the program's number of steps. It draws other "
-                "random numbers than the other ranks, and trains on its own part of a stream"
+                "data: no DataLoader of known length. Each rank takes the program's number of "
+                "steps. It draws other random numbers than the other ranks, and trains on its own "
+                "part of a stream"
             )
             stream = self._last_stream and self._last_stream()
-            if stream is not None and stream._IterableDataset_len_called is not None and len(self._group.members) > 1:
+            if (
+                stream is not None
+                and stream._IterableDataset_len_called is not None
+                and len(self._group.members) > 1
+            ):
                 messages.say(messages.describe_sized_stream(len(self._group.members)))
         else:
             loader = first_pass.loader
             self._select_loader(loader)
             must_match["the number of samples"] = loader.samples
-            must_match["the number of batches"] = None if loader.has_plain_batches else loader.batches
+            must_match["the number of batches"] = (
+                None if loader.has_plain_batches else loader.batches
+            )
             must_match["the order of the samples"] = loader.order_hash(self._plan.seed)
             assert self._data is not None
-            messages.say(messages.describe_data(loader.samples, loader.batches, self._data.length, self._plan))
+            messages.say(
+                messages.describe_data(
+                    loader.samples, loader.batches, self._data.length, self._plan
+                )
+            )
             self._warn_of_undivided_schedule(loader, self._data)
         config = AveragingConfig(start_timeout_s=START_TIMEOUT_S, must_match=must_match)
         earlier_steps = count_earlier_steps(objects.optimizers, self._schedulers)
-        wait_newest_weights(self._group, objects.as_module(), earlier_steps, self._plan.shares, START_TIMEOUT_S)
+        wait_newest_weights(
+            self._group, objects.as_module(), earlier_steps, self._plan.shares, START_TIMEOUT_S
+        )
         self._exit.handle_stop_signals()
         run = ProgramRun(
-            objects, self._data, first_pass, self._plan.shares, self._group, config, self._settings.run_folder
+            objects,
+            self._data,
+            first_pass,
+            self._plan.shares,
+            self._group,
+            config,
+            self._settings.run_folder,
         )
         self._run, self._training_thread = run, threading.get_ident()
         self._module_ids = {id(module) for module in objects.as_module().modules()}
@@ -500,9 +607,13 @@ class Program:
         if self._data is not None:
             self._data.is_flexible = lambda: run.exchange.is_flexible and run.over_since_s is None
             self._data.may_exceed_length = self._may_exceed_length
-            self._data.is_cut_short = lambda: run.over_since_s is not None and _is_past(run.over_since_s + GRACE_S)
+            self._data.is_cut_short = lambda: (
+                run.over_since_s is not None and _is_past(run.over_since_s + GRACE_S)
+            )
         if run.averaging.has_joined:
-            messages.say(f"rank {run.averaging.rank} has joined the run, and follows its learning rate")
+            messages.say(
+                f"rank {run.averaging.rank} has joined the run, and follows its learning rate"
+            )
 
     def _may_exceed_length(self) -> bool:
         assert self._run is not None
@@ -525,14 +636,20 @@ class Program:
         assert self._run is not None
         averaging = self._run.averaging
         self._store_speed()
-        messages.say(messages.describe_contributions(averaging.run_state.samples_by_rank, self._unit))
+        messages.say(
+            messages.describe_contributions(averaging.run_state.samples_by_rank, self._unit)
+        )
         self._warn_of_coverage()
 
     def _warn_of_coverage(self) -> None:
         assert self._run is not None
         if self._run.coverage < MIN_COVERAGE:
             self._has_warned_of_coverage = True
-            messages.say(messages.describe_coverage(self._run.coverage, self._run.averaging.run_state.samples_by_rank))
+            messages.say(
+                messages.describe_coverage(
+                    self._run.coverage, self._run.averaging.run_state.samples_by_rank
+                )
+            )
 
     def _store_speed(self) -> float:
         assert self._run is not None
@@ -544,7 +661,9 @@ class Program:
 
     def _end_check(self) -> NoReturn:
         speed = self._store_speed()
-        messages.say(f"the check has passed. This rank trains on {speed:,.1f} {self._unit} per second")
+        messages.say(
+            f"the check has passed. This rank trains on {speed:,.1f} {self._unit} per second"
+        )
         assert self._run is not None
         self._run.finish()
         sys.stdout.flush()
@@ -570,7 +689,8 @@ class Program:
 
 def _lazily(original: Original, sampler: Any) -> Iterator[Any]:
     iterator = original(sampler)
-    # A sampler may be its own iterator, and a loop over that would call its patched `__iter__` again.
+    # A sampler may be its own iterator, and a loop over that would call its patched `__iter__`
+    # again.
     with contextlib.suppress(StopIteration):
         while True:
             yield next(iterator)

@@ -13,7 +13,11 @@ from torch.optim import Optimizer
 
 from lasgd.launcher.instrumentation.data_sharing import Pass, SharedEpochs, create_schedule
 from lasgd.launcher.instrumentation.discovery import TrainedObjects
-from lasgd.launcher.instrumentation.learning_rate import LearningRateOverride, find_leading, learning_rates
+from lasgd.launcher.instrumentation.learning_rate import (
+    LearningRateOverride,
+    find_leading,
+    learning_rates,
+)
 from lasgd.launcher.instrumentation.messages import (
     FOREIGN_WEIGHTS,
     WRITTEN_WEIGHTS,
@@ -22,7 +26,12 @@ from lasgd.launcher.instrumentation.messages import (
     say,
 )
 from lasgd.launcher.instrumentation.plan import wait_batchings
-from lasgd.launcher.instrumentation.status_exchange import Position, ProgramStatus, Snapshot, StatusExchange
+from lasgd.launcher.instrumentation.status_exchange import (
+    Position,
+    ProgramStatus,
+    Snapshot,
+    StatusExchange,
+)
 from lasgd.launcher.instrumentation.weight_swap import WeightSwap
 from lasgd.library.api import attach
 from lasgd.library.common.errors import ConfigurationError, LasgdError
@@ -36,19 +45,26 @@ from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
 SNAPSHOT_TIMEOUT_S = 30.0
-"""A program uses its rank's latest mean if no round completes for this long, plus two steps of the slowest rank."""
+"""A program uses its rank's latest mean if no round completes for this long, plus two steps of the
+slowest rank."""
 POLL_INTERVAL_S = 0.1
 MIN_COVERAGE_BATCHES = 20
-"""The shares of the ranks are too noisy to be judged before a rank has trained on this many batches."""
+"""The shares of the ranks are too noisy to be judged before a rank has trained on this many
+batches."""
 TRAILING_STEPS = 2
-"""If a program ends at most this many steps after it has read the model, what it has read is the result of the run."""
+"""If a program ends at most this many steps after it has read the model, what it has read is the
+result of the run."""
 DUPLICATE_CHECK_STEP = 13
-"""The ranks compare their batches after this step. Earlier ones may have been drawn while they had the same seed.
-It is no round number, so that a periodic checkpoint is unlikely to contain the hook."""
+"""The ranks compare their batches after this step. Earlier ones may have been drawn while they had
+the same seed. It is no round number, so that a periodic checkpoint is unlikely to contain the hook.
+"""
 
 
 class ProgramRun:
-    """Averages what the program trains, and shows it the shared model. Only the training thread calls the methods."""
+    """Averages what the program trains, and shows it the shared model.
+
+    Only the training thread calls the methods.
+    """
 
     exchange: StatusExchange
 
@@ -63,18 +79,24 @@ class ProgramRun:
         run_folder: str,
     ):
         """Attaches `objects`, and takes ownership of `group`. Collective. Raises LasgdError."""
-        self.objects, self._data, self._model = objects, data, objects.as_module()
+        self.objects = objects
+        self._data = data
+        self._model = objects.as_module()
         self.steps = 0
         """The program's calls of `optimizer.step`."""
         self.over_since_s: float | None = None
-        """The `time.monotonic()` at which this rank has left the run, because some rank's program has ended."""
+        """The `time.monotonic()` at which this rank has left the run, because some rank's program
+        has ended."""
         self._status = ProgramStatus()  # replaced here, read by the communicator
-        self._swap, self._override = WeightSwap(self._model), LearningRateOverride()
+        self._swap = WeightSwap(self._model)
+        self._override = LearningRateOverride()
         self._shown_at_step: int | None = None
         self._said: set[str] = set()
         self._final: Snapshot | None = None
         self._former_optimizers: set[int] = set()
-        batchings = wait_batchings(group, first_pass and first_pass.loader.batching, config.start_timeout_s)
+        batchings = wait_batchings(
+            group, first_pass and first_pass.loader.batching, config.start_timeout_s
+        )
 
         def extend(averaging: Averaging) -> None:
             context = averaging.runtime.context
@@ -123,7 +145,10 @@ class ProgramRun:
     # Optimizer steps
 
     def before_step(self, optimizer: Optimizer) -> list[float]:
-        """Restores the replica and applies the run's learning rate. Returns the program's own learning rates."""
+        """Restores the replica and applies the run's learning rate.
+
+        Returns the program's own learning rates.
+        """
         self._override.restore()  # after a step that has raised an exception
         if self.over_since_s is not None:
             self._check_in_model(optimizer)
@@ -133,12 +158,16 @@ class ProgramRun:
         if optimizer not in optimizers:
             self._add_optimizer(optimizer)
         rates = learning_rates(optimizers)
-        exceeds_length = self._status.exceeds_length or (self._data is not None and self._data.exceeds_length)
+        exceeds_length = self._status.exceeds_length or (
+            self._data is not None and self._data.exceeds_length
+        )
         own = ProgramStatus(self.position, exceeds_length=exceeds_length, learning_rates=rates)
         if self._shown_at_step is not None and self.steps - self._shown_at_step < TRAILING_STEPS:
             own = own._replace(snapshot_round=self._status.snapshot_round)
         self._status = own
-        others = [status for rank, status in self.exchange.statuses.items() if rank != self.averaging.rank]
+        others = [
+            status for rank, status in self.exchange.statuses.items() if rank != self.averaging.rank
+        ]
         leading = find_leading([own, *others])
         if leading is not own and any(leading.learning_rates):
             self._override.apply(optimizers, leading.learning_rates)
@@ -162,9 +191,12 @@ class ProgramRun:
     def _check_for_duplicate_batches(self) -> None:
         check = self.averaging.duplicate_check
         if self.steps == DUPLICATE_CHECK_STEP:
-            check.restart(self.objects.models[0], lambda ranks: say(describe_duplicate_batches(ranks)))
+            check.restart(
+                self.objects.models[0], lambda ranks: say(describe_duplicate_batches(ranks))
+            )
         elif self.steps == DUPLICATE_CHECK_STEP + 1:
-            check.close()  # a hook that has not been called would be pickled with the program's model
+            # a hook that has not been called would be pickled with the program's model
+            check.close()
 
     def _add_optimizer(self, optimizer: Optimizer) -> None:
         """Attaches an optimizer that the program has created late, in place of those that it supersedes."""
@@ -172,7 +204,11 @@ class ProgramRun:
         kept = list(self.averaging.runtime.optimizers)
         if id(optimizer) not in self._former_optimizers:  # otherwise the program uses both in turn
             parameters = set(map(id, optimizer_parameters([optimizer])))
-            superseded = [each for each in kept if parameters.issuperset(map(id, optimizer_parameters([each])))]
+            superseded = [
+                each
+                for each in kept
+                if parameters.issuperset(map(id, optimizer_parameters([each])))
+            ]
             self._former_optimizers.update(map(id, superseded))
             kept = [each for each in kept if each not in superseded]
         self.averaging.set_optimizers([*kept, optimizer])
@@ -181,9 +217,10 @@ class ProgramRun:
         known = set(map(id, self._model.parameters()))
         if not known.issuperset(map(id, optimizer_parameters([optimizer]))):
             raise ConfigurationError(
-                f"after {self.steps:,} steps, the program's {type(optimizer).__name__} begins to train parameters "
-                f"that are not in {type(self.objects.models[0]).__name__}. One run trains the models whose optimizers "
-                "exist at its first step. Start a separate `lasgd run` for each model"
+                f"after {self.steps:,} steps, the program's {type(optimizer).__name__} begins to "
+                f"train parameters that are not in {type(self.objects.models[0]).__name__}. One "
+                "run trains the models whose optimizers exist at its first step. Start a separate "
+                "`lasgd run` for each model"
             )
 
     # The shared model
@@ -196,7 +233,10 @@ class ProgramRun:
         if self.over_since_s is None and self._has_foreign_weights():
             self._say_once(FOREIGN_WEIGHTS)
             return
-        if self.averaging.run_state.treatment.unamplified and len(self.averaging.run_state.members) > 1:
+        if (
+            self.averaging.run_state.treatment.unamplified
+            and len(self.averaging.run_state.members) > 1
+        ):
             self._say_once(WRITTEN_WEIGHTS)
         snapshot = self._final or self._wait_snapshot()
         self._swap.swap_in(snapshot, keeps_replica=self.over_since_s is None)
@@ -218,10 +258,12 @@ class ProgramRun:
         return bool(self.averaging.runtime.write_monitor.changed_parameters(repeatedly_written))
 
     def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:
-        exchange, position = self.exchange, self.position
+        exchange = self.exchange
+        position = self.position
         if self._data is not None and self._data.first_epoch > 0:
-            # A program that has resumed after a restart ends in the same epoch of the run as the others, and must save
-            # the same snapshot. Its learning rate does not belong to that epoch.
+            # A program that has resumed after a restart ends in the same epoch of the run as the
+            # others, and must save the same snapshot. Its learning rate does not belong to that
+            # epoch.
             position = position._replace(epochs=self._data.first_epoch + position.epochs)
             self._status = self._status._replace(learning_rates=())
         if not exchange.has_snapshot(position) and exchange.ended_by is None:
@@ -238,13 +280,22 @@ class ProgramRun:
         if is_usable and (snapshot := exchange.snapshot) is not None:
             self._status = self._status._replace(snapshot_round=snapshot.round)
             return snapshot
-        say("warning: this rank lacks the agreed weights, and uses its latest average, which may differ slightly")
+        say(
+            "warning: this rank lacks the agreed weights, and uses its latest average, which may "
+            "differ slightly"
+        )
         return exchange.copy_mean(position)
 
     def _wait_rounds(self) -> Iterator[None]:
-        """Yields whenever the exchange may have changed, until rounds have stalled. Raises the run's failure."""
-        run_state, runtime = self.averaging.run_state, self.averaging.runtime
-        stall = NoProgressTimeout(SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s, run_state.round)
+        """Yields whenever the exchange may have changed, until rounds have stalled.
+
+        Raises the run's failure.
+        """
+        run_state = self.averaging.run_state
+        runtime = self.averaging.runtime
+        stall = NoProgressTimeout(
+            SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s, run_state.round
+        )
         while not stall.has_expired(run_state.round):
             self.exchange.changed.clear()
             yield
@@ -266,11 +317,18 @@ class ProgramRun:
             if self.exchange.ended_by is not None:
                 break
         self._leave_finished_run()
-        if self._final is not None and self._final.round != used_round and self.exchange.ended_by is not None:
+        if (
+            self._final is not None
+            and self._final.round != used_round
+            and self.exchange.ended_by is not None
+        ):
             say(describe_simultaneous_end(self.exchange.ended_by))
 
     def leave(self) -> None:
-        """Contributes this rank's last steps and leaves, while the other ranks continue. Raises LasgdError."""
+        """Contributes this rank's last steps and leaves, while the other ranks continue.
+
+        Raises LasgdError.
+        """
         if self.averaging.is_running:
             self._swap.swap_out()
             self.averaging.leave()
@@ -288,7 +346,8 @@ class ProgramRun:
                 averaging.close("the other ranks have finished")
         averaging.close()
         self.over_since_s = time.monotonic()
-        Path(os.environ[STATE_FILE]).write_text("finished")  # without a leader, because every program saves the model
+        # without a leader, because every program saves the model
+        Path(os.environ[STATE_FILE]).write_text("finished")
 
 
 def _create_recorder(folder: str, model: nn.Module) -> Any:

@@ -1,4 +1,7 @@
-"""Records the run of an unchanged program for `lasgd watch` and `lasgd report`. It needs the `record` extra."""
+"""Records the run of an unchanged program for `lasgd watch` and `lasgd report`.
+
+It needs the `record` extra.
+"""
 
 from __future__ import annotations
 

@@ -41,9 +41,13 @@ def _reseed_numpy(generator: np.random.Generator, offset: int) -> None:
 
 
 _RESEEDERS: dict[type, Callable[[Any, int], object]] = {
-    torch.Generator: lambda generator, offset: generator.manual_seed((generator.initial_seed() + offset) % 2**63),
+    torch.Generator: lambda generator, offset: generator.manual_seed(
+        (generator.initial_seed() + offset) % 2**63
+    ),
     random.Random: lambda generator, offset: generator.seed(generator.getrandbits(62) + offset),
-    np.random.RandomState: lambda generator, offset: generator.seed((generator.randint(2**31) + offset) % 2**32),
+    np.random.RandomState: lambda generator, offset: generator.seed(
+        (generator.randint(2**31) + offset) % 2**32
+    ),
     np.random.Generator: _reseed_numpy,
 }
 

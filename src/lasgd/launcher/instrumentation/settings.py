@@ -19,7 +19,8 @@ class ProgramSettings:
     run_folder: str = ""
     """Where the run is recorded for `lasgd watch`, or "" if it is not."""
     speeds_folder: str = ""
-    """Where this machine remembers its speed for the command's working directory, or "" if it does not."""
+    """Where this machine remembers its speed for the command's working directory, or "" if it does
+    not."""
     speed: float | None = None
     """The value of --speed."""
     needs_exact_length: bool = False

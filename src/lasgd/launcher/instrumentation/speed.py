@@ -14,7 +14,8 @@ from msgspec import Meta
 
 BENCHMARK_S = 0.25
 SIMILAR_RATIO = 1.3
-"""Speeds within this ratio count as equal, so that noise does not change the length of an epoch between runs."""
+"""Speeds within this ratio count as equal, so that noise does not change the length of an epoch
+between runs."""
 
 _Rate = Annotated[float, Meta(ge=1e-9, le=1e30)]
 
@@ -41,7 +42,8 @@ def relative_speeds(speeds: Sequence[Speed]) -> tuple[list[float], str]:
 
 
 def _merge_similar(values: Sequence[float]) -> list[float]:
-    merged, fastest = {}, max(values)
+    merged = {}
+    fastest = max(values)
     for value in sorted(values, reverse=True):
         if value * SIMILAR_RATIO < fastest:
             fastest = value
@@ -50,7 +52,10 @@ def _merge_similar(values: Sequence[float]) -> list[float]:
 
 
 class SpeedMemory:
-    """The stored speed of this machine for one working directory and dataset. Errors of the disk are ignored."""
+    """The stored speed of this machine for one working directory and dataset.
+
+    Errors of the disk are ignored.
+    """
 
     def __init__(self, folder: str, samples: int):
         self._path = Path(folder, f"{samples}.json") if folder else None
@@ -58,7 +63,10 @@ class SpeedMemory:
         self._write(self.speed)
 
     def store_measured(self, samples_per_s: float) -> None:
-        """Remembers the speed of a complete run. An interrupted one must resume with epochs of the same length."""
+        """Remembers the speed of a complete run.
+
+        An interrupted one must resume with epochs of the same length.
+        """
         self._write(self.speed._replace(measured=samples_per_s))
 
     def _read(self) -> Speed | None:
@@ -76,7 +84,8 @@ class SpeedMemory:
 def benchmark_device() -> float:
     """Returns the floating-point operations per second of the GPU, or else the CPU.
 
-    It counts the fastest repetition, which other processes that are starting at the same time disturb least.
+    It counts the fastest repetition, which other processes that are starting at the same time
+    disturb least.
     """
     has_gpu = torch.cuda.is_available()
     size = 2048 if has_gpu else 256

@@ -1,6 +1,7 @@
 """Runs when a Python process of the command starts, and instruments PyTorch as soon as the program has imported it.
 
-Importing PyTorch here would slow down helper processes, and precede the program's own environment variables.
+Importing PyTorch here would slow down helper processes, and precede the program's own environment
+variables.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ def install() -> None:
         return
 
     def instrument(torch: Any) -> None:
-        if _is_importing_lasgd():  # the program uses lasgd itself, whose modules are not complete yet
+        # the program uses lasgd itself, whose modules are not complete yet
+        if _is_importing_lasgd():
             return
         from lasgd.launcher.instrumentation.torch_patches import patch_torch
 
@@ -40,7 +42,9 @@ def install() -> None:
 
 
 def _is_importing_lasgd() -> bool:
-    frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>")
+    frames = (
+        frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>"
+    )
     return any(str(frame.f_globals.get("__name__")).startswith("lasgd.") for frame in frames)
 
 
@@ -56,10 +60,13 @@ class _ImportWatcher:
     """A finder that lets the other finders locate one module, and calls back after its execution."""
 
     def __init__(self, name: str, callback: Callable[[Any], None]):
-        self._name, self._callback = name, callback
+        self._name = name
+        self._callback = callback
         self._is_searching = False
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if name != self._name or self._is_searching:
             return None
         self._is_searching = True

@@ -1,10 +1,14 @@
 """Exchanges the programs' progress in every round, and agrees on the snapshots of the mean that they evaluate and save.
 
-Nothing tells whether a checkpoint is a program's last, so every one holds a snapshot that all ranks have:
- 1. A program that is about to evaluate or save asks for a snapshot at its position, unless the newest one covers that.
- 2. All ranks see the request in the same round. After one more cycle, the mean contains the requester's last steps.
+Nothing tells whether a checkpoint is a program's last, so every one holds a snapshot that all ranks
+have:
+ 1. A program that is about to evaluate or save asks for a snapshot at its position, unless the
+    newest one covers that.
+ 2. All ranks see the request in the same round. After one more cycle, the mean contains the
+    requester's last steps.
  3. All ranks copy the latest mean between the same two rounds. Only the requester has waited.
- 4. A program reports the snapshot that it uses until shortly after its next step, and all ranks keep that one too.
+ 4. A program reports the snapshot that it uses until shortly after its next step, and all ranks
+    keep that one too.
  5. When the first program ends, the snapshot that it uses is the result of the run.
 """
 
@@ -41,12 +45,15 @@ class Position(NamedTuple):
     def covers(self, other: Position) -> bool:
         """Returns whether a snapshot at this position also serves a program that is at `other`.
 
-        Ranks reach the end of an epoch after different numbers of steps, and a given step in different epochs.
+        Ranks reach the end of an epoch after different numbers of steps, and a given step in
+        different epochs.
         """
         if self.is_epoch_end and self.epochs >= other.epochs:
             return True
         if other.is_epoch_end:
-            return self.epochs >= other.epochs or (not self.is_epoch_end and self.steps == other.steps)
+            return self.epochs >= other.epochs or (
+                not self.is_epoch_end and self.steps == other.steps
+            )
         return self.steps >= other.steps
 
 
@@ -64,7 +71,14 @@ class ProgramStatus(NamedTuple):
     def encode(self) -> list[float]:
         """Returns the rank's additional columns of the status header."""
         rates = [*self.learning_rates, *[0.0] * MAX_LEARNING_RATES][:MAX_LEARNING_RATES]
-        return [*self.position, self.wants_snapshot, self.has_ended, self.exceeds_length, self.snapshot_round, *rates]
+        return [
+            *self.position,
+            self.wants_snapshot,
+            self.has_ended,
+            self.exceeds_length,
+            self.snapshot_round,
+            *rates,
+        ]
 
     @staticmethod
     def decode(row: Sequence[float], rank: int) -> ProgramStatus:
@@ -88,7 +102,10 @@ class Snapshot:
 
 
 class StatusExchange:
-    """A `HeaderExtension`. The communicator calls its methods, and any thread may read its attributes."""
+    """A `HeaderExtension`.
+
+    The communicator calls its methods, and any thread may read its attributes.
+    """
 
     def __init__(self, context: RankContext, own_status: Callable[[], ProgramStatus]):
         """`own_status` must be thread-safe."""
@@ -102,10 +119,12 @@ class StatusExchange:
         """Whether any rank has ever reported `exceeds_length`."""
         self.changed = threading.Event()
         """Set when `snapshot` or `ended_by` changes."""
-        self._context, self._own_status = context, own_status
+        self._context = context
+        self._own_status = own_status
         self._requested: Position | None = None
         self._in_use: dict[int, Snapshot] = {}  # by round
-        self._rounds_left, self._layout = 0, context.replica.layout
+        self._rounds_left = 0
+        self._layout = context.replica.layout
 
     @property
     def is_urgent(self) -> bool:
@@ -117,7 +136,10 @@ class StatusExchange:
         return self.snapshot is not None and self.snapshot.position.covers(position)
 
     def copy_mean(self, position: Position) -> Snapshot:
-        """Returns a copy of this rank's latest mean. It is equal on all ranks only between the same two rounds."""
+        """Returns a copy of this rank's latest mean.
+
+        It is equal on all ranks only between the same two rounds.
+        """
         replica = self._context.replica
         assert replica.latest_mean is not None
         vector = replica.latest_mean.values.to("cpu", copy=True)
@@ -147,15 +169,21 @@ class StatusExchange:
         self._in_use = {number: each for number, each in self._in_use.items() if number in used}
         replica = self._context.replica
         if self.ended_by is not None:
-            self._context.replica.counters.wants_stop = True  # one round later, when every rank knows of the end
+            # one round later, when every rank knows of the end
+            self._context.replica.counters.wants_stop = True
         elif ended:
             self.snapshot = self._in_use.get(self.statuses[ended[0]].snapshot_round, self.snapshot)
-            self.ended_by, self._requested = ended[0], None
+            self.ended_by = ended[0]
+            self._requested = None
             self.changed.set()
         elif self._requested is not None and replica.layout is self._layout:
             self._rounds_left -= 1
         elif requests:
-            self._requested, self._rounds_left, self._layout = max(requests), len(replica.fragments), replica.layout
+            self._requested, self._rounds_left, self._layout = (
+                max(requests),
+                len(replica.fragments),
+                replica.layout,
+            )
 
     def set_members(self, members: Sequence[int]) -> None:
         """Starts a snapshot in progress again, because some members may have missed its request."""

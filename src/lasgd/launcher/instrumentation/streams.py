@@ -11,13 +11,17 @@ class SharedStream:
 
     def __init__(self, undivided: int):
         """`undivided` is the number of batches that the program has read before that step."""
-        self._undivided, self._divided = undivided, 0
+        self._undivided = undivided
+        self._divided = 0
         self._to_discard = 0  # for each other rank
 
     def on_step(self) -> None:
-        """Records an optimizer step. The second one reveals whether the program has skipped batches.
+        """Records an optimizer step.
 
-        A resumed program skips as many batches as it has trained on, and the other ranks have used as many each.
+        The second one reveals whether the program has skipped batches.
+
+        A resumed program skips as many batches as it has trained on, and the other ranks have used
+        as many each.
         """
         if self._divided:
             lookahead = 1
@@ -26,7 +30,8 @@ class SharedStream:
 
     def next_batch(self, read: Callable[[], Any], rank: int, members: Sequence[int]) -> Any:
         """Reads one batch for each of the `members`, and returns that of `rank`."""
-        discarded, self._to_discard = self._to_discard * (len(members) - 1), 0
+        discarded = self._to_discard * (len(members) - 1)
+        self._to_discard = 0
         for _ in range(discarded):
             read()
         batches = [read() for _ in members]

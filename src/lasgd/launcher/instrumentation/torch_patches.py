@@ -1,7 +1,9 @@
-"""Every change that the instrumentation makes to PyTorch. Each one only reports a call to the process's `Program`.
+"""Every change that the instrumentation makes to PyTorch.
 
-Classes are patched instead of registering hooks on the program's objects, because those hooks would be copied and
-pickled into its checkpoints.
+Each one only reports a call to the process's `Program`.
+
+Classes are patched instead of registering hooks on the program's objects, because those hooks would
+be copied and pickled into its checkpoints.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
@@ -128,14 +133,18 @@ def _patch_data_loading(program: Program) -> None:
     _patch(DataLoader, "__init__", _then(add_loader))
     DataLoader.__init_subclass__ = classmethod(patch_subclass)  # type: ignore[assignment]
     _patch(_BaseDataLoaderIter, "__init__", _then(program.after_iterator_created))
-    # Workers load ahead, so only the iterator knows which of a sampler's batches the program has received.
+    # Workers load ahead, so only the iterator knows which of a sampler's batches the program has
+    # received.
     _patch(_BaseDataLoaderIter, "_reset", _then(program.after_iterator_reset))
     _patch(_BaseDataLoaderIter, "_next_index", _then(program.after_index_drawn))
     _patch(_BaseDataLoaderIter, "__next__", program.next_batch)
 
 
 def _patch_distributed(program: Program) -> None:
-    remedy = "lasgd starts one process per device. Run the program as for a single device, without torchrun"
+    remedy = (
+        "lasgd starts one process per device. Run the program as for a single device, without "
+        "torchrun"
+    )
 
     def init_process_group(original: Replacement, *args: Any, **kwargs: Any) -> Any:
         if str(kwargs.get("world_size", os.environ.get("WORLD_SIZE"))) != "1":

@@ -9,25 +9,35 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from lasgd.launcher.instrumentation.status_exchange import Snapshot
 from lasgd.library.core.flat_layout import FlatTensorEntry
 
-RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE = 1e-3, 1e-7
-"""Smaller changes of swapped-in weights are rounding errors, as from a conversion to float16 and back."""
+RELATIVE_TOLERANCE = 1e-3
+ABSOLUTE_TOLERANCE = 1e-7
+"""Smaller changes of swapped-in weights are rounding errors, as from a conversion to float16 and
+back."""
 
 
 class WeightSwap:
-    """Owned by the training thread. It writes through `.data`, because a backward pass may be pending."""
+    """Owned by the training thread.
+
+    It writes through `.data`, because a backward pass may be pending.
+    """
 
     def __init__(self, model: nn.Module):
         self._model = model
-        self._replaced: list[tuple[FlatTensorEntry, Tensor, Tensor]] = []  # with the replica's and the shown values
+        # with the replica's and the shown values
+        self._replaced: list[tuple[FlatTensorEntry, Tensor, Tensor]] = []
         self._counters: list[tuple[Tensor, Tensor]] = []
 
     @torch.no_grad()
     def swap_in(self, snapshot: Snapshot, keeps_replica: bool = True) -> None:
-        """Overwrites the averaged tensors. With `keeps_replica`, their values are kept on the CPU for `swap_out`."""
+        """Overwrites the averaged tensors.
+
+        With `keeps_replica`, their values are kept on the CPU for `swap_out`.
+        """
         for slot in snapshot.layout.slots:
             if slot.is_local:
                 continue
-            tensor, values = slot.tensor().data, slot.view_in(snapshot.vector)
+            tensor = slot.tensor().data
+            values = slot.view_in(snapshot.vector)
             if keeps_replica:
                 self._replaced.append((slot, tensor.to("cpu", copy=True), values))
             tensor.copy_(values)
@@ -52,8 +62,11 @@ class WeightSwap:
 
     def discard_replica(self) -> None:
         """Frees what `swap_in` has kept."""
-        self._replaced, self._counters = [], []
+        self._replaced = []
+        self._counters = []
 
 
 def _is_unchanged(tensor: Tensor, shown: Tensor) -> bool:
-    return torch.allclose(tensor, shown.to(tensor), RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE, equal_nan=True)
+    return torch.allclose(
+        tensor, shown.to(tensor), RELATIVE_TOLERANCE, ABSOLUTE_TOLERANCE, equal_nan=True
+    )

@@ -1,6 +1,7 @@
 """Starts, signals and stops child processes: the ranks of a run, and the runs of `lasgd compare` and `lasgd chaos`.
 
-Each child has its own process group, so the terminal's Ctrl-C reaches only the parent, which forwards it.
+Each child has its own process group, so the terminal's Ctrl-C reaches only the parent, which
+forwards it.
 """
 
 from __future__ import annotations
@@ -21,21 +22,32 @@ from lasgd.library.common.signals import InterruptCounter, signal_handler
 POLL_INTERVAL_S = 0.05
 LOG_TAIL_BYTES = 4096
 
-_TORCHRUN_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+_TORCHRUN_VARIABLES = (
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_RANK",
+    "LOCAL_WORLD_SIZE",
+    "MASTER_ADDR",
+    "MASTER_PORT",
+)
 
 
 class ChildProcess(subprocess.Popen[bytes]):
     """A subprocess without stdin whose output is appended to `log`, or inherited if `log` is None.
 
-    `options` are passed to `Popen` and must create a process group. Raises LasgdError if the command cannot be started.
+    `options` are passed to `Popen` and must create a process group. Raises LasgdError if the
+    command cannot be started.
     """
 
     def __init__(self, argv: Sequence[str], log: Path | None, **options: Any) -> None:
-        # The child must receive SIGINT even if this process ignores it (`nohup ... &`). exec resets only handlers.
+        # The child must receive SIGINT even if this process ignores it (`nohup ... &`). exec resets
+        # only handlers.
         with signal_handler(lambda *_: None, [signal.SIGINT], replaces=signal.SIG_IGN):
             try:
                 with open(log, "ab") if log else nullcontext() as output:
-                    super().__init__(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
+                    super().__init__(
+                        argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options
+                    )
             except OSError as error:
                 raise LasgdError(f"{argv[0]} could not be started: {error}.") from error
 
@@ -46,13 +58,20 @@ class ChildProcess(subprocess.Popen[bytes]):
 
 
 def wait_stopped(
-    children: Collection[ChildProcess], signum: int, grace_s: float, should_kill: Callable[[], bool] = lambda: False
+    children: Collection[ChildProcess],
+    signum: int,
+    grace_s: float,
+    should_kill: Callable[[], bool] = lambda: False,
 ) -> None:
     """Sends `signum` to the children, and kills those still running after `grace_s` or once `should_kill()` is true."""
     for child in children:
         child.send_signal(signum)
     deadline_s = time.monotonic() + grace_s
-    while any(child.poll() is None for child in children) and time.monotonic() < deadline_s and not should_kill():
+    while (
+        any(child.poll() is None for child in children)
+        and time.monotonic() < deadline_s
+        and not should_kill()
+    ):
         time.sleep(POLL_INTERVAL_S)
     for child in children:
         child.kill()
@@ -63,7 +82,11 @@ def wait_stopped(
 def describe_exit(code: int) -> str:
     """Formats a return code as `exited with code 3` or, if it is negative, as `was killed by SIGKILL`."""
     names = {-signum: signum.name for signum in signal.Signals}
-    return f"was killed by {names.get(code, f'signal {-code}')}" if code < 0 else f"exited with code {code}"
+    return (
+        f"was killed by {names.get(code, f'signal {-code}')}"
+        if code < 0
+        else f"exited with code {code}"
+    )
 
 
 def run_child(
@@ -76,11 +99,14 @@ def run_child(
 ) -> int:
     """Runs a command with its output in `log` and returns its exit code, which is negative if a signal killed it.
 
-    The first two `interrupts` are forwarded as SIGINT and the third as SIGKILL. `watch` is called ten times per second.
-    The child inherits the file descriptors `keep_open`. After `limit_s` seconds it is interrupted, and killed 30 s
-    later. Raises LasgdError if the command cannot be started.
+    The first two `interrupts` are forwarded as SIGINT and the third as SIGKILL. `watch` is called
+    ten times per second. The child inherits the file descriptors `keep_open`. After `limit_s`
+    seconds it is interrupted, and killed 30 s later. Raises LasgdError if the command cannot be
+    started.
     """
-    environment = {name: value for name, value in os.environ.items() if name not in _TORCHRUN_VARIABLES}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in _TORCHRUN_VARIABLES
+    }
     environment.pop("LASGD_INVITATION", None)
     log.unlink(missing_ok=True)
     child = ChildProcess(argv, log, env=environment, start_new_session=True, pass_fds=keep_open)
@@ -97,7 +123,8 @@ def run_child(
         wait_stopped([child], signal.SIGINT, 30.0, lambda: interrupts.count > forwarded)
         return child.wait()
     finally:
-        wait_stopped([child], signal.SIGINT, 5.0)  # an error in this process must not leave the child running
+        # an error in this process must not leave the child running
+        wait_stopped([child], signal.SIGINT, 5.0)
 
 
 def last_line(log: Path) -> str:

@@ -1,7 +1,8 @@
 """Entry point of a rank that is any command: `python -m lasgd.launcher.processes.command_process COMMAND ARGUMENTS`.
 
-The process that trains may be a descendant of the command, as with a shell script, which would not pass signals on.
-This parent forwards them, and kills all processes of the command when the launcher is gone.
+The process that trains may be a descendant of the command, as with a shell script, which would not
+pass signals on. This parent forwards them, and kills all processes of the command when the launcher
+is gone.
 """
 
 from __future__ import annotations
@@ -13,7 +14,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE, die_with_parent, pid_file, record_error
+from lasgd.launcher.processes.rank_process import (
+    SUPERVISOR_PID_VARIABLE,
+    die_with_parent,
+    pid_file,
+    record_error,
+)
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.rank_state_file import STATE_FILE
 
@@ -25,10 +31,12 @@ def main(command: list[str]) -> None:
     """Runs `command`, and ends in the same way."""
     signal.signal(signal.SIGUSR1, lambda *_: os.killpg(0, signal.SIGKILL))
     die_with_parent(int(os.environ[SUPERVISOR_PID_VARIABLE]), signal.SIGUSR1)
-    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # ranks run in the terminal's background, but may write to it
+    # ranks run in the terminal's background, but may write to it
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, _forward)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # the supervisor blocked SIGINT while Python started
+    # the supervisor blocked SIGINT while Python started
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     try:
         code = subprocess.call(command)
     except OSError as error:

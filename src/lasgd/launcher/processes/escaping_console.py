@@ -1,4 +1,7 @@
-"""A rich console that is safe for untrusted text. It is a separate module because the library must not import rich."""
+"""A rich console that is safe for untrusted text.
+
+It is a separate module because the library must not import rich.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,9 @@ class EscapingConsole(Console):
     """A rich console that escapes control characters, so that file names cannot inject terminal commands."""
 
     def render(self, *args: Any, **kwargs: Any) -> Iterator[Segment]:
-        """Renders an object to segments and escapes their text. Rich's own control codes are left unchanged."""
+        """Renders an object to segments and escapes their text.
+
+        Rich's own control codes are left unchanged.
+        """
         for text, style, control in super().render(*args, **kwargs):
             yield Segment(text if control else escape_controls(text), style, control)

@@ -1,8 +1,9 @@
 """Entry point of a supervised rank: `python -m lasgd.launcher.processes.rank_process MODULE ARGUMENTS`.
 
-It runs MODULE and dies with its supervisor. Until MODULE installs a handler, Ctrl-C terminates it without a traceback.
-With `-m MODULE` or `-- SCRIPT`, it runs a user's program with the `sys.path` that Python would give it.
-An exception is written to TORCHELASTIC_ERROR_FILE in torchelastic's format, which torchrun can also report.
+It runs MODULE and dies with its supervisor. Until MODULE installs a handler, Ctrl-C terminates it
+without a traceback. With `-m MODULE` or `-- SCRIPT`, it runs a user's program with the `sys.path`
+that Python would give it. An exception is written to TORCHELASTIC_ERROR_FILE in torchelastic's
+format, which torchrun can also report.
 """
 
 from __future__ import annotations
@@ -46,9 +47,12 @@ def pid_file(state_file: Path) -> Path:
 
 
 def die_with_parent(parent: int, signum: int = signal.SIGKILL) -> None:
-    """Makes the kernel signal this process when its parent, whose process ID is `parent`, exits. Linux only.
+    """Makes the kernel signal this process when its parent, whose process ID is `parent`, exits.
 
-    The signal is sent when the *thread* that started this process exits. Child processes do not inherit the setting.
+    Linux only.
+
+    The signal is sent when the *thread* that started this process exits. Child processes do not
+    inherit the setting.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum)
@@ -62,7 +66,8 @@ def record_error(error: BaseException) -> None:
     if not path:
         return
     now_s = time.time()
-    text, callstack = escape_controls(str(error)), escape_controls("".join(traceback.format_exception(error)))
+    text = escape_controls(str(error))
+    callstack = escape_controls("".join(traceback.format_exception(error)))
     report = {
         "message": {
             "message": f"{type(error).__name__}: {text}",
@@ -82,7 +87,10 @@ def read_error(path: Path) -> RankErrorReport | None:
         report = json.loads(path.read_text(encoding="utf-8"))
         details = report["lasgd"]
         return RankErrorReport(
-            details["kind"], details["text"], report["message"]["extraInfo"]["py_callstack"], time_s=details["time_s"]
+            details["kind"],
+            details["text"],
+            report["message"]["extraInfo"]["py_callstack"],
+            time_s=details["time_s"],
         )
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -93,13 +101,18 @@ def main(argv: list[str]) -> None:
     supervisor = os.environ.get(SUPERVISOR_PID_VARIABLE)
     if supervisor:
         die_with_parent(int(supervisor))
-    signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # ranks run in the terminal's background, but may write to it
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # before training there is nothing to save: exit without a traceback
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # the supervisor blocked SIGINT while Python started
+    # ranks run in the terminal's background, but may write to it
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    # before training there is nothing to save: exit without a traceback
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    # the supervisor blocked SIGINT while Python started
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     faulthandler.enable()
     mode, sys.argv = (argv[0], argv[1:]) if argv[0] in ("-m", "--") else ("", list(argv))
     if mode:
-        sys.path.insert(0, os.getcwd() if mode == "-m" else os.path.dirname(os.path.realpath(sys.argv[0])))
+        sys.path.insert(
+            0, os.getcwd() if mode == "-m" else os.path.dirname(os.path.realpath(sys.argv[0]))
+        )
     try:
         if mode == "--":
             runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
@@ -107,14 +120,21 @@ def main(argv: list[str]) -> None:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         return
     except SystemExit as exit_request:
-        code = exit_request.code if isinstance(exit_request.code, int) else int(exit_request.code is not None)
+        code = (
+            exit_request.code
+            if isinstance(exit_request.code, int)
+            else int(exit_request.code is not None)
+        )
         if isinstance(exit_request.code, str):
             print(exit_request.code, file=sys.stderr)
         if code == 0:
             raise
     except BaseException as error:
         frames = error.__traceback__
-        while frames is not None and frames.tb_frame.f_code.co_filename in (__file__, "<frozen runpy>"):
+        while frames is not None and frames.tb_frame.f_code.co_filename in (
+            __file__,
+            "<frozen runpy>",
+        ):
             frames = frames.tb_next
         record_error(error.with_traceback(frames))
         code = 1

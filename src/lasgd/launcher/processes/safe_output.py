@@ -64,7 +64,9 @@ def fail_safe_output() -> Iterator[FailSafeStream | None]:
 
 
 def _wrap(stream: TextIO | None) -> Any:
-    return stream if stream is None or isinstance(stream, FailSafeStream) else FailSafeStream(stream)
+    return (
+        stream if stream is None or isinstance(stream, FailSafeStream) else FailSafeStream(stream)
+    )
 
 
 def print_line(line: str) -> None:

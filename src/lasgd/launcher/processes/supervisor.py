@@ -1,8 +1,9 @@
 """Starts and monitors the rank processes of one machine.
 
-If a rank fails, the others receive SIGTERM and, a few seconds later, SIGKILL, unless `tolerate_failure`
-accepts the failure. The first Ctrl-C is forwarded to each rank exactly once, and the second kills all ranks.
-docs/design/0001-process-supervisor.md explains why torch.distributed.elastic.multiprocessing is not used.
+If a rank fails, the others receive SIGTERM and, a few seconds later, SIGKILL, unless
+`tolerate_failure` accepts the failure. The first Ctrl-C is forwarded to each rank exactly once, and
+the second kills all ranks. docs/design/0001-process-supervisor.md explains why
+torch.distributed.elastic.multiprocessing is not used.
 """
 
 from __future__ import annotations
@@ -16,12 +17,28 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import lasgd.library.common.errors
-from lasgd.launcher.processes.child import POLL_INTERVAL_S, ChildProcess, describe_exit, wait_stopped
-from lasgd.launcher.processes.rank_process import ERROR_FILE, SUPERVISOR_PID_VARIABLE, RankErrorReport, read_error
+from lasgd.launcher.processes.child import (
+    POLL_INTERVAL_S,
+    ChildProcess,
+    describe_exit,
+    wait_stopped,
+)
+from lasgd.launcher.processes.rank_process import (
+    ERROR_FILE,
+    SUPERVISOR_PID_VARIABLE,
+    RankErrorReport,
+    read_error,
+)
 from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import STOP_SIGNALS, InterruptCounter, block_sigint, signal_handler
+from lasgd.library.common.signals import (
+    STOP_SIGNALS,
+    InterruptCounter,
+    block_sigint,
+    signal_handler,
+)
 
-_ROOT_CAUSE_TIMEOUT_S = 2.0  # after a PeerError, how long to wait for the error of the rank that caused it
+# after a PeerError, how long to wait for the error of the rank that caused it
+_ROOT_CAUSE_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -74,17 +91,21 @@ class SupervisorResult:
 class ProcessSupervisor:
     """A context manager that runs one process per rank and leaves none of them running on exit.
 
-    Within the block, SIGTERM and SIGHUP are treated like Ctrl-C. `grace_s` is the time between SIGTERM and SIGKILL.
+    Within the block, SIGTERM and SIGHUP are treated like Ctrl-C. `grace_s` is the time between
+    SIGTERM and SIGKILL.
     """
 
     def __init__(self, commands: Mapping[int, RankCommand], grace_s: float = 5.0) -> None:
         self.poll_callbacks: list[Callable[[], None]] = []
         """Functions that are called about 20 times per second while ranks are running."""
         self.tolerate_failure: Callable[[RankExit], bool] = lambda status: False
-        """Called once per failed rank. Returns whether the other ranks continue, and may `start` a replacement."""
+        """Called once per failed rank. Returns whether the other ranks continue, and may `start` a
+        replacement."""
         self.forwards_sigterm = False
-        """If true, SIGTERM is forwarded unchanged, so that the local ranks leave a run that continues elsewhere."""
-        self._commands, self._grace_s = dict(commands), grace_s
+        """If true, SIGTERM is forwarded unchanged, so that the local ranks leave a run that
+        continues elsewhere."""
+        self._commands = dict(commands)
+        self._grace_s = grace_s
         self._running: dict[int, ChildProcess] = {}
         self._result = SupervisorResult()
         self._tolerated: set[int] = set()
@@ -104,26 +125,42 @@ class ProcessSupervisor:
         self._cleanup.close()
 
     def wait_ended(self, timeout_s: float | None = None) -> SupervisorResult:
-        """Waits until all ranks have exited and returns their statuses. Raises TimeoutError after `timeout_s`."""
+        """Waits until all ranks have exited and returns their statuses.
+
+        Raises TimeoutError after `timeout_s`.
+        """
         start_s = time.monotonic()
         first_failure_s: float | None = None
         while self._running:
             # Causes come first: a killed process makes those that depend on it raise exceptions.
-            for status in sorted(self._reap(), key=lambda status: (status.error is not None, status.time_s)):
+            for status in sorted(
+                self._reap(), key=lambda status: (status.error is not None, status.time_s)
+            ):
                 if status.code not in (0, INTERRUPTED) and self.tolerate_failure(status):
                     self._tolerated.add(status.rank)
             if self._interrupts.count and not self._result.interrupted:
                 self._result.interrupted = True
                 self._signal_all(signal.SIGINT)
-            if self._interrupts.count > 1 or self._is_aborted or self._was_interrupted_during_startup():
+            if (
+                self._interrupts.count > 1
+                or self._is_aborted
+                or self._was_interrupted_during_startup()
+            ):
                 break
             if failures := self._fatal_failures():
                 first_failure_s = first_failure_s or time.monotonic()
-                cause = self._result.cause = min(failures, key=lambda status: (status.is_peer_error, status.time_s))
-                if not cause.is_peer_error or time.monotonic() - first_failure_s >= _ROOT_CAUSE_TIMEOUT_S:
+                cause = self._result.cause = min(
+                    failures, key=lambda status: (status.is_peer_error, status.time_s)
+                )
+                if (
+                    not cause.is_peer_error
+                    or time.monotonic() - first_failure_s >= _ROOT_CAUSE_TIMEOUT_S
+                ):
                     break
             if timeout_s is not None and time.monotonic() - start_s > timeout_s:
-                raise TimeoutError(f"ranks {sorted(self._running)} are still running after {timeout_s} s")
+                raise TimeoutError(
+                    f"ranks {sorted(self._running)} are still running after {timeout_s} s"
+                )
             if self._running:
                 for callback in self.poll_callbacks:
                     callback()
@@ -146,20 +183,28 @@ class ProcessSupervisor:
     @property
     def exit_codes(self) -> dict[int, int | None]:
         """The exit code of every rank, or None for one that is not known to have exited."""
-        return dict.fromkeys(self._commands) | {rank: status.code for rank, status in self._result.ended.items()}
+        return dict.fromkeys(self._commands) | {
+            rank: status.code for rank, status in self._result.ended.items()
+        }
 
     def abort(self) -> None:
         """Makes `wait_ended` terminate all ranks and return, as after a failure."""
         self._is_aborted = True
 
     def start(self, rank: int, command: RankCommand) -> None:
-        """Starts an additional rank under an unused rank number. Does nothing if the ranks are stopping."""
+        """Starts an additional rank under an unused rank number.
+
+        Does nothing if the ranks are stopping.
+        """
         if not self.is_ending:
             self._commands[rank] = command
             self._running[rank] = _start_rank(command)
 
     def signal_rank(self, rank: int, signum: int) -> bool:
-        """Sends a signal to the process group of a rank. Returns False if the rank is not running."""
+        """Sends a signal to the process group of a rank.
+
+        Returns False if the rank is not running.
+        """
         process = self._running.get(rank)
         if process is None or process.poll() is not None:
             return False
@@ -175,14 +220,22 @@ class ProcessSupervisor:
 
     def _was_interrupted_during_startup(self) -> bool:
         """Returns whether Ctrl-C killed a rank before it started training, so the others cannot stop gracefully."""
-        killed = {status.rank for status in self._result.ended.values() if status.code == -signal.SIGINT}
+        killed = {
+            status.rank for status in self._result.ended.values() if status.code == -signal.SIGINT
+        }
         return self._result.interrupted and bool(killed - self._tolerated)
 
     def _fatal_failures(self) -> list[RankExit]:
         """Returns the rank failures that were not tolerated, or all of them if every rank has failed."""
         # A forwarded signal kills a rank that has not started training yet, which is not a failure.
-        forwarded = signal.SIGINT if self._result.interrupted else signal.SIGTERM if self._is_leaving else 0
-        failures = [status for status in self._result.ended.values() if status.code not in (0, INTERRUPTED, -forwarded)]
+        forwarded = (
+            signal.SIGINT if self._result.interrupted else signal.SIGTERM if self._is_leaving else 0
+        )
+        failures = [
+            status
+            for status in self._result.ended.values()
+            if status.code not in (0, INTERRUPTED, -forwarded)
+        ]
         if self._running or len(failures) < len(self._result.ended):
             return [status for status in failures if status.rank not in self._tolerated]
         return failures
@@ -193,17 +246,22 @@ class ProcessSupervisor:
         for rank, process in list(self._running.items()):
             if (code := process.poll()) is not None:
                 del self._running[rank]
-                # Kill any children that the rank left. A process group ID is not reused while the group has members.
+                # Kill any children that the rank left. A process group ID is not reused while the
+                # group has members.
                 process.signal_group(signal.SIGKILL)
                 error = read_error(self._commands[rank].error_file)
-                statuses.append(RankExit(rank, code, time.time() if error is None else error.time_s, error))
+                statuses.append(
+                    RankExit(rank, code, time.time() if error is None else error.time_s, error)
+                )
                 self._result.ended[rank] = statuses[-1]
         return statuses
 
     def _wait_stopped(self, signum: int) -> None:
         """Sends `signum` to all ranks, and kills those still running after the grace period or another Ctrl-C."""
         count = self._interrupts.count
-        wait_stopped(self._running.values(), signum, self._grace_s, lambda: self._interrupts.count > count)
+        wait_stopped(
+            self._running.values(), signum, self._grace_s, lambda: self._interrupts.count > count
+        )
         self._reap()
 
     def _signal_all(self, signum: int) -> None:
@@ -215,7 +273,10 @@ def _start_rank(command: RankCommand) -> ChildProcess:
     command.error_file.unlink(missing_ok=True)
     environment = os.environ | command.environment
     environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}
-    # SIGINT during interpreter startup would print a traceback, so it stays blocked until rank_process unblocks it.
-    # Ranks stay in this session because Linux divides CPU time between sessions first.
+    # SIGINT during interpreter startup would print a traceback, so it stays blocked until
+    # rank_process unblocks it. Ranks stay in this session because Linux divides CPU time between
+    # sessions first.
     with block_sigint():
-        return ChildProcess(command.argv, command.log, env=environment, cwd=command.directory, process_group=0)
+        return ChildProcess(
+            command.argv, command.log, env=environment, cwd=command.directory, process_group=0
+        )

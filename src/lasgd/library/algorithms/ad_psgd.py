@@ -1,7 +1,7 @@
 """AD-PSGD: asynchronous gossip, in which pairs of ranks average their replicas while all compute.
 
-Source: X. Lian, W. Zhang, C. Zhang, J. Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent" (2018),
-arXiv 1710.06952, algorithm 1 and its appendix on deadlock.
+Source: X. Lian, W. Zhang, C. Zhang, J. Liu, "Asynchronous Decentralized Parallel Stochastic
+Gradient Descent" (2018), arXiv 1710.06952, algorithm 1 and its appendix on deadlock.
 
     local step   x_i <- optimizer(x_i, g_i)            compute, forever
     boundary     x_i <- x_i + r_i ;  r_i <- 0
@@ -10,13 +10,14 @@ arXiv 1710.06952, algorithm 1 and its appendix on deadlock.
     average      m = (s_i + s_j) / 2                   of the snapshots s = x + r, sent in both directions at once
     correct      r_i <- r_i + (m - s_i), and likewise for j
 
-Averaging a pair is atomic: both ranks correct by the same m and keep the local steps taken meanwhile, as in lasgd.py.
-It cannot deadlock: an active rank waits only for the passive rank that it contacted, and a passive rank never initiates
-and serves one rank at a time.
+Averaging a pair is atomic: both ranks correct by the same m and keep the local steps taken
+meanwhile, as in lasgd.py. It cannot deadlock: an active rank waits only for the passive rank that
+it contacted, and a passive rank never initiates and serves one rank at a time.
 
-Differences from the paper: both ranks send once the passive one is free, which takes half the time of sending the
-replica with the request; exchanges follow the median rank's step time instead of each rank's own steps; any optimizer
-may be used; the run ends with an exact average after the last exchange.
+Differences from the paper: both ranks send once the passive one is free, which takes half the time
+of sending the replica with the request; exchanges follow the median rank's step time instead of
+each rank's own steps; any optimizer may be used; the run ends with an exact average after the last
+exchange.
 """
 
 from __future__ import annotations

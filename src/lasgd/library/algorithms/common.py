@@ -32,17 +32,20 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
         x <- mean_j (x_j + r_j) ;  r <- 0          x: weights, r: unapplied corrections; applied all at once
 
-    All ranks start it after the same round, and local steps that finish meanwhile are discarded. It is skipped after an
-    early stop or divergence, and a failure leaves the model as it is. A rank that holds NaN or Inf receives the other
-    ranks' mean; if all do, the run ends as diverged. The driver omits ranks that have a thin uplink.
+    All ranks start it after the same round, and local steps that finish meanwhile are discarded. It
+    is skipped after an early stop or divergence, and a failure leaves the model as it is. A rank
+    that holds NaN or Inf receives the other ranks' mean; if all do, the run ends as diverged. The
+    driver omits ranks that have a thin uplink.
 
-    If the link is too slow for that, ranks instead send the largest part of their remaining progress in a few more
-    sparse rounds. The driver then answers with the latest mean, once it has verified that all ranks have the same.
+    If the link is too slow for that, ranks instead send the largest part of their remaining
+    progress in a few more sparse rounds. The driver then answers with the latest mean, once it has
+    verified that all ranks have the same.
     """
     if not run_state.has_final_average:
         return
     replica.freeze()
-    # A few sparse rounds would send only a part of a write, and an exact average would count the absent ranks.
+    # A few sparse rounds would send only a part of a write, and an exact average would count the
+    # absent ranks.
     if replica.detects_writes and (run_state.flush_cycles or run_state.awaits_writes):
         yield from survey(replica, run_state)
     for fragment in replica.fragments * run_state.flush_cycles:
@@ -93,7 +96,10 @@ class WeightedMean:
         self._accumulate(message.values, scale * message.weight)
 
     def mean(self) -> AllReduceResult:
-        """Returns the weighted mean, without values if all weights were 0. Nothing may be added afterwards."""
+        """Returns the weighted mean, without values if all weights were 0.
+
+        Nothing may be added afterwards.
+        """
         return AllReduceResult(self._sum.div_(self.weight) if self.weight else None)
 
     def _accumulate(self, values, weight: float) -> None:

@@ -1,15 +1,16 @@
 """D-PSGD: decentralized SGD in which each rank averages with its neighbours at every step and waits for them.
 
-Source: X. Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms? A Case Study for Decentralized
-Parallel Stochastic Gradient Descent" (2017), arXiv 1705.09056, algorithm 1.
+Source: X. Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms? A Case
+Study for Decentralized Parallel Stochastic Gradient Descent" (2017), arXiv 1705.09056, algorithm 1.
 
     gradient     g_i at x_i                     while x_i is sent to the neighbours
     mix          x_i <- sum_j W_ij x_j          waits for the neighbours' x_j of the same step
     update       x_i <- optimizer(x_i, g_i)
 
-W is symmetric and doubly stochastic (topology.py). If H = `run_state.local_steps_between_rounds` is above 1, only every
-H-th step mixes, and the transfer overlaps with all H: x_i <- x_i + (sum_j W_ij s_j - s_i), where s is H steps old.
-Differences from the paper: any optimizer may be used; the run ends with an exact average.
+W is symmetric and doubly stochastic (topology.py). If H = `run_state.local_steps_between_rounds` is
+above 1, only every H-th step mixes, and the transfer overlaps with all H: x_i <- x_i + (sum_j W_ij
+s_j - s_i), where s is H steps old. Differences from the paper: any optimizer may be used; the run
+ends with an exact average.
 """
 
 from __future__ import annotations
@@ -51,13 +52,19 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     yield from final_average(replica, run_state)
 
 
-def _mixing_steps(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Alternates local steps and neighbour averaging until the run ends. An exchange in progress then is dropped."""
+def _mixing_steps(
+    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
+) -> Requests:
+    """Alternates local steps and neighbour averaging until the run ends.
+
+    An exchange in progress then is dropped.
+    """
     rank = replica.counters.rank
     weights = topology.mixing_weights(settings.topology, rank, run_state.world_size)
     neighbours = [j for j in weights if j != rank]
     (fragment,) = replica.fragments
-    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()
     sent = yield from _send_snapshot(replica, neighbours)
     while True:
         for _ in range(run_state.local_steps_between_rounds - 1):
@@ -69,7 +76,8 @@ def _mixing_steps(replica: Replica, run_state: SharedRunState, settings: Algorit
             if isinstance(message, StopResponse):
                 return
             mixed.add(message, weights[peer])
-        if not sent.weight:  # g_i is NaN or Inf like x_i, so it must not be applied to the neighbours' mean
+        # g_i is NaN or Inf like x_i, so it must not be applied to the neighbours' mean
+        if not sent.weight:
             yield StepOptimizer()
         replica.correct(fragment, sent, mixed.mean())
         replica.merge()
@@ -82,7 +90,9 @@ def _mixing_steps(replica: Replica, run_state: SharedRunState, settings: Algorit
         yield ComputeGradient()
 
 
-def _send_snapshot(replica: Replica, neighbours: Sequence[int]) -> Generator[Request, Answer, AllReduceInput]:
+def _send_snapshot(
+    replica: Replica, neighbours: Sequence[int]
+) -> Generator[Request, Answer, AllReduceInput]:
     (fragment,) = replica.fragments
     sent = replica.snapshot(fragment)
     for peer in neighbours:

@@ -1,7 +1,7 @@
 """DiLoCo: local SGD whose average takes an outer step with Nesterov's momentum.
 
-Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models" (2023), arXiv
-2311.08105, algorithm 1.
+Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models"
+(2023), arXiv 2311.08105, algorithm 1.
 
     local step   x_i <- optimizer(x_i, g_i)                  H times, from x_i = theta
     average      d   = theta - (1/n) sum_j x_j               all-reduce; every rank waits for it
@@ -9,9 +9,10 @@ Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of 
                  theta <- theta - alpha (d + mu v)           the same on every rank
                  x_i <- theta
 
-alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the paper). With alpha 1 and
-mu 0 it is local SGD. Differences from the paper: the inner optimizer is the user's, not necessarily AdamW; buffers take
-the outer step too. A resumed run begins with the mean of its replicas and without v.
+alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the
+paper). With alpha 1 and mu 0 it is local SGD. Differences from the paper: the inner optimizer is
+the user's, not necessarily AdamW; buffers take the outer step too. A resumed run begins with the
+mean of its replicas and without v.
 """
 
 from __future__ import annotations
@@ -42,13 +43,16 @@ class AlgorithmSettings:
         if not self.outer_lr > 0:
             raise ConfigurationError(f"outer_lr should be above 0, got {self.outer_lr!r}")
         if not 0 <= self.outer_momentum < 1:
-            raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
+            raise ConfigurationError(
+                f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}"
+            )
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking all-reduce and an outer Nesterov step on the averaged update."""
     (fragment,) = replica.fragments
-    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()
     if run_state.round:
         replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
         replica.apply_final_average()
@@ -65,7 +69,8 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
             velocity.mul_(settings.outer_momentum).add_(outer_gradient)
             outer_gradient.add_(velocity, alpha=settings.outer_momentum)
             theta.sub_(outer_gradient, alpha=settings.outer_lr)
-            if sent.buffers:  # they have no gradient, and the first forward pass has made them differ in theta
+            # they have no gradient, and the first forward pass has made them differ in theta
+            if sent.buffers:
                 theta[-sent.buffers :] = outcome.values[-sent.buffers :]
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()

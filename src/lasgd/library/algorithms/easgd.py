@@ -1,16 +1,16 @@
 """EASGD, elastic averaging SGD: each worker and a central model are moved towards each other.
 
-Source: S. Zhang, A. Choromanska, Y. LeCun, "Deep learning with Elastic Averaging SGD" (2015), arXiv 1412.6651,
-algorithm 1 (asynchronous).
+Source: S. Zhang, A. Choromanska, Y. LeCun, "Deep learning with Elastic Averaging SGD" (2015), arXiv
+1412.6651, algorithm 1 (asynchronous).
 
     worker i     x_i <- optimizer(x_i, g_i)            H times
                  sends x_i to the server and waits for c
                  x_i <- x_i - alpha (x_i - c)
     server       c   <- c + alpha (x_i - c)            in the order of arrival; replies with the previous c
 
-alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10 or more in the
-paper. The server is a thread of rank 0. Difference from the paper: the run ends with the exact average of the replicas,
-where the paper takes the center.
+alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10
+or more in the paper. The server is a thread of rank 0. Difference from the paper: the run ends with
+the exact average of the replicas, where the paper takes the center.
 """
 
 from __future__ import annotations
@@ -54,9 +54,11 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     """Runs an EASGD worker: takes local steps, then fetches the central model and moves towards it."""
     (fragment,) = replica.fragments
     alpha = settings.alpha(run_state.world_size)
-    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()
     if replica.counters.rank == SERVER:
-        yield Send(SERVER, MessageChannel.EXCHANGE, replica.snapshot(fragment).values)  # initializes the center
+        # initializes the center
+        yield Send(SERVER, MessageChannel.EXCHANGE, replica.snapshot(fragment).values)
     yield StepOptimizer()
     steps = run_state.local_steps_between_rounds - 1
     while run_state.end is None:

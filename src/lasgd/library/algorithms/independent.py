@@ -1,13 +1,22 @@
-"""Independent SGD: every rank trains without communication. It is the throughput baseline for other algorithms.
+"""Independent SGD: every rank trains without communication.
+
+It is the throughput baseline for other algorithms.
 
     local step   x_i <- optimizer(x_i, g_i)
 
-The replicas differ at the end and are not averaged. Each of the n ranks stops by itself after samples / n samples.
+The replicas differ at the end and are not averaged. Each of the n ranks stops by itself after
+samples / n samples.
 """
 
 from __future__ import annotations
 
-from lasgd.library.core.algorithm_requests import ComputeGradient, Requests, StepOptimizer, StopResponse, WaitNextRound
+from lasgd.library.core.algorithm_requests import (
+    ComputeGradient,
+    Requests,
+    StepOptimizer,
+    StopResponse,
+    WaitNextRound,
+)
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import INITIAL_ROUND_INTERVAL_S, SharedRunState
 

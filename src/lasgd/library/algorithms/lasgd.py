@@ -1,7 +1,7 @@
 """LASGD: local steps that never wait, with exact averaging in the background.
 
-Source: T. Avidor, N. Tal Israel, "Locally Asynchronous Stochastic Gradient Descent for Decentralised Deep Learning",
-arXiv 2203.13085 (2022).
+Source: T. Avidor, N. Tal Israel, "Locally Asynchronous Stochastic Gradient Descent for
+Decentralised Deep Learning", arXiv 2203.13085 (2022).
 
     local step   x_i <- optimizer(x_i, g_i)       compute, forever
     boundary     x_i <- x_i + r_i ; r_i <- 0      compute, after every local step; hands over a copy of x_i
@@ -11,23 +11,28 @@ arXiv 2203.13085 (2022).
     boost        m <- m + b ; m' <- m' + b        when m arrives; m' is the previous mean, b = kappa whitened(m - m')
     correct      r_i <- r_i + (m - s_i) + beta (m - m')
 
-x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `outer_momentum`, kappa `boost`. Without a
-boost, the m - s_i sum to zero over the ranks. The other terms are equal on all ranks, so the mean of all x_i + r_i
-changes only through local steps, outer momentum and the boost.
+x_i is the model's parameters, r_i `replica`'s residual, n `world_size`, beta `outer_momentum`,
+kappa `boost`. Without a boost, the m - s_i sum to zero over the ranks. The other terms are equal on
+all ranks, so the mean of all x_i + r_i changes only through local steps, outer momentum and the
+boost.
 
-In a compressed round, s_i is only the part that rank i has sent (core/compressed_all_reduce.py). A sparse round has no
-boost, and multiplies the update of m by 1 / (1 - beta) in place of the momentum term. A rank that has no copy of the
-fragment yet sends s_i = m', and the other ranks take over its momentum term. Changes of x_i that no optimizer has made
-are averaged separately (external_writes.py).
+In a compressed round, s_i is only the part that rank i has sent (core/compressed_all_reduce.py). A
+sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) in place of the momentum
+term. A rank that has no copy of the fragment yet sends s_i = m', and the other ranks take over its
+momentum term. Changes of x_i that no optimizer has made are averaged separately
+(external_writes.py).
 
-With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no local momentum, the
-mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its replica only a tenth as far before it
-is averaged. `lasgd.attach` splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum (core/outer_momentum.py,
-docs/explanation/theory.md), and from five ranks on replaces the local momentum of SGD with the boost.
-Source of outer momentum: J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv 1910.00643.
+With beta = 0, the default here, only the local optimizers have momentum. With beta = 0.9 and no
+local momentum, the mean moves as if each optimizer had momentum 0.9, but one rank's noise moves its
+replica only a tenth as far before it is averaged. `lasgd.attach` splits a momentum of 0.9 into 0.8
+outer and 0.5 local momentum (core/outer_momentum.py, docs/explanation/theory.md), and from five
+ranks on replaces the local momentum of SGD with the boost.
+Source of outer momentum: J. Wang, V. Tantia, N. Ballas, M. Rabbat, "SlowMo" (2020), arXiv
+1910.00643.
 
-Differences from the paper, of which only the abstract is available to us: averaging in fragments, outer momentum, the
-boost, the shared round schedule and end of the run, and the recovery of diverged ranks.
+Differences from the paper, of which only the abstract is available to us: averaging in fragments,
+outer momentum, the boost, the shared round schedule and end of the run, and the recovery of
+diverged ranks.
 """
 
 from __future__ import annotations
@@ -59,9 +64,15 @@ class AlgorithmSettings:
 
     def __post_init__(self) -> None:
         if not 0 <= self.outer_momentum < 1:
-            raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}")
-        if self.boost != "auto" and not (isinstance(self.boost, int | float) and 0 <= self.boost <= 10):
-            raise ConfigurationError(f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}")
+            raise ConfigurationError(
+                f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}"
+            )
+        if self.boost != "auto" and not (
+            isinstance(self.boost, int | float) and 0 <= self.boost <= 10
+        ):
+            raise ConfigurationError(
+                f"boost should be 'auto' or a number from 0 to 10, got {self.boost!r}"
+            )
 
     def strength(self, run_state: SharedRunState) -> float:
         """Returns the strength of the boost (an extra whitened step of the mean); 0 while a rank is joining."""
@@ -87,7 +98,9 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
         replica.hand_over()
 
 
-def communicate(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def communicate(
+    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
+) -> Requests:
     """Averages one model slice per round in the background until the run ends, then computes the final average."""
     while run_state.end is None:
         if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
@@ -101,7 +114,9 @@ def communicate(replica: Replica, run_state: SharedRunState, settings: Algorithm
     yield from background_final_average(replica, run_state)
 
 
-def average_fragment(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def average_fragment(
+    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
+) -> Requests:
     """Runs one ordinary round: snapshot, average, boost and correct."""
     fragment = replica.next_fragment(run_state.fragments)
     sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.treatment)

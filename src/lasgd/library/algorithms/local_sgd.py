@@ -1,12 +1,14 @@
 """Local SGD: H local steps, then every rank waits for the exact average of all.
 
-Source: S. U. Stich, "Local SGD Converges Fast and Communicates Little" (2019), arXiv 1805.09767, algorithm 1.
+Source: S. U. Stich, "Local SGD Converges Fast and Communicates Little" (2019), arXiv 1805.09767,
+algorithm 1.
 
     local step   x_i <- optimizer(x_i, g_i)       H times
     average      x_i <- (1/n) sum_j x_j           all-reduce; every rank waits for it
 
-H is `run_state.local_steps_between_rounds`, n `world_size`. Differences from the paper: any optimizer may be used, and
-its state (momentum) stays with its rank; the run ends with the average at which the budget is used up.
+H is `run_state.local_steps_between_rounds`, n `world_size`. Differences from the paper: any
+optimizer may be used, and its state (momentum) stays with its rank; the run ends with the average
+at which the budget is used up.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """OSGP, overlap stochastic gradient push: SGP whose gossip runs in the background while local steps continue.
 
-Source: M. Assran, N. Loizou, N. Ballas, M. Rabbat, "Stochastic Gradient Push for Distributed Deep Learning" (2019),
-arXiv 1811.10792, section 2 and algorithm 2.
+Source: M. Assran, N. Loizou, N. Ballas, M. Rabbat, "Stochastic Gradient Push for Distributed Deep
+Learning" (2019), arXiv 1811.10792, section 2 and algorithm 2.
 
     local step   z_i <- optimizer(z_i, g_i)                      compute, forever
     boundary     z_i <- z_i + r_i ;  r_i <- 0
@@ -10,9 +10,9 @@ arXiv 1811.10792, section 2 and algorithm 2.
     pull         m = sum_j p_ij w_j s_j / sum_j p_ij w_j         waits for its sources of this round
                  w_i <- sum_j p_ij w_j ;  r_i <- r_i + (m - s_i)
 
-The symbols are those of sgp.py. As in lasgd.py, local steps taken during an exchange are kept. Difference from the
-paper: there, a rank blocks once a message is tau steps late. Here no rank blocks, staleness is unbounded, and a slow
-rank's exchanges do not wait for its local steps.
+The symbols are those of sgp.py. As in lasgd.py, local steps taken during an exchange are kept.
+Difference from the paper: there, a rank blocks once a message is tau steps late. Here no rank
+blocks, staleness is unbounded, and a slow rank's exchanges do not wait for its local steps.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
 
 def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs push-sum gossip rounds in the background. The round in progress at the end of the run is dropped."""
+    """Runs push-sum gossip rounds in the background.
+
+    The round in progress at the end of the run is dropped.
+    """
     (fragment,) = replica.fragments
     w = 1.0
     for round in count():
@@ -55,7 +58,13 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
             return
         sent = replica.snapshot_of_copy(fragment)
         mixture = yield from push_sum(
-            replica, run_state, settings.topology, round=round, channel=MessageChannel.EXCHANGE, sent=sent, w=w
+            replica,
+            run_state,
+            settings.topology,
+            round=round,
+            channel=MessageChannel.EXCHANGE,
+            sent=sent,
+            w=w,
         )
         if mixture is None:
             return

@@ -1,7 +1,7 @@
 """Overlap local SGD: every replica is pulled towards an anchor model that is averaged during the local steps.
 
-Source: J. Wang, H. Liang, G. Joshi, "Overlap Local-SGD: An Algorithmic Approach to Hide Communication Delays in
-Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
+Source: J. Wang, H. Liang, G. Joshi, "Overlap Local-SGD: An Algorithmic Approach to Hide
+Communication Delays in Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
 
     local step   x_i <- optimizer(x_i, g_i)                   H times
     average      m   = (1/n) sum_j x_j                        of H local steps ago, all-reduced meanwhile;
@@ -9,8 +9,9 @@ Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
     anchor       v   <- beta v + (m - z) ;  z <- z + v
     pull         x_i <- x_i - alpha (x_i - z)                 then the next average begins
 
-alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences from the paper: the run
-ends with an exact average of the replicas; a resumed run begins without anchor and v.
+alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences from
+the paper: the run ends with an exact average of the replicas; a resumed run begins without anchor
+and v.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ class AlgorithmSettings:
         if not 0 < self.pull <= 1:
             raise ConfigurationError(f"pull should be above 0 and at most 1, got {self.pull!r}")
         if not 0 <= self.anchor_momentum < 1:
-            raise ConfigurationError(f"anchor_momentum should be from 0 to below 1, got {self.anchor_momentum!r}")
+            raise ConfigurationError(
+                f"anchor_momentum should be from 0 to below 1, got {self.anchor_momentum!r}"
+            )
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
@@ -65,7 +68,11 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         anchor.add_(velocity)
         sent = replica.snapshot(fragment)
         replica.correct(
-            fragment, sent, AllReduceResult(sent.values.clone().lerp_(anchor, settings.pull if sent.weight else 1.0))
+            fragment,
+            sent,
+            AllReduceResult(
+                sent.values.clone().lerp_(anchor, settings.pull if sent.weight else 1.0)
+            ),
         )
         replica.merge()
     yield from final_average(replica, run_state)

@@ -1,21 +1,23 @@
 """Asynchronous SGD with a parameter server: workers push their updates and pull the server's model.
 
-Source: J. Dean et al., "Large Scale Distributed Deep Networks" (2012), Downpour SGD, as written down by S. Zhang,
-A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: W. Zhang, S. Gupta, X. Lian, J. Liu,
-"Staleness-aware Async-SGD for Distributed Deep Learning" (2016), arXiv 1511.05950.
+Source: J. Dean et al., "Large Scale Distributed Deep Networks" (2012), Downpour SGD, as written
+down by S. Zhang, A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: W.
+Zhang, S. Gupta, X. Lian, J. Liu, "Staleness-aware Async-SGD for Distributed Deep Learning" (2016),
+arXiv 1511.05950.
 
     worker i     x_i <- optimizer(x_i, g_i)          H times, from x_i = X as pulled
                  push u_i = x_i - X as pulled        the gradient times -lr, where the optimizer is plain SGD
     server       X <- X + u_i / tau_i                in the order of arrival
     worker i     pull X ;  x_i <- X                  waits for it
 
-H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the staleness of i's
-update: the number of other updates applied to X since i's pull, at least 1. Without `staleness_aware` every update
-counts in full. The server is a thread of rank 0, so rank 0's worker never waits for a link. X applies n updates where
-synchronous SGD applies their mean, so 1/n of the learning rate moves X as far per sample.
+H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fetch. tau_i is the
+staleness of i's update: the number of other updates applied to X since i's pull, at least 1.
+Without `staleness_aware` every update counts in full. The server is a thread of rank 0, so rank 0's
+worker never waits for a link. X applies n updates where synchronous SGD applies their mean, so 1/n
+of the learning rate moves X as far per sample.
 
-Differences from the sources: each worker has its own optimizer, and thus its own momentum; one server holds the whole
-vector; the run ends with an exact average of the workers' replicas.
+Differences from the sources: each worker has its own optimizer, and thus its own momentum; one
+server holds the whole vector; the run ends with an exact average of the workers' replicas.
 """
 
 from __future__ import annotations
@@ -51,8 +53,10 @@ class AlgorithmSettings:
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs a worker: takes local steps, pushes its update to the server and waits for the server's model."""
     (fragment,) = replica.fragments
-    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
-    server_model, version = replica.snapshot(fragment).values.clone(), 0
+    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()
+    server_model = replica.snapshot(fragment).values.clone()
+    version = 0
     if replica.counters.rank == SERVER:
         yield Send(SERVER, MessageChannel.EXCHANGE, server_model)  # initializes X
     yield StepOptimizer()
@@ -60,13 +64,20 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     while run_state.end is None:
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
-        yield Send(SERVER, MessageChannel.EXCHANGE, sent.values.sub_(server_model), sent.weight, tag=version)
+        yield Send(
+            SERVER,
+            MessageChannel.EXCHANGE,
+            sent.values.sub_(server_model),
+            sent.weight,
+            tag=version,
+        )
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, StopResponse):
             break
         replica.counters.staleness.add(message.tag - version - 1)
         replica.counters.exchanges += 1
-        server_model, version = message.values, message.tag
+        server_model = message.values
+        version = message.tag
         replica.adopt(fragment, AllReduceResult(server_model))
         replica.apply_final_average()
         steps = run_state.local_steps_between_rounds
@@ -81,7 +92,8 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
     initial = yield Receive(SERVER, until_end=True)
     if isinstance(initial, StopResponse):
         return
-    parameters, version = initial.values, 0
+    parameters = initial.values
+    version = 0
     while True:
         push = yield Receive(until_end=True)
         if isinstance(push, StopResponse):

@@ -31,11 +31,12 @@ from lasgd.library.core.algorithm_requests import Requests
 from lasgd.library.core.outer_momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
 
 CoroutineFactory = Callable[..., Requests]
-"""Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are already bound."""
+"""Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are
+already bound."""
 
 MAX_MOMENTUM_GAIN = 40.0
-"""The maximum factor by which local and outer momentum together may amplify a gradient. Momentum 0.9 gives 10; combined
-with outer momentum 0.8 it gives 50, which is almost certainly a mistake."""
+"""The maximum factor by which local and outer momentum together may amplify a gradient. Momentum
+0.9 gives 10; combined with outer momentum 0.8 it gives 50, which is almost certainly a mistake."""
 
 
 @dataclass(frozen=True)
@@ -46,27 +47,36 @@ class Algorithm:
     compute: CoroutineFactory
     communicate: CoroutineFactory | None = None
     exchange: CoroutineFactory | None = None
-    """The coroutine that handles point-to-point messages in the background, if the algorithm has one."""
+    """The coroutine that handles point-to-point messages in the background, if the algorithm has
+    one."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
     shares_run_state: bool = True
-    """True if ranks share progress through the round header and finish together. Otherwise each stops by itself."""
+    """True if ranks share progress through the round header and finish together. Otherwise each
+    stops by itself."""
     supports_fragments: bool = False
-    """True if the model can be averaged one fragment per round. Otherwise it is always averaged whole."""
+    """True if the model can be averaged one fragment per round. Otherwise it is always averaged
+    whole."""
     supports_compression: bool = False
-    """True if rounds may use a compressed wire format, because the algorithm feeds the compression error back."""
+    """True if rounds may use a compressed wire format, because the algorithm feeds the compression
+    error back."""
     supports_outer_momentum: bool = False
-    """True if some of the optimizer's momentum can be converted to outer momentum (core/outer_momentum.py)."""
+    """True if some of the optimizer's momentum can be converted to outer momentum
+    (core/outer_momentum.py)."""
     supports_uneven_steps: bool = True
-    """True if a rank may take fewer local steps than the others and still finish the run with them."""
+    """True if a rank may take fewer local steps than the others and still finish the run with them.
+    """
     must_run_after_leaving: bool = True
-    """True if `compute` must keep running after this rank's training loop ends, because other ranks wait for it."""
+    """True if `compute` must keep running after this rank's training loop ends, because other ranks
+    wait for it."""
     supports_elastic: bool = False
     """True if ranks may join and leave between rounds."""
     averages_gradients: bool = False
-    """True if every step waits for the mean gradient, which DDP may compute during the backward pass."""
+    """True if every step waits for the mean gradient, which DDP may compute during the backward
+    pass."""
     uses_p2p: bool = False
-    """True if ranks exchange updates point-to-point, and all-reduce only the header and the final average."""
+    """True if ranks exchange updates point-to-point, and all-reduce only the header and the final
+    average."""
 
     def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
         """Returns the `requested` number of model fragments, or 1 if the algorithm always averages the whole model."""
@@ -86,18 +96,22 @@ class Algorithm:
             return requested
         if requested not in ("fp32", "auto"):
             supported = ", ".join(
-                algorithm.name for algorithm in _ALGORITHMS.values() if algorithm.supports_compression
+                algorithm.name
+                for algorithm in _ALGORITHMS.values()
+                if algorithm.supports_compression
             )
             raise ConfigurationError(
-                f"wire format {requested}: {self.name} has no error feedback for quantization. The format is "
-                f"for {supported}; omit it, or in a comparison set it per entry, as in {supported}:wire={requested}"
+                f"wire format {requested}: {self.name} has no error feedback for quantization. The "
+                f"format is for {supported}; omit it, or in a comparison set it per entry, as in "
+                f"{supported}:wire={requested}"
             )
         return "fp32"
 
     def check_momentum(self, momentum: float) -> None:
         """Raises ConfigurationError if local `momentum` and outer momentum together amplify gradients too much.
 
-        A local momentum of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum produces, is always allowed.
+        A local momentum of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum produces,
+        is always allowed.
         """
         outer = self.outer_momentum
         if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
@@ -105,9 +119,10 @@ class Algorithm:
         gain = 1 / ((1 - momentum) * (1 - outer))
         if gain > MAX_MOMENTUM_GAIN:
             raise ConfigurationError(
-                f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean multiply: a gradient "
-                f"would move the mean {gain:.0f} times as far (limit {MAX_MOMENTUM_GAIN:g}). Use an optimizer "
-                "without momentum at the same learning rate, or lower one of the two"
+                f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean "
+                f"multiply: a gradient would move the mean {gain:.0f} times as far (limit "
+                f"{MAX_MOMENTUM_GAIN:g}). Use an optimizer without momentum at the same learning "
+                "rate, or lower one of the two"
             )
 
     @property
@@ -165,14 +180,17 @@ _ALGORITHMS = {
             must_run_after_leaving=False,
         ),
         Algorithm(
-            "plain_lasgd",  # as in the paper: the whole model in fp32, without outer momentum or the boost
+            # as in the paper: the whole model in fp32, without outer momentum or the boost
+            "plain_lasgd",
             lasgd.compute,
             partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
             supports_elastic=True,
             must_run_after_leaving=False,
         ),
         Algorithm("local_sgd", local_sgd.compute),
-        Algorithm("sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True),
+        Algorithm(
+            "sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True
+        ),
         Algorithm(
             "post_local_sgd",
             post_local_sgd.compute,
@@ -180,8 +198,14 @@ _ALGORITHMS = {
             supports_uneven_steps=False,
         ),
         Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
-        Algorithm("sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True),
-        Algorithm("overlap_local_sgd", overlap_local_sgd.compute, settings=overlap_local_sgd.AlgorithmSettings()),
+        Algorithm(
+            "sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True
+        ),
+        Algorithm(
+            "overlap_local_sgd",
+            overlap_local_sgd.compute,
+            settings=overlap_local_sgd.AlgorithmSettings(),
+        ),
         Algorithm("cocod_sgd", cocod_sgd.compute),
         _p2p_algorithm(d_psgd),
         _p2p_algorithm(sgp),
@@ -206,7 +230,9 @@ def add(algorithm: Algorithm) -> None:
     Raises ConfigurationError if its name is in use.
     """
     if algorithm.name in _ALGORITHMS:
-        raise ConfigurationError(f"there is an algorithm {algorithm.name!r} already; give yours another name")
+        raise ConfigurationError(
+            f"there is an algorithm {algorithm.name!r} already; give yours another name"
+        )
     _ALGORITHMS[algorithm.name] = algorithm
 
 
@@ -218,11 +244,13 @@ def names() -> tuple[str, ...]:
 def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
     """Returns the algorithm `name`, with `settings` in place of its defaults.
 
-    Raises ConfigurationError for unknown names, with the nearest known one, and for settings of other algorithms.
+    Raises ConfigurationError for unknown names, with the nearest known one, and for settings of
+    other algorithms.
     """
     if not isinstance(name, str) or name not in _ALGORITHMS:
         raise unknown_name_error("algorithm", name, _ALGORITHMS)
-    algorithm, overrides = _ALGORITHMS[name], dict(settings or {})
+    algorithm = _ALGORITHMS[name]
+    overrides = dict(settings or {})
     known = default_settings(name)
     for setting in overrides:
         if setting not in known:

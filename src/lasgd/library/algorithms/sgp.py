@@ -1,17 +1,18 @@
 """SGP, stochastic gradient push: gossip in one direction, with push-sum weights that keep it unbiased.
 
-Source: M. Assran, N. Loizou, N. Ballas, M. Rabbat, "Stochastic Gradient Push for Distributed Deep Learning" (2019),
-arXiv 1811.10792, algorithm 1.
+Source: M. Assran, N. Loizou, N. Ballas, M. Rabbat, "Stochastic Gradient Push for Distributed Deep
+Learning" (2019), arXiv 1811.10792, algorithm 1.
 
     local step   z_i <- optimizer(z_i, g_i)                      H times, at the de-biased z_i = x_i / w_i
     push         sends p_ji x_i and p_ji w_i to its targets      the columns of P sum to 1
     pull         x_i <- sum_j p_ij x_j                           waits for its sources of this round
                  w_i <- sum_j p_ij w_j ;  z_i = x_i / w_i
 
-Rank j sends z_j with the weight p_ij w_j, so z_i is a weighted mean. The model holds z_i. topology.py defines P;
-there `exponential` gives each rank one target per round. H is `run_state.local_steps_between_rounds`, 1 in the paper.
-Differences from the paper: the optimizer updates z, not x (if all ranks take part in every round, all w_i stay 1, and
-both are the same); the run ends with an exact average of the z_i.
+Rank j sends z_j with the weight p_ij w_j, so z_i is a weighted mean. The model holds z_i.
+topology.py defines P; there `exponential` gives each rank one target per round. H is
+`run_state.local_steps_between_rounds`, 1 in the paper. Differences from the paper: the optimizer
+updates z, not x (if all ranks take part in every round, all w_i stay 1, and both are the same); the
+run ends with an exact average of the z_i.
 """
 
 from __future__ import annotations
@@ -22,7 +23,15 @@ from itertools import count
 
 from lasgd.library.algorithms import topology
 from lasgd.library.algorithms.common import WeightedMean, final_average, local_steps
-from lasgd.library.core.algorithm_requests import Answer, MessageChannel, Receive, Request, Requests, Send, StopResponse
+from lasgd.library.core.algorithm_requests import (
+    Answer,
+    MessageChannel,
+    Receive,
+    Request,
+    Requests,
+    Send,
+    StopResponse,
+)
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 
@@ -47,7 +56,13 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
             break
         sent = replica.snapshot(fragment)
         mixture = yield from push_sum(
-            replica, run_state, settings.topology, round=round, channel=MessageChannel.COMPUTE, sent=sent, w=w
+            replica,
+            run_state,
+            settings.topology,
+            round=round,
+            channel=MessageChannel.COMPUTE,
+            sent=sent,
+            w=w,
         )
         if mixture is None:  # the round that is in progress at the end is dropped
             break
@@ -59,10 +74,20 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
 
 def push_sum(
-    replica: Replica, run_state: SharedRunState, graph: str, round: int, channel: MessageChannel, sent, w: float
+    replica: Replica,
+    run_state: SharedRunState,
+    graph: str,
+    round: int,
+    channel: MessageChannel,
+    sent,
+    w: float,
 ) -> Generator[Request, Answer, WeightedMean | None]:
-    """Runs one push-sum round. Returns the weighted mean of the local and received models, or None if the run ended."""
-    rank, n = replica.counters.rank, run_state.world_size
+    """Runs one push-sum round.
+
+    Returns the weighted mean of the local and received models, or None if the run ended.
+    """
+    rank = replica.counters.rank
+    n = run_state.world_size
     targets = topology.targets(graph, rank, n, round)
     weight = w / (1 + len(targets))
     for peer in targets:

@@ -1,7 +1,7 @@
 """SparseLoCo: local SGD that sends the largest entries of its update in two bits each, with error feedback.
 
-Source: A. Sarfi, B. Thérien, J. Lidin, E. Belilovsky, "Communication Efficient LLM Pre-training with SparseLoCo"
-(2025), arXiv 2508.15706, algorithm 1.
+Source: A. Sarfi, B. Thérien, J. Lidin, E. Belilovsky, "Communication Efficient LLM Pre-training
+with SparseLoCo" (2025), arXiv 2508.15706, algorithm 1.
 
     local step   x_i <- optimizer(x_i, g_i)                  H times, from x_i = theta
     accumulate   e_i <- beta e_i + (theta - x_i)
@@ -9,10 +9,11 @@ Source: A. Sarfi, B. Thérien, J. Lidin, E. Belilovsky, "Communication Efficient
     outer step   theta <- theta - alpha (1/n) sum_j d_j      all-gather; every rank waits for it
                  x_i <- theta
 
-alpha is `outer_lr`, beta `error_decay`, k `top_k`, H `run_state.local_steps_between_rounds`. Differences from the
-paper: blocks are consecutive values, not 64 x 64 tiles; Q has two magnitudes per block; an index takes 12 bits, without
-entropy coding; error feedback begins with the first round; buffers are averaged in float32. A resumed run begins with
-the mean of its replicas and without e.
+alpha is `outer_lr`, beta `error_decay`, k `top_k`, H `run_state.local_steps_between_rounds`.
+Differences from the paper: blocks are consecutive values, not 64 x 64 tiles; Q has two magnitudes
+per block; an index takes 12 bits, without entropy coding; error feedback begins with the first
+round; buffers are averaged in float32. A resumed run begins with the mean of its replicas and
+without e.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ from lasgd.library.core.algorithm_requests import (
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 
-BLOCK, ENTRY_BITS = 4096, 14  # an entry is an index of 12 bits, a sign, and the choice between two magnitudes
+# an entry is an index of 12 bits, a sign, and the choice between two magnitudes
+BLOCK = 4096
+ENTRY_BITS = 14
 
 
 @dataclass(frozen=True)
@@ -52,19 +55,25 @@ class AlgorithmSettings:
     top_k: int = 64  # k, 1 to 4,096
 
     def __post_init__(self) -> None:
-        if not (self.outer_lr > 0 and 0 <= self.error_decay <= 1 and self.top_k in range(1, BLOCK + 1)):
-            raise ConfigurationError(f"expected outer_lr > 0, error_decay 0 to 1 and top_k 1 to {BLOCK}, got {self}")
+        if not (
+            self.outer_lr > 0 and 0 <= self.error_decay <= 1 and self.top_k in range(1, BLOCK + 1)
+        ):
+            raise ConfigurationError(
+                f"expected outer_lr > 0, error_decay 0 to 1 and top_k 1 to {BLOCK}, got {self}"
+            )
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking all-gather of compressed updates and an outer step on their mean."""
     (fragment,), ranks = replica.fragments, range(run_state.world_size)
-    yield ComputeGradient()  # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    yield ComputeGradient()
     if run_state.round:
         replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
         replica.apply_final_average()
     x = replica.snapshot(fragment)
-    theta, e = x.values.clone(), x.values.clone().zero_()
+    theta = x.values.clone()
+    e = x.values.clone().zero_()
     codec = TopKCodec(theta.numel(), x.buffers, int(settings.top_k))
     yield StepOptimizer()
     steps = run_state.local_steps_between_rounds - 1
@@ -72,7 +81,8 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         yield from local_steps(steps)
         x = replica.snapshot(fragment)
         e.mul_(settings.error_decay).add_(theta).sub_(x.values)
-        d = codec.take(e if x.weight else e.zero_(), x.values)  # a replica with NaN or Inf has weight 0
+        # a replica with NaN or Inf has weight 0
+        d = codec.take(e if x.weight else e.zero_(), x.values)
         for peer in ranks:
             yield Send(peer, MessageChannel.COMPUTE, d, x.weight)
         messages = []
@@ -94,7 +104,8 @@ class TopKCodec:
 
     def __init__(self, size: int, buffers: int, top_k: int):
         """The last `buffers` of the `size` values are not compressed."""
-        self._size, self._blocks = size - buffers, -(-(size - buffers) // BLOCK)
+        self._size = size - buffers
+        self._blocks = -(-(size - buffers) // BLOCK)
         self._k = min(top_k, self._size)
         self._parts = [4 * buffers, 4 * self._blocks, -(-self._blocks * self._k * ENTRY_BITS // 8)]
         self.nbytes = sum(self._parts)
@@ -106,10 +117,20 @@ class TopKCodec:
         blocks = torch.nn.functional.pad(e[: self._size], (0, -self._size % BLOCK)).view(-1, BLOCK)
         sizes, indices = blocks.abs().topk(self._k, sorted=False)
         is_large = sizes > sizes.mean(1, keepdim=True)
-        magnitudes = torch.stack([(sizes * of).sum(1) / of.sum(1).clamp_min(1) for of in (~is_large, is_large)], 1)
+        magnitudes = torch.stack(
+            [(sizes * of).sum(1) / of.sum(1).clamp_min(1) for of in (~is_large, is_large)], 1
+        )
         entries = 4 * indices + 2 * (blocks.gather(1, indices) < 0) + is_large
-        bits = entries.cpu().numpy().astype(np.int16)[..., None] >> np.arange(ENTRY_BITS, dtype=np.int16) & 1
-        parts = (x[self._size :].float(), magnitudes.bfloat16(), torch.from_numpy(np.packbits(bits)))
+        bits = (
+            entries.cpu().numpy().astype(np.int16)[..., None]
+            >> np.arange(ENTRY_BITS, dtype=np.int16)
+            & 1
+        )
+        parts = (
+            x[self._size :].float(),
+            magnitudes.bfloat16(),
+            torch.from_numpy(np.packbits(bits)),
+        )
         message = torch.cat([part.cpu().flatten().view(torch.uint8) for part in parts])
         self._add(e, message, -1.0)
         return message
@@ -118,18 +139,33 @@ class TopKCodec:
         """Subtracts `alpha` times the mean of the ranks' entries from `theta`, and sets its buffers to their mean."""
         if isinstance(theta, Tensor):
             for rank, message in messages.items():
-                if message is None or message.dtype != torch.uint8 or message.shape != (self.nbytes,):
-                    raise PeerError(f"sparseloco: the message of rank {rank} does not have {self.nbytes:,} bytes")
-            buffers = [self._add(theta, message, -alpha / len(messages)) for message in messages.values()]
+                if (
+                    message is None
+                    or message.dtype != torch.uint8
+                    or message.shape != (self.nbytes,)
+                ):
+                    raise PeerError(
+                        f"sparseloco: the message of rank {rank} does not have {self.nbytes:,} "
+                        "bytes"
+                    )
+            buffers = [
+                self._add(theta, message, -alpha / len(messages)) for message in messages.values()
+            ]
             theta[self._size :] = sum(buffers) / len(buffers)
 
     def _add(self, target: Tensor, message: Tensor, alpha: float) -> Tensor:
         """Adds `alpha` times the entries of `message` to `target`, and returns its buffers."""
         buffers, magnitudes, packed = (part.clone() for part in message.split(self._parts))
         bits = np.unpackbits(packed.numpy(), count=self._blocks * self._k * ENTRY_BITS)
-        entries = torch.from_numpy(bits.reshape(self._blocks, self._k, ENTRY_BITS) @ 2 ** np.arange(ENTRY_BITS))
-        values = magnitudes.view(torch.bfloat16).view(-1, 2).gather(1, entries & 1) * (1 - (entries & 2))
+        entries = torch.from_numpy(
+            bits.reshape(self._blocks, self._k, ENTRY_BITS) @ 2 ** np.arange(ENTRY_BITS)
+        )
+        values = magnitudes.view(torch.bfloat16).view(-1, 2).gather(1, entries & 1) * (
+            1 - (entries & 2)
+        )
         indices = entries // 4 + BLOCK * torch.arange(self._blocks)[:, None]
         is_value = indices < self._size  # and not the padding of the last block
-        target.index_add_(0, indices[is_value].to(target.device), values[is_value].to(target), alpha=alpha)
+        target.index_add_(
+            0, indices[is_value].to(target.device), values[is_value].to(target), alpha=alpha
+        )
         return buffers.view(torch.float32).to(target)

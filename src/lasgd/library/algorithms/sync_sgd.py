@@ -1,23 +1,31 @@
 """Synchronous SGD: every step waits for the mean of all ranks' gradients.
 
-Source: J. Chen, X. Pan, R. Monga, S. Bengio, R. Jozefowicz, "Revisiting Distributed Synchronous SGD" (2016), arXiv
-1604.00981, without backup workers; the all-reduce of P. Goyal et al. (2017), arXiv 1706.02677.
+Source: J. Chen, X. Pan, R. Monga, S. Bengio, R. Jozefowicz, "Revisiting Distributed Synchronous
+SGD" (2016), arXiv 1604.00981, without backup workers; the all-reduce of P. Goyal et al. (2017),
+arXiv 1706.02677.
 
     gradient     g_i of this rank's batch
     average      g   = (1/n) sum_j g_j            all-reduce; every rank waits for it
     update       x_i <- optimizer(x_i, g)         the same on every rank, so the replicas never differ
 
-n is `world_size`. Difference from the sources: buffers (BatchNorm's statistics) are averaged with the gradients.
+n is `world_size`. Difference from the sources: buffers (BatchNorm's statistics) are averaged with
+the gradients.
 
-Real runs may form the mean during the backward pass, with torch's DistributedDataParallel (runtime/engine/ddp.py), as
-`lasgd train` does. Then the gradients are already the mean after ComputeGradient, `replica.gradient()` contributes
-nothing but its weight, and `set_gradient` does nothing. The parameters are the same, but the buffers are rank 0's, and
-NaN on one rank spreads to all.
+Real runs may form the mean during the backward pass, with torch's DistributedDataParallel
+(runtime/engine/ddp.py), as `lasgd train` does. Then the gradients are already the mean after
+ComputeGradient, `replica.gradient()` contributes nothing but its weight, and `set_gradient` does
+nothing. The parameters are the same, but the buffers are rank 0's, and NaN on one rank spreads to
+all.
 """
 
 from __future__ import annotations
 
-from lasgd.library.core.algorithm_requests import AllReduceMean, ComputeGradient, Requests, StepOptimizer
+from lasgd.library.core.algorithm_requests import (
+    AllReduceMean,
+    ComputeGradient,
+    Requests,
+    StepOptimizer,
+)
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 

@@ -4,10 +4,10 @@
     complete      all other ranks
     exponential   the ranks at distances 1, 2, 4, ...
 
-For d_psgd and ad_psgd the graph is undirected. W is symmetric and doubly stochastic (rows and columns sum to 1), so
-mixing x <- W x keeps the mean. Because the graph is connected, mixing brings all ranks to the mean, at the rate of W's
-second eigenvalue. For sgp and osgp the graph is directed. Every rank divides its weight equally between itself and its
-targets, so the columns of P sum to 1.
+For d_psgd and ad_psgd the graph is undirected. W is symmetric and doubly stochastic (rows and
+columns sum to 1), so mixing x <- W x keeps the mean. Because the graph is connected, mixing brings
+all ranks to the mean, at the rate of W's second eigenvalue. For sgp and osgp the graph is directed.
+Every rank divides its weight equally between itself and its targets, so the columns of P sum to 1.
 """
 
 from __future__ import annotations
@@ -28,15 +28,17 @@ def check(name: str) -> None:
 def neighbours(name: str, rank: int, world_size: int) -> tuple[int, ...]:
     """Returns the neighbours of `rank` in the undirected gossip graph, in ascending order."""
     check(name)
-    others = {(rank + sign * hop) % world_size for hop in _hops(name, world_size) for sign in (1, -1)}
+    others = {
+        (rank + sign * hop) % world_size for hop in _hops(name, world_size) for sign in (1, -1)
+    }
     return tuple(sorted(others - {rank}))
 
 
 def mixing_weights(name: str, rank: int, world_size: int) -> dict[int, float]:
     """Returns row `rank` of the gossip matrix: 1 / (1 + the larger degree) per neighbour, and the rest for itself.
 
-    These are Metropolis-Hastings weights. Source: L. Xiao, S. Boyd, S. Lall (2005), Int. Symp. Information Processing
-    in Sensor Networks.
+    These are Metropolis-Hastings weights. Source: L. Xiao, S. Boyd, S. Lall (2005), Int. Symp.
+    Information Processing in Sensor Networks.
     """
     peers = neighbours(name, rank, world_size)
     row = {j: 1.0 / (1 + max(len(peers), len(neighbours(name, j, world_size)))) for j in peers}
@@ -47,8 +49,8 @@ def mixing_weights(name: str, rank: int, world_size: int) -> dict[int, float]:
 def partners(name: str, rank: int, world_size: int) -> tuple[int, ...]:
     """Returns the odd neighbours of an even rank, and the even neighbours of an odd rank.
 
-    With edges between even and odd ranks alone, the graph is bipartite whatever the topology is. It is still connected,
-    because every topology joins each rank to the next.
+    With edges between even and odd ranks alone, the graph is bipartite whatever the topology is. It
+    is still connected, because every topology joins each rank to the next.
     """
     return tuple(j for j in neighbours(name, rank, world_size) if (j - rank) % 2)
 
@@ -56,7 +58,8 @@ def partners(name: str, rank: int, world_size: int) -> tuple[int, ...]:
 def targets(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...]:
     """Returns the ranks that `rank` sends to in a round of directed gossip: one, or all others with `complete`.
 
-    `exponential` uses one distance per round, so k rounds mix 2^k ranks (Assran et al. 2019, appendix A).
+    `exponential` uses one distance per round, so k rounds mix 2^k ranks (Assran et al. 2019,
+    appendix A).
     """
     check(name)
     hops = _hops(name, world_size)

@@ -43,16 +43,26 @@ CLOSE_TIMEOUT_S = 600.0
 MAX_COPIED_BYTES = 128 * 2**20
 """A larger state in CPU memory is written to the page cache instead of being copied first."""
 
-RESERVED_NAMES = ("averaging", "rng", "version", "attempt", "writer", "initial_lrs", "run_budget", "followers")
+RESERVED_NAMES = (
+    "averaging",
+    "rng",
+    "version",
+    "attempt",
+    "writer",
+    "initial_lrs",
+    "run_budget",
+    "followers",
+)
 """The entries of a checkpoint that are not the states of the user's objects."""
 
 
 class Checkpointer:
     """Saves checkpoints in a background thread, and resumes training from the newest usable one.
 
-    `lasgd.attach(run=...)` creates and calls one. To choose the folder or the moment of saving yourself, create it on
-    every rank after `attach`. The `checkpoints` and `checkpoint_every_s` fields of `AveragingConfig` set the schedule.
-    Without them, a checkpoint is saved only if the run is stopped early.
+    `lasgd.attach(run=...)` creates and calls one. To choose the folder or the moment of saving
+    yourself, create it on every rank after `attach`. The `checkpoints` and `checkpoint_every_s`
+    fields of `AveragingConfig` set the schedule. Without them, a checkpoint is saved only if the
+    run is stopped early.
 
         with lasgd.Checkpointer("checkpoints", averaging, {"model": model, "optimizer": optimizer}) as checkpointer:
             checkpointer.resume()
@@ -60,21 +70,25 @@ class Checkpointer:
                 ...  # an ordinary training step
                 checkpointer.save_if_due()
 
-    Each rank writes its own shard, because replicas differ. In an elastic run, where any rank may be lost, the leader
-    writes a single shard instead. Any shard is enough to resume from. An old checkpoint is deleted once all ranks have
-    saved a newer one without NaN or Inf. A failed write causes a warning and does not stop training. The leader of a
-    multi-GPU node writes one shard for all its ranks.
+    Each rank writes its own shard, because replicas differ. In an elastic run, where any rank may
+    be lost, the leader writes a single shard instead. Any shard is enough to resume from. An old
+    checkpoint is deleted once all ranks have saved a newer one without NaN or Inf. A failed write
+    causes a warning and does not stop training. The leader of a multi-GPU node writes one shard for
+    all its ranks.
 
     Args:
         folder: The directory for the checkpoints. Hosts need not share it.
-        averaging: The object that `lasgd.attach` returned. Its state, which includes the position in the data, and the
-            state of the random number generators are always saved.
-        objects: Dicts, and objects with `state_dict` and `load_state_dict`, by name. "model" is required, without a DDP
-            wrapper. If the number of ranks changes, the model becomes the mean of the saved replicas, and each other
-            object gets the state of one saved rank. To choose that state itself, an object can define
-            `reshard_state_dict(states, index)`, which receives the states of all saved ranks and this rank's index.
-        is_leader: Returns whether this rank writes the single shard of an elastic run. Defaults to the leader.
-        warn: Called with a message, from any thread, when a checkpoint is skipped. Defaults to the "lasgd" logger.
+        averaging: The object that `lasgd.attach` returned. Its state, which includes the position
+            in the data, and the state of the random number generators are always saved.
+        objects: Dicts, and objects with `state_dict` and `load_state_dict`, by name. "model" is
+            required, without a DDP wrapper. If the number of ranks changes, the model becomes the
+            mean of the saved replicas, and each other object gets the state of one saved rank. To
+            choose that state itself, an object can define `reshard_state_dict(states, index)`,
+            which receives the states of all saved ranks and this rank's index.
+        is_leader: Returns whether this rank writes the single shard of an elastic run. Defaults to
+            the leader.
+        warn: Called with a message, from any thread, when a checkpoint is skipped. Defaults to the
+            "lasgd" logger.
     """
 
     def __init__(
@@ -86,19 +100,27 @@ class Checkpointer:
         is_leader: Callable[[], bool] | None = None,
         warn: Callable[[str], None] | None = None,
     ):
-        if not isinstance(objects, Mapping) or not isinstance(objects.get("model"), torch.nn.Module):
-            raise ConfigurationError("Checkpointer needs a dict of objects, with a torch.nn.Module named 'model'")
+        if not isinstance(objects, Mapping) or not isinstance(
+            objects.get("model"), torch.nn.Module
+        ):
+            raise ConfigurationError(
+                "Checkpointer needs a dict of objects, with a torch.nn.Module named 'model'"
+            )
         self._node = node = averaging.node
         if node is not None:
             if node.weights is None:
                 raise ConfigurationError(
-                    "in a static run, save a fully_shard model with torch.distributed.checkpoint: examples/sharded.py"
+                    "in a static run, save a fully_shard model with torch.distributed.checkpoint: "
+                    "examples/sharded.py"
                 )
             objects = {**objects, "model": node.weights.whole}
         self._is_follower = node is not None and node.is_follower
-        self._folder, self._averaging, self._group = Path(folder), averaging, averaging.group
+        self._folder = Path(folder)
+        self._averaging = averaging
+        self._group = averaging.group
         self._objects: dict[str, Any] = {}
-        self._loaded: dict[str, Any] | None = None  # after resuming: what objects that are registered later need
+        # after resuming: what objects that are registered later need
+        self._loaded: dict[str, Any] | None = None
         self.register(objects)
         self._objects["rng"] = RngState(next(averaging.model.parameters()).device, averaging)
         self._is_leader = is_leader or (lambda: not averaging.leadership.lower_ranks())
@@ -107,37 +129,56 @@ class Checkpointer:
         self._last_trigger = self._trigger()
         self._last_saved = averaging.counters.saved_checkpoint
         self._averaged = averaging.replica.layout.names(objects["model"])
-        self._initial_lrs = [str(group.get("lr")) for _, each in self._optimizers() for group in each.param_groups]
-        self._attempt = "new"  # tells the shards of this launch from those of another one with the same numbers
-        self._samples_on_disk = 0  # of a checkpoint that is ahead of the run that this rank has joined
-        self._must_resume = not averaging.has_joined and any(find_paths(self._folder, "*/rank-*-of-*.pt"))
-        averaging.on_last_batch(self.save_if_due)  # so that a stopped run resumes within the interrupted epoch
+        self._initial_lrs = [
+            str(group.get("lr")) for _, each in self._optimizers() for group in each.param_groups
+        ]
+        # tells the shards of this launch from those of another one with the same numbers
+        self._attempt = "new"
+        # of a checkpoint that is ahead of the run that this rank has joined
+        self._samples_on_disk = 0
+        self._must_resume = not averaging.has_joined and any(
+            find_paths(self._folder, "*/rank-*-of-*.pt")
+        )
+        # so that a stopped run resumes within the interrupted epoch
+        averaging.on_last_batch(self.save_if_due)
 
     def __enter__(self) -> Checkpointer:
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        if error_type is None:  # an exception may have interrupted a step, which leaves an inconsistent state
+        # an exception may have interrupted a step, which leaves an inconsistent state
+        if error_type is None:
             self.save_if_due()
         self.close()
 
     def close(self) -> None:
-        """Waits until all queued checkpoints are on disk, and stops the writer thread. May be called twice."""
+        """Waits until all queued checkpoints are on disk, and stops the writer thread.
+
+        May be called twice.
+        """
         if not self._writer.wait_written(CLOSE_TIMEOUT_S):
             self._warn(f"a checkpoint was not written within {CLOSE_TIMEOUT_S:g} s")
 
     def register(self, objects: Mapping[str, Any]) -> None:
-        """Adds objects to all later checkpoints. After `resume`, it restores them. Call it before the first step."""
+        """Adds objects to all later checkpoints.
+
+        After `resume`, it restores them. Call it before the first step.
+        """
         for name, value in objects.items():
             if name in RESERVED_NAMES or name in self._objects:
-                raise ConfigurationError(f"the name {name!r} is already used in checkpoints; choose another one")
+                raise ConfigurationError(
+                    f"the name {name!r} is already used in checkpoints; choose another one"
+                )
             self._objects[name] = as_stateful(name, value)
         if self._loaded is None:
             return
         self._restore(self._loaded, list(objects))
         if not self._has_other_budget(self._loaded):
-            for name, optimizer in self._optimizers():  # creating a scheduler has changed the learning rates
-                for group, saved in zip(optimizer.param_groups, self._loaded[name]["param_groups"], strict=False):
+            # creating a scheduler has changed the learning rates
+            for name, optimizer in self._optimizers():
+                for group, saved in zip(
+                    optimizer.param_groups, self._loaded[name]["param_groups"], strict=False
+                ):
                     group.update({key: value for key, value in saved.items() if key != "params"})
 
     def _optimizers(self) -> list[tuple[str, Optimizer]]:
@@ -146,50 +187,71 @@ class Checkpointer:
     @property
     def lacks_scheduler(self) -> bool:
         """Whether a learning rate scheduler has been created for an optimizer, but none is saved."""
-        is_scheduled = any("initial_lr" in group for _, each in self._optimizers() for group in each.param_groups)
-        return is_scheduled and not any(isinstance(each, LRScheduler) for each in self._objects.values())
+        is_scheduled = any(
+            "initial_lr" in group for _, each in self._optimizers() for group in each.param_groups
+        )
+        return is_scheduled and not any(
+            isinstance(each, LRScheduler) for each in self._objects.values()
+        )
 
     # Saving
 
     def save_if_due(self) -> None:
-        """Takes the state and queues it for writing if a checkpoint is due. Call it after every step.
+        """Takes the state and queues it for writing if a checkpoint is due.
 
-        If the write queue is full, the checkpoint is skipped with a warning. Only the last one of a run waits.
+        Call it after every step.
+
+        If the write queue is full, the checkpoint is skipped with a warning. Only the last one of a
+        run waits.
         """
         averaging = self._averaging
         if self._must_resume:
             raise ConfigurationError(
-                f"{self._folder} has checkpoints of an earlier run. Call resume() or use another folder"
+                f"{self._folder} has checkpoints of an earlier run. Call resume() or use another "
+                "folder"
             )
-        averaging.counters.saved_checkpoint = self._last_saved  # the next round sends it to the other ranks
+        # the next round sends it to the other ranks
+        averaging.counters.saved_checkpoint = self._last_saved
         if averaging.counters.local_steps and self._loaded:
             self._loaded = {}
-        has_departed = averaging.run_state.end is EndReason.DEPARTED  # a node has saved when it agreed to leave
-        if (trigger := self._trigger()) == self._last_trigger or (has_departed and self._node is not None):
+        # a node has saved when it agreed to leave
+        has_departed = averaging.run_state.end is EndReason.DEPARTED
+        if (trigger := self._trigger()) == self._last_trigger or (
+            has_departed and self._node is not None
+        ):
             return
         is_only_shard = not self._group.policy.shards_checkpoints and self._node is None
         if is_only_shard and not averaging.replica.is_healthy:
-            return  # no run could resume from it, and it might replace a usable file of the same number
+            # no run could resume from it, and it might replace a usable file of the same number
+            return
         self._last_trigger = trigger
         self._save(trigger[0])
 
     def save_final(self) -> None:
         """Saves the state after the final average, from which a run with a larger budget can continue.
 
-        Call it once on all ranks, after the training loop. It does nothing unless the run has finished.
+        Call it once on all ranks, after the training loop. It does nothing unless the run has
+        finished.
         """
         run_state = self._averaging.run_state
-        if run_state.has_final_average and not run_state.is_aborted:  # an aborted run has saved when it stopped
+        # an aborted run has saved when it stopped
+        if run_state.has_final_average and not run_state.is_aborted:
             self._save(self._averaging.checkpoint_due + 1, is_final=True)
 
     def _save(self, number: int, is_final: bool = False) -> None:
         averaging = self._averaging
         overrides = {"checkpoint": number}
-        collected = {} if self._node is None else node_state.wait_collected(self._node, averaging, self._objects)
+        collected = (
+            {}
+            if self._node is None
+            else node_state.wait_collected(self._node, averaging, self._objects)
+        )
         if self._is_follower:
             return
         if self._group.policy.shards_checkpoints:
-            storage = ShardStorage(self._folder, self._group.members.index(self._group.rank), self._group.world_size)
+            storage = ShardStorage(
+                self._folder, self._group.members.index(self._group.rank), self._group.world_size
+            )
         elif self._is_leader() and averaging.run_state.samples >= self._samples_on_disk:
             storage = ShardStorage(self._folder, index=0, num_shards=1)
             overrides |= {"rank": 0, "world_size": 1}
@@ -207,31 +269,49 @@ class Checkpointer:
             self._warn(str(error))
 
     def _trigger(self) -> tuple[int, bool]:
-        """Returns a value that changes when a checkpoint is due. A leaving rank saves too, as it may be the last."""
+        """Returns a value that changes when a checkpoint is due.
+
+        A leaving rank saves too, as it may be the last.
+        """
         return self._averaging.checkpoint_due, self._averaging.counters.is_leaving
 
     def _prepare_write(
-        self, storage: ShardStorage, number: int, overrides: dict[str, Any], collected: dict[str, Any], is_final: bool
+        self,
+        storage: ShardStorage,
+        number: int,
+        overrides: dict[str, Any],
+        collected: dict[str, Any],
+        is_final: bool,
     ) -> Callable[[], None]:
         """Copies the state or writes it to the page cache, and returns the job that completes the checkpoint."""
-        averaging, begin_s = self._averaging, time.monotonic()
-        states = {name: stateful.state_dict() for name, stateful in self._objects.items()} | collected
-        copies, durable = cpu_bytes(states) <= MAX_COPIED_BYTES, averaging.durable_checkpoint
+        averaging = self._averaging
+        begin_s = time.monotonic()
+        states = {
+            name: stateful.state_dict() for name, stateful in self._objects.items()
+        } | collected
+        copies = cpu_bytes(states) <= MAX_COPIED_BYTES
+        durable = averaging.durable_checkpoint
         shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
         shard["initial_lrs"], shard["run_budget"] = self._initial_lrs, self._budget
         shard["averaging"] = averaging.state_dict(buffers=copies and not is_final) | overrides
-        if not self._group.policy.shards_checkpoints:  # the only shard counts for all ranks, as of the same round
+        # the only shard counts for all ranks, as of the same round
+        if not self._group.policy.shards_checkpoints:
             shard["averaging"]["samples"] = shard["averaging"]["agreed_samples"]
-        if is_final:  # the model is the newest mean, and its distance from an older one would count as an update
+        # the model is the newest mean, and its distance from an older one would count as an update
+        if is_final:
             shard["averaging"].pop("latest_mean", None)
-        complete, healthy = None, True
+        complete = None
+        healthy = True
         if not copies:
-            complete, healthy, shard = storage.start_save(number, shard), is_healthy(shard, self._averaged), {}
+            complete = storage.start_save(number, shard)
+            healthy = is_healthy(shard, self._averaged)
+            shard = {}
             averaging.counters.waited_s += time.monotonic() - begin_s
 
         def write() -> None:
             (complete or storage.start_save(number, shard))()
-            if healthy and is_healthy(shard, self._averaged):  # otherwise all ranks keep their older checkpoints
+            # otherwise all ranks keep their older checkpoints
+            if healthy and is_healthy(shard, self._averaged):
                 self._last_saved = number
             storage.prune(keep=range(durable, sys.maxsize))
 
@@ -240,54 +320,84 @@ class Checkpointer:
     # Resuming
 
     def resume(self, folder: str | os.PathLike[str] | None = None) -> bool:
-        """Restores all objects from the newest usable checkpoint. Call it once on all ranks, before the first step.
+        """Restores all objects from the newest usable checkpoint.
 
-        Ranks that lack that checkpoint receive it. Checkpoints that are damaged or unhealthy are skipped with a
-        warning, and new ones get higher numbers. If `folder` is given, the checkpoint is read from there.
+        Call it once on all ranks, before the first step.
 
-        A rank that has joined a running job has its model already, and restores only the other objects and the position
-        in its own loaders. Returns False for such a rank, and if no rank has a checkpoint in the default folder.
-        Raises ConfigurationError if no checkpoint is usable otherwise, or if a state does not fit its object.
+        Ranks that lack that checkpoint receive it. Checkpoints that are damaged or unhealthy are
+        skipped with a warning, and new ones get higher numbers. If `folder` is given, the
+        checkpoint is read from there.
+
+        A rank that has joined a running job has its model already, and restores only the other
+        objects and the position in its own loaders. Returns False for such a rank, and if no rank
+        has a checkpoint in the default folder. Raises ConfigurationError if no checkpoint is usable
+        otherwise, or if a state does not fit its object.
         """
-        averaging, source = self._averaging, self._folder if folder is None else Path(folder)
+        averaging = self._averaging
+        source = self._folder if folder is None else Path(folder)
         if averaging.has_joined:
             self._attempt = os.urandom(8).hex()
-            if shard := self._wait_distributed({} if self._is_follower else self._read_after_joining(source)):
-                self._restore(shard, [name for name in self._objects if name not in ("model", "rng")])
+            if shard := self._wait_distributed(
+                {} if self._is_follower else self._read_after_joining(source)
+            ):
+                self._restore(
+                    shard, [name for name in self._objects if name not in ("model", "rng")]
+                )
                 averaging.load_loop_state(shard.pop("averaging"))
                 self._loaded = shard
             return False
         warnings: list[str] = []
-        if not (shard := self._wait_distributed({} if self._is_follower else self._wait_selected(source, warnings))):
+        if not (
+            shard := self._wait_distributed(
+                {} if self._is_follower else self._wait_selected(source, warnings)
+            )
+        ):
             if folder is not None:
                 raise ConfigurationError(f"{folder} has no checkpoint to resume from")
             return False
-        self._restore(shard, [name for name in self._objects if name != "model" or not self._is_follower])
+        self._restore(
+            shard, [name for name in self._objects if name != "model" or not self._is_follower]
+        )
         if self._node is not None and self._node.weights is not None:
             self._node.weights.wait_distributed(self._node.weights.tensors())
         shard.pop("model", None)
         if (saved_lrs := shard.get("initial_lrs", self._initial_lrs)) != self._initial_lrs:
             warnings.append(
-                f"the script sets the learning rates {', '.join(self._initial_lrs)}, but the resumed run began with "
-                f"{', '.join(saved_lrs)} and keeps its own. To train with other values, use another folder"
+                f"the script sets the learning rates {', '.join(self._initial_lrs)}, but the "
+                f"resumed run began with {', '.join(saved_lrs)} and keeps its own. To train with "
+                "other values, use another folder"
             )
             self._initial_lrs = saved_lrs
         averaging.load_state_dict(shard.pop("averaging"))
-        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = self._last_saved
-        self._last_trigger, self._loaded = self._trigger(), shard
+        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = (
+            self._last_saved
+        )
+        self._last_trigger = self._trigger()
+        self._loaded = shard
         self._must_resume &= source.resolve() != self._folder.resolve()
         for warning in warnings if averaging.rank == self._group.members[0] else ():
             self._warn(warning)
         return True
 
     def _wait_distributed(self, shard: dict[str, Any]) -> dict[str, Any]:
-        return shard if self._node is None else node_state.wait_distributed(self._node, shard, self._objects)
+        return (
+            shard
+            if self._node is None
+            else node_state.wait_distributed(self._node, shard, self._objects)
+        )
 
     def _wait_selected(self, folder: Path, warnings: list[str]) -> dict[str, Any]:
-        """Returns this rank's shard of the checkpoint that all ranks agree on, or an empty dict. Adds to `warnings`."""
+        """Returns this rank's shard of the checkpoint that all ranks agree on, or an empty dict.
+
+        Adds to `warnings`.
+        """
         timeout_s = self._averaging.config.start_timeout_s
-        self._attempt = self._group.wait_gather("attempt", os.urandom(8).hex(), timeout_s, schema=RandomId)[0]
-        selector = CheckpointSelector(folder, self._folder, self._group, self._averaging, self._objects)
+        self._attempt = self._group.wait_gather(
+            "attempt", os.urandom(8).hex(), timeout_s, schema=RandomId
+        )[0]
+        selector = CheckpointSelector(
+            folder, self._folder, self._group, self._averaging, self._objects
+        )
         if (selected := selector.wait_selected()) is None:
             return {}
         self._last_saved, shard = selected
@@ -296,7 +406,8 @@ class Checkpointer:
 
     def _read_after_joining(self, folder: Path) -> dict[str, Any]:
         """Returns the newest shard on this rank's disk without its model, or an empty dict if it is unusable."""
-        averaging, run_state = self._averaging, self._averaging.run_state
+        averaging = self._averaging
+        run_state = self._averaging.run_state
         if not (files := [file for file in list_shards(folder) if not file.problem]):
             return {}
         newest = max(files, key=lambda file: file.samples)
@@ -307,13 +418,16 @@ class Checkpointer:
             return {}
         state = shard.pop("averaging")
         if state["layout"] != averaging.replica.initial_layout.digest():
-            raise ConfigurationError(f"the checkpoint in {folder} belongs to another model. Use another folder")
+            raise ConfigurationError(
+                f"the checkpoint in {folder} belongs to another model. Use another folder"
+            )
         if newest.samples > run_state.samples:
             self._samples_on_disk = newest.samples
             self._warn(
-                f"this rank has joined a run at {run_state.samples:,} samples, although its checkpoint in {folder} has "
-                f"{newest.samples:,}. It is kept until the run has caught up. To resume from it, stop all ranks and "
-                "start them together: give `lasgd run` on the first machine the option --machines"
+                f"this rank has joined a run at {run_state.samples:,} samples, although its "
+                f"checkpoint in {folder} has {newest.samples:,}. It is kept until the run has "
+                "caught up. To resume from it, stop all ranks and start them together: give `lasgd "
+                "run` on the first machine the option --machines"
             )
             return {}
         del shard["model"]
@@ -329,42 +443,53 @@ class Checkpointer:
         return shard.get("run_budget", self._budget) != self._budget
 
     def _restore(self, shard: Mapping[str, Any], names: Sequence[str]) -> None:
-        """Loads the states of the objects with these `names`. With another budget, schedulers keep their new length."""
+        """Loads the states of the objects with these `names`.
+
+        With another budget, schedulers keep their new length.
+        """
         has_other_budget = self._has_other_budget(shard)
-        for name in sorted(names, key=lambda name: follows_steps(self._objects[name])):  # after their optimizers
+        # after their optimizers
+        for name in sorted(names, key=lambda name: follows_steps(self._objects[name])):
             if name not in shard:
                 raise ConfigurationError(
-                    f"the checkpoint has no state for {name!r}. Register the same objects as when it was saved, and "
-                    "do so before the first step"
+                    f"the checkpoint has no state for {name!r}. Register the same objects as when "
+                    "it was saved, and do so before the first step"
                 )
             try:
                 if has_other_budget and follows_steps(self._objects[name]):
                     replay_scheduler(self._objects[name], shard[name])
                 else:
-                    self._objects[name].load_state_dict(self._without_later_groups(name, shard[name]))
+                    self._objects[name].load_state_dict(
+                        self._without_later_groups(name, shard[name])
+                    )
             except (KeyError, RuntimeError, ValueError) as error:
                 detail = f"{type(error).__name__}: {error}".splitlines()[-1].strip("\t .")
                 raise ConfigurationError(
-                    f"the checkpoint in {self._folder} does not fit {name}: {detail}. Resume with the original script, "
-                    "or start a new run in another folder"
+                    f"the checkpoint in {self._folder} does not fit {name}: {detail}. Resume with "
+                    "the original script, or start a new run in another folder"
                 ) from error
             if not isinstance(optimizer := self._objects[name], Optimizer):
                 continue
-            # A run that has stopped at the very end of an epoch resumes with `scheduler.step()`. PyTorch would warn
-            # that the optimizer has never stepped, because its state dict does not record that.
+            # A run that has stopped at the very end of an epoch resumes with `scheduler.step()`.
+            # PyTorch would warn that the optimizer has never stepped, because its state dict does
+            # not record that.
             optimizer._opt_called = True  # type: ignore[attr-defined]
             if has_other_budget:
-                for group in optimizer.param_groups:  # a scheduler that is created later starts from this value
+                # a scheduler that is created later starts from this value
+                for group in optimizer.param_groups:
                     group["lr"] = group.get("initial_lr", group["lr"])
 
     def _without_later_groups(self, name: str, state: Any) -> Any:
         """Returns an optimizer's `state` without the parameter groups that the script adds only during the run."""
         target = self._objects[name]
-        if not isinstance(target, Optimizer) or len(state["param_groups"]) <= len(target.param_groups):
+        if not isinstance(target, Optimizer) or len(state["param_groups"]) <= len(
+            target.param_groups
+        ):
             return state
         groups = state["param_groups"][: len(target.param_groups)]
         self._warn(
-            f"{name} had more parameter groups in the checkpoint. The script must add them again, with new state"
+            f"{name} had more parameter groups in the checkpoint. The script must add them again, "
+            "with new state"
         )
         ids = {index for group in groups for index in group["params"]}
         return {
@@ -377,14 +502,17 @@ class AutomaticCheckpoints(RuntimeComponent):
     """Calls a Checkpointer between the iterations of the training loop and at its end, for `attach(run=...)`."""
 
     def __init__(self, checkpointer: Checkpointer, averaging: Averaging):
-        self._checkpointer, self._averaging, self._is_checked = checkpointer, averaging, False
+        self._checkpointer = checkpointer
+        self._averaging = averaging
+        self._is_checked = False
         averaging.on_iteration(self._save_if_due)
 
     def _save_if_due(self) -> None:
         if not self._is_checked and self._checkpointer.lacks_scheduler:
             self._averaging.metrics_logger.warn(
-                "the optimizer has a learning rate scheduler that checkpoints do not include, so a resumed run would "
-                "restart its schedule. Call averaging.register_state(scheduler=scheduler) before the first step"
+                "the optimizer has a learning rate scheduler that checkpoints do not include, so a "
+                "resumed run would restart its schedule. Call "
+                "averaging.register_state(scheduler=scheduler) before the first step"
             )
         self._is_checked = True
         self._checkpointer.save_if_due()

@@ -38,14 +38,29 @@ class _Candidate:
 class CheckpointSelector:
     """Finds the newest usable checkpoint in the ranks' folders, and returns this rank's shard of it.
 
-    If every shard exists and the number of ranks is unchanged, each rank gets its own. Otherwise all ranks reshard the
-    shards of the host that has the most. Missing shards cost only the local steps that had not been averaged yet.
+    If every shard exists and the number of ranks is unchanged, each rank gets its own. Otherwise
+    all ranks reshard the shards of the host that has the most. Missing shards cost only the local
+    steps that had not been averaged yet.
     """
 
-    def __init__(self, folder: Path, scratch: Path, group: RankGroup, averaging: Averaging, objects: Mapping[str, Any]):
-        """Received files are stored in `scratch` until they are loaded. Nothing in `folder` is changed."""
-        self._folder, self._scratch, self._group, self._averaging = folder, scratch, group, averaging
-        self._objects, self._timeout_s = objects, averaging.config.start_timeout_s
+    def __init__(
+        self,
+        folder: Path,
+        scratch: Path,
+        group: RankGroup,
+        averaging: Averaging,
+        objects: Mapping[str, Any],
+    ):
+        """Received files are stored in `scratch` until they are loaded.
+
+        Nothing in `folder` is changed.
+        """
+        self._folder = folder
+        self._scratch = scratch
+        self._group = group
+        self._averaging = averaging
+        self._objects = objects
+        self._timeout_s = averaging.config.start_timeout_s
         self._averaged = averaging.replica.layout.names(objects["model"])
         self.warnings: list[str] = []
         """What was skipped or converted. The list is equal on all ranks."""
@@ -53,17 +68,21 @@ class CheckpointSelector:
         """The highest number of any checkpoint on any rank's disk."""
 
     def wait_selected(self) -> tuple[int, dict[str, Any]] | None:
-        """Returns the number of the checkpoint and this rank's shard, or None if no rank has any file. Collective.
+        """Returns the number of the checkpoint and this rank's shard, or None if no rank has any file.
 
-        Takes the newest readable checkpoint in which all ranks were healthy. Failing that, takes the newest readable
-        one with a healthy rank, from which the others will recover. Raises ConfigurationError if none is usable.
+        Collective.
+
+        Takes the newest readable checkpoint in which all ranks were healthy. Failing that, takes
+        the newest readable one with a healthy rank, from which the others will recover. Raises
+        ConfigurationError if none is usable.
         """
         if not self._wait_listed():
             return None
         generation = self._group.rendezvous.generation
 
         def select() -> tuple[int, dict[str, Any]] | None:
-            if generation != self._group.rendezvous.generation:  # a rank was lost, and its files with it
+            # a rank was lost, and its files with it
+            if generation != self._group.rendezvous.generation:
                 self._averaging.run_state.change_due = True
                 if not self._wait_listed():
                     return None
@@ -72,8 +91,11 @@ class CheckpointSelector:
         return self._group.wait_retrying(select, self._timeout_s)
 
     def _wait_listed(self) -> bool:
-        self._files = self._group.wait_gather("shards", list_shards(self._folder), self._timeout_s, schema=_ShardFiles)
-        self._index, self.warnings = self._group.members.index(self._group.rank), []
+        self._files = self._group.wait_gather(
+            "shards", list_shards(self._folder), self._timeout_s, schema=_ShardFiles
+        )
+        self._index = self._group.members.index(self._group.rank)
+        self.warnings = []
         return any(self._files)
 
     def _wait_usable(self) -> tuple[int, dict[str, Any]]:
@@ -81,28 +103,44 @@ class CheckpointSelector:
         fallback = None
         for candidate in self._candidates():
             number, (shard, local_problems) = candidate.number, self._wait_loaded(candidate)
-            report = [bool(shard), not local_problems or not self._is_exact(candidate), local_problems]
-            reports = self._group.wait_gather("shards", report, self._timeout_s, schema=tuple[bool, bool, list[str]])
+            report = [
+                bool(shard),
+                not local_problems or not self._is_exact(candidate),
+                local_problems,
+            ]
+            reports = self._group.wait_gather(
+                "shards", report, self._timeout_s, schema=tuple[bool, bool, list[str]]
+            )
             readable, healthy, by_rank = zip(*reports, strict=True)
-            problems = "; ".join(dict.fromkeys(problem for entries in by_rank for problem in entries))
+            problems = "; ".join(
+                dict.fromkeys(problem for entries in by_rank for problem in entries)
+            )
             if not problems:
                 self.warnings += self._describe_conversion(candidate)
                 return number, shard
             if fallback is None and all(readable) and any(healthy):
                 compromise = f"checkpoint {number} was the best to resume from, although {problems}"
-                fallback = number, shard, [*self.warnings, compromise, *self._describe_conversion(candidate)]
+                fallback = (
+                    number,
+                    shard,
+                    [*self.warnings, compromise, *self._describe_conversion(candidate)],
+                )
             if (warning := f"checkpoint {number} was skipped: {problems}") not in self.warnings:
                 self.warnings.append(warning)
         if fallback is None:
             raise ConfigurationError(
-                f"no checkpoint in {self._folder} can be used by every rank: {'. '.join(self.warnings)}. Start a new "
-                "run in another folder, or restore the files"
+                f"no checkpoint in {self._folder} can be used by every rank: "
+                f"{'. '.join(self.warnings)}. Start a new run in another folder, or restore the "
+                "files"
             )
         number, shard, self.warnings = fallback
         return number, shard
 
     def _candidates(self) -> list[_Candidate]:
-        """Returns the checkpoints, newest first. Hosts that trained separately may have reused each other's numbers."""
+        """Returns the checkpoints, newest first.
+
+        Hosts that trained separately may have reused each other's numbers.
+        """
         candidates: dict[tuple[str, int, int], _Candidate] = {}
         for rank, files in enumerate(self._files):
             for file in files:
@@ -111,34 +149,50 @@ class CheckpointSelector:
                 candidate.samples = max(candidate.samples, file.samples)
                 candidate.holders[file.index].append(rank)
         readable = {each.number: each.samples for each in candidates.values() if each.attempt}
-        for each in candidates.values():  # an unreadable file is reported unless a newer checkpoint is usable
+        # an unreadable file is reported unless a newer checkpoint is usable
+        for each in candidates.values():
             each.samples = each.samples if each.attempt else readable.get(each.number, math.inf)
-        return sorted(candidates.values(), key=lambda each: (each.samples, each.number), reverse=True)
+        return sorted(
+            candidates.values(), key=lambda each: (each.samples, each.number), reverse=True
+        )
 
     def _is_exact(self, candidate: _Candidate) -> bool:
         return len(candidate.holders) == candidate.num_shards == self._group.world_size
 
     def _describe_conversion(self, candidate: _Candidate) -> list[str]:
         missing = candidate.num_shards - len(candidate.holders)
-        saved_by = f"checkpoint {candidate.number} was saved by {format_count(candidate.num_shards, 'rank')}"
+        saved_by = (
+            f"checkpoint {candidate.number} was saved by "
+            f"{format_count(candidate.num_shards, 'rank')}"
+        )
         if missing:
-            return [f"{saved_by}, and {missing} of their shards are missing; the run resumes from the others"]
-        return [] if self._is_exact(candidate) or self._group.policy.survives_lost_rank else [saved_by]
+            return [
+                f"{saved_by}, and {missing} of their shards are missing; the run resumes from the "
+                "others"
+            ]
+        return (
+            [] if self._is_exact(candidate) or self._group.policy.survives_lost_rank else [saved_by]
+        )
 
     def _wait_loaded(self, candidate: _Candidate) -> tuple[dict[str, Any], list[str]]:
         """Returns this rank's shard of a checkpoint, which is empty if it is unusable, and any problems."""
-        averaging, is_exact = self._averaging, self._is_exact(candidate)
+        averaging = self._averaging
+        is_exact = self._is_exact(candidate)
         unreadable = [
             f"rank {file.index if file.num_shards > 1 else rank}: {file.problem}"
             for rank, files in enumerate(self._files)
             for file in files
-            if file.problem and (file.number, file.num_shards) == (candidate.number, candidate.num_shards)
+            if file.problem
+            and (file.number, file.num_shards) == (candidate.number, candidate.num_shards)
         ]
         if unreadable and (candidate.num_shards > len(candidate.holders) or not candidate.attempt):
             return {}, unreadable
         if not is_exact and not averaging.algorithm.shares_run_state:
             kind = averaging.algorithm.name
-            return {}, [f"checkpoints of {kind} cannot be resharded, so they need all shards and as many ranks"]
+            return {}, [
+                f"checkpoints of {kind} cannot be resharded, so they need all shards and as many "
+                "ranks"
+            ]
         problems: list[str] = []
         paths = self._wait_paths(candidate)
         if not paths:
@@ -156,8 +210,12 @@ class CheckpointSelector:
 
     def _wait_paths(self, candidate: _Candidate) -> dict[int, Path]:
         """Returns a local file for each shard that this rank needs, and receives those that it lacks."""
-        holders, is_exact = candidate.holders, self._is_exact(candidate)
-        best = max(range(self._group.world_size), key=lambda rank: sum(rank in ranks for ranks in holders.values()))
+        holders = candidate.holders
+        is_exact = self._is_exact(candidate)
+        best = max(
+            range(self._group.world_size),
+            key=lambda rank: sum(rank in ranks for ranks in holders.values()),
+        )
         paths = {}
         for index in sorted(index for index in holders if is_exact or best in holders[index]):
             own = self._own_file(candidate, index)
@@ -167,31 +225,55 @@ class CheckpointSelector:
                 path = offer[1] if offer and is_wanted else None
             else:
                 models = [self._objects["model"]]
-                path = wait_newest(self._group, offer, self._scratch, self._timeout_s, models, is_wanted)
+                path = wait_newest(
+                    self._group, offer, self._scratch, self._timeout_s, models, is_wanted
+                )
             if path is not None:
                 paths[index] = path
         return paths
 
     def _own_file(self, candidate: _Candidate, index: int) -> ShardFile | None:
         key = candidate.attempt, candidate.number, candidate.num_shards, index
-        return next((f for f in self._files[self._index] if (f.attempt, f.number, f.num_shards, f.index) == key), None)
+        return next(
+            (
+                f
+                for f in self._files[self._index]
+                if (f.attempt, f.number, f.num_shards, f.index) == key
+            ),
+            None,
+        )
 
     def _read(self, paths: Mapping[int, Path], problems: list[str]) -> Iterator[dict[str, Any]]:
         for index, path in paths.items():
             shard = load_shard(path)
             if not is_healthy(shard, self._averaged):
-                condition = "was recovering" if shard["averaging"].get("is_recovering") else "held NaN or Inf"
+                condition = (
+                    "was recovering"
+                    if shard["averaging"].get("is_recovering")
+                    else "held NaN or Inf"
+                )
                 problems.append(f"rank {index} {condition}")
             yield shard
 
-    def _reshard(self, candidate: _Candidate, paths: Mapping[int, Path], problems: list[str]) -> dict[str, Any]:
-        custom = {name: [] for name, stateful in self._objects.items() if hasattr(stateful, "reshard_state_dict")}
+    def _reshard(
+        self, candidate: _Candidate, paths: Mapping[int, Path], problems: list[str]
+    ) -> dict[str, Any]:
+        custom = {
+            name: []
+            for name, stateful in self._objects.items()
+            if hasattr(stateful, "reshard_state_dict")
+        }
         states: list[dict[str, Any]] = []
 
         def renumbered() -> Iterator[dict[str, Any]]:
             for rank, shard in enumerate(self._read(paths, problems)):
                 shard["averaging"] |= {"rank": rank, "world_size": len(paths)}
-                states.append({name: shard["averaging"][name] for name in ("samples", "loaders", "loader_ranks")})
+                states.append(
+                    {
+                        name: shard["averaging"][name]
+                        for name in ("samples", "loaders", "loader_ranks")
+                    }
+                )
                 for name in custom.keys() & shard.keys():
                     custom[name].append(shard[name])
                 yield shard
@@ -203,20 +285,32 @@ class CheckpointSelector:
         for name in custom.keys() & shard.keys():
             shard[name] = self._objects[name].reshard_state_dict(custom[name], self._index)
         if len(paths) < candidate.num_shards and self._index == 0:
-            shard["averaging"]["samples"] += max(0, int(candidate.samples) - sum(state["samples"] for state in states))
-        shard.pop("followers", None)  # the states of one node's ranks must not be copied to another node
+            shard["averaging"]["samples"] += max(
+                0, int(candidate.samples) - sum(state["samples"] for state in states)
+            )
+        # the states of one node's ranks must not be copied to another node
+        shard.pop("followers", None)
         shard["averaging"]["loaders"] = self._loader_states(candidate, states)
         return shard
 
-    def _loader_states(self, candidate: _Candidate, states: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    def _loader_states(
+        self, candidate: _Candidate, states: Sequence[Mapping[str, Any]]
+    ) -> list[dict[str, Any]]:
         """Returns the position in this rank's own loaders: the saved one if its disk has it, or else an estimate."""
-        files, ranks = self._files[self._index], self._group.world_size
+        files = self._files[self._index]
+        ranks = self._group.world_size
         if self._group.policy.shards_checkpoints:
             own = [file for file in files if (file.index, file.num_shards) == (self._index, ranks)]
         else:  # the lowest of the ranks that share a folder has written to it
-            own = [file for file in files if file.num_shards == 1] if self._files.index(files) == self._index else []
+            own = (
+                [file for file in files if file.num_shards == 1]
+                if self._files.index(files) == self._index
+                else []
+            )
         own = [file for file in own if not file.problem and file.samples <= candidate.samples]
         if own and any(state["loaders"] for state in states):
             newest = max(own, key=lambda file: file.samples)
             return load_shard(newest.path(self._folder))["averaging"]["loaders"]
-        return estimate_states([state["loaders"] for state in states], states[0]["loader_ranks"] / ranks)
+        return estimate_states(
+            [state["loaders"] for state in states], states[0]["loader_ranks"] / ranks
+        )

@@ -21,10 +21,14 @@ class RngState:
     """Saves and restores the global random number generators, which determine dropout masks, for example."""
 
     def __init__(self, device: torch.device, averaging: Averaging):
-        self._device, self._averaging = device, averaging
+        self._device = device
+        self._averaging = averaging
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the generator states. Returns none after the end of the run, when all ranks share one seed again."""
+        """Returns the generator states.
+
+        Returns none after the end of the run, when all ranks share one seed again.
+        """
         if not self._averaging.is_running:
             return {}
         state: dict[str, Any] = {"cpu": get_random_state()}
@@ -33,14 +37,20 @@ class RngState:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restores the random number generators that `state` contains. The others keep their per-rank seed."""
+        """Restores the random number generators that `state` contains.
+
+        The others keep their per-rank seed.
+        """
         if "cpu" in state:
             set_random_state(state["cpu"])
         if "cuda" in state and self._device.type == "cuda":
             torch.cuda.set_rng_state(state["cuda"], self._device)
 
     def reshard_state_dict(self, states: list[dict[str, Any]], index: int) -> dict[str, Any]:
-        """Returns the saved generator states of rank `index`. An added rank gets none, so that no two ranks match."""
+        """Returns the saved generator states of rank `index`.
+
+        An added rank gets none, so that no two ranks match.
+        """
         return states[index] if index < len(states) else {}
 
 
@@ -58,14 +68,17 @@ class _DictState:
 
 
 def as_stateful(name: str, value: Any) -> Any:
-    """Returns an object with `state_dict` and `load_state_dict` for `value`. Raises ConfigurationError."""
+    """Returns an object with `state_dict` and `load_state_dict` for `value`.
+
+    Raises ConfigurationError.
+    """
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         return value
     if isinstance(value, MutableMapping):
         return _DictState(value)
     raise ConfigurationError(
-        f"{name!r} needs the methods state_dict and load_state_dict to be part of a checkpoint. Put plain values into "
-        "a dict, and register that"
+        f"{name!r} needs the methods state_dict and load_state_dict to be part of a checkpoint. "
+        "Put plain values into a dict, and register that"
     )
 
 
@@ -80,7 +93,8 @@ def replay_scheduler(scheduler: Any, state: Mapping[str, Any]) -> None:
         state = state["_schedulers"][0]
     for group, lr in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
         group["lr"] = lr  # most schedulers derive the next value from this one
-    with warnings.catch_warnings(action="ignore", category=UserWarning):  # that the optimizer has not stepped
+    # that the optimizer has not stepped
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
         for _ in range(state["last_epoch"]):
             scheduler.step()
 
@@ -95,7 +109,10 @@ def cpu_bytes(state: Any) -> int:
 
 
 def plain_state(state: Any, copies: bool) -> Any:
-    """Returns a nested state dict in plain containers. With `copies`, it shares no memory and is on the CPU."""
+    """Returns a nested state dict in plain containers.
+
+    With `copies`, it shares no memory and is on the CPU.
+    """
     if isinstance(state, torch.Tensor):
         return state.detach().to("cpu", copy=True) if copies else state.detach()
     if isinstance(state, Counter):  # MultiStepLR keeps its milestones in one
@@ -103,5 +120,8 @@ def plain_state(state: Any, copies: bool) -> Any:
     if isinstance(state, Mapping):
         return {key: plain_state(value, copies) for key, value in state.items()}
     if isinstance(state, list | tuple):
-        return (list if isinstance(state, list) else tuple)(plain_state(value, copies) for value in state)
-    return state.item() if isinstance(state, np.generic) else copy.deepcopy(state)  # weights_only rejects NumPy types
+        return (list if isinstance(state, list) else tuple)(
+            plain_state(value, copies) for value in state
+        )
+    # weights_only rejects NumPy types
+    return state.item() if isinstance(state, np.generic) else copy.deepcopy(state)

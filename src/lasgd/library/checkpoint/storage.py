@@ -35,13 +35,19 @@ class ShardStorage:
         return self.folder / f"{number:06d}" / f"rank-{self.index}-of-{self.num_shards}.pt"
 
     def save(self, number: int, shard: Mapping[str, Any]) -> None:
-        """Writes this shard of checkpoint `number` atomically. Raises a LasgdError that names the file on failure."""
+        """Writes this shard of checkpoint `number` atomically.
+
+        Raises a LasgdError that names the file on failure.
+        """
         self.start_save(number, shard)()
 
     def start_save(self, number: int, shard: Mapping[str, Any]) -> Callable[[], None]:
-        """Hands `shard` to the operating system, after which its tensors may change. Raises LasgdError.
+        """Hands `shard` to the operating system, after which its tensors may change.
 
-        Returns the function that waits for the disk and completes the file. Another thread may call it.
+        Raises LasgdError.
+
+        Returns the function that waits for the disk and completes the file. Another thread may call
+        it.
         """
         steps = self._save_in_steps(self.path(number), shard)
         next(steps)
@@ -50,21 +56,25 @@ class ShardStorage:
     def _save_in_steps(self, path: Path, shard: Mapping[str, Any]) -> Iterator[None]:
         try:
             with atomic_write(path) as temporary, _create_file(temporary) as file:
-                # Given a path instead of a file object, torch reports a full disk only as a failed assertion.
+                # Given a path instead of a file object, torch reports a full disk only as a failed
+                # assertion.
                 torch.save({"version": FORMAT_VERSION, **shard}, file)
                 file.flush()
                 yield
                 if unsafe := torch.serialization.get_unsafe_globals_in_checkpoint(temporary):
                     raise LasgdError(
-                        f"{path} was not written, because {', '.join(unsafe)} cannot be loaded safely. Keep only "
-                        "tensors and plain Python values in state dicts, or call torch.serialization.add_safe_globals"
+                        f"{path} was not written, because {', '.join(unsafe)} cannot be loaded "
+                        "safely. Keep only tensors and plain Python values in state dicts, or call "
+                        "torch.serialization.add_safe_globals"
                     )
         except (LasgdError, OSError, RuntimeError) as error:
             with suppress(OSError):
                 path.parent.rmdir()
             if isinstance(error, LasgdError):
                 raise
-            raise LasgdError(f"{path} could not be written: {_cause(error)}; earlier checkpoints are kept.") from error
+            raise LasgdError(
+                f"{path} could not be written: {_cause(error)}; earlier checkpoints are kept."
+            ) from error
 
     def load(self, number: int) -> dict[str, Any]:
         """Loads this shard of checkpoint `number`. See `load_shard`."""
@@ -73,12 +83,17 @@ class ShardStorage:
     def prune(self, keep: range) -> None:
         """Deletes this shard's files, including partially written ones, of checkpoints whose number is not in `keep`.
 
-        Files from a run with more ranks are assigned to the current shards modulo `num_shards`. Folders whose name is
-        not a number, such as a user's backup copy, are ignored.
+        Files from a run with more ranks are assigned to the current shards modulo `num_shards`.
+        Folders whose name is not a number, such as a user's backup copy, are ignored.
         """
-        for path in find_paths(self.folder, "*/rank-*-of-*.pt") + find_paths(self.folder, "*/.rank-*-of-*.pt.*.tmp"):
-            number, index = path.parent.name, path.name.split("-")[1]
-            is_assigned = number.isdigit() and index.isdigit() and int(index) % self.num_shards == self.index
+        for path in find_paths(self.folder, "*/rank-*-of-*.pt") + find_paths(
+            self.folder, "*/.rank-*-of-*.pt.*.tmp"
+        ):
+            number = path.parent.name
+            index = path.name.split("-")[1]
+            is_assigned = (
+                number.isdigit() and index.isdigit() and int(index) % self.num_shards == self.index
+            )
             if is_assigned and int(number) not in keep:
                 with suppress(OSError):
                     path.unlink()
@@ -91,7 +106,8 @@ class ShardFile(NamedTuple):
     number: int
     num_shards: int
     index: int  # pyright: ignore[reportIncompatibleMethodOverride]
-    attempt: str = ""  # identifies the ranks that were started together; empty if the file cannot be read
+    # identifies the ranks that were started together; empty if the file cannot be read
+    attempt: str = ""
     samples: int = 0  # of all ranks together
     problem: str = ""  # why the file cannot be read
 
@@ -104,31 +120,50 @@ def list_shards(folder: Path) -> list[ShardFile]:
     """Describes all shards in `folder`, without reading their tensors."""
     files = []
     for path in find_paths(folder, "*/rank-*-of-*.pt"):
-        if match := re.fullmatch(r"(\d{6,})/rank-(\d+)-of-(\d+)\.pt", f"{path.parent.name}/{path.name}"):
+        if match := re.fullmatch(
+            r"(\d{6,})/rank-(\d+)-of-(\d+)\.pt", f"{path.parent.name}/{path.name}"
+        ):
             file = ShardFile(int(match[1]), int(match[3]), int(match[2]))
             try:
                 shard = load_shard(path, lazily=True)
-                files.append(file._replace(attempt=shard["attempt"], samples=shard["averaging"]["agreed_samples"]))
+                files.append(
+                    file._replace(
+                        attempt=shard["attempt"], samples=shard["averaging"]["agreed_samples"]
+                    )
+                )
             except (ConfigurationError, KeyError) as error:
-                problem = str(error) if isinstance(error, ConfigurationError) else f"{path} is not a checkpoint"
-                files += [file._replace(problem=problem)] if path.exists() else []  # a running rank may delete it
+                problem = (
+                    str(error)
+                    if isinstance(error, ConfigurationError)
+                    else f"{path} is not a checkpoint"
+                )
+                # a running rank may delete it
+                files += [file._replace(problem=problem)] if path.exists() else []
     return files
 
 
 def load_shard(path: Path, lazily: bool = False) -> dict[str, Any]:
-    """Loads a shard to the CPU, without executing code from the file. `lazily` maps it and skips the checksums.
+    """Loads a shard to the CPU, without executing code from the file.
+
+    `lazily` maps it and skips the checksums.
 
     Raises ConfigurationError if the file is damaged or has another format version.
     """
     try:
-        with zipfile.ZipFile(path) as archive:  # torch.save stores a CRC-32 per record, which torch.load ignores
+        # torch.save stores a CRC-32 per record, which torch.load ignores
+        with zipfile.ZipFile(path) as archive:
             if any(record.compress_type != zipfile.ZIP_STORED for record in archive.infolist()):
-                raise ValueError("it is compressed, and could expand to any size")  # torch.save never compresses
+                # torch.save never compresses
+                raise ValueError("it is compressed, and could expand to any size")
             if not lazily and (record := archive.testzip()):
                 raise ValueError(f"damaged: the checksum of record {record} does not match")
         shard = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
     except Exception as error:  # a damaged file can raise any exception type
-        cause = "truncated or not a checkpoint" if isinstance(error, zipfile.BadZipFile) else _cause(error)
+        cause = (
+            "truncated or not a checkpoint"
+            if isinstance(error, zipfile.BadZipFile)
+            else _cause(error)
+        )
         raise ConfigurationError(f"{path} cannot be read: {cause}") from error
     if not isinstance(shard, dict) or shard.get("version") != FORMAT_VERSION:
         raise ConfigurationError(f"{path} is not a checkpoint of this version of lasgd")
@@ -138,7 +173,8 @@ def load_shard(path: Path, lazily: bool = False) -> dict[str, Any]:
 def _create_file(path: Path, attempts: int = MAX_CREATE_ATTEMPTS) -> BinaryIO:
     """Creates the parent folder of `path` and opens the file for writing, retrying if the folder disappears.
 
-    A rank that fails to write its shard removes the empty checkpoint folder, possibly right after this rank created it.
+    A rank that fails to write its shard removes the empty checkpoint folder, possibly right after
+    this rank created it.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,7 @@
 """Sends the newest checkpoint to the ranks that lack it, so that hosts need no shared file system.
 
-The file is split where its tensors begin, so that a rank need not receive tensors that its model has already.
+The file is split where its tensors begin, so that a rank need not receive tensors that its model
+has already.
 """
 
 from __future__ import annotations
@@ -44,13 +45,15 @@ def wait_newest(
     models: Sequence[nn.Module] = (),
     is_wanted: bool = True,
 ) -> Path | None:
-    """Returns a local path to the newest checkpoint that any rank offers, or None if there is none. Collective.
+    """Returns a local path to the newest checkpoint that any rank offers, or None if there is none.
+
+    Collective.
 
     Args:
         group: The ranks. None of them may be joining a run in progress.
         offer: The number of samples of this rank's newest checkpoint, and its file.
-        scratch: The folder in which a received copy is stored, under a subfolder. The caller deletes it. A call that is
-            repeated after a failure continues to fill the same copy.
+        scratch: The folder in which a received copy is stored, under a subfolder. The caller
+            deletes it. A call that is repeated after a failure continues to fill the same copy.
         timeout_s: The timeout of each exchange and of each chunk.
         models: Tensors of these modules and of this rank's own checkpoint are not sent.
         is_wanted: If False, this rank only helps with the transfer, and the result is None.
@@ -62,7 +65,8 @@ def wait_newest(
     all_samples = group.wait_gather("checkpoint", offer[0] if offer else -1, timeout_s, schema=int)
     if (newest := max(all_samples)) < 0:
         return None
-    path, source = offer and Path(offer[1]), group.members[all_samples.index(newest)]
+    path = offer and Path(offer[1])
+    source = group.members[all_samples.index(newest)]
     if group.world_size == 1:
         return path if is_wanted else None
     try:
@@ -72,11 +76,15 @@ def wait_newest(
         summary = ""
         if offer and offer[0] == newest:
             summary = digest(json.dumps([own_sizes, pieces.summary]).encode()).hex()
-        replies = group.wait_gather("checkpoint", [summary, is_wanted], timeout_s, schema=tuple[Label, bool])
+        replies = group.wait_gather(
+            "checkpoint", [summary, is_wanted], timeout_s, schema=tuple[Label, bool]
+        )
         wanted = replies[group.members.index(source)][0]
         if any(wants and each != wanted for each, wants in replies):
             offered = own_sizes if group.rank == source else []
-            sizes = group.wait_gather("checkpoint", offered, timeout_s, schema=PartSizes)[all_samples.index(newest)]
+            sizes = group.wait_gather("checkpoint", offered, timeout_s, schema=PartSizes)[
+                all_samples.index(newest)
+            ]
             require(sizes, f"rank {source}", "a checkpoint", "it is empty")
             if is_wanted and summary != wanted:
                 # The name is computed here, so no character of it comes from another rank.
@@ -86,26 +94,37 @@ def wait_newest(
             elif group.rank != source:
                 pieces = Pieces([])
             state = [value for model in models for value in model.state_dict().values()]
-            known = [local_tensor(value) for value in state if isinstance(value, Tensor) and not value.is_meta]
+            known = [
+                local_tensor(value)
+                for value in state
+                if isinstance(value, Tensor) and not value.is_meta
+            ]
             wait_copied(group, pieces, source, "a checkpoint", timeout_s, known + own)
     except OSError as error:
-        raise ConfigurationError(f"rank {group.rank}: the checkpoint could not be transferred: {error}") from error
+        raise ConfigurationError(
+            f"rank {group.rank}: the checkpoint could not be transferred: {error}"
+        ) from error
     return path if is_wanted else None
 
 
 def create_file(path: Path, sizes: list[int], sender: str) -> Sequence[Tensor]:
     """Creates the folder and the file for the checkpoint of `sender`, and returns the file's parts, mapped for writing.
 
-    Raises OSError before creating either if one of them is a symbolic link, or if the file does not fit on the disk.
+    Raises OSError before creating either if one of them is a symbolic link, or if the file does not
+    fit on the disk.
     """
     if path.is_symlink() or path.parent.is_symlink():
         raise OSError(f"{path} is or lies below a symbolic link")
-    scratch, total_bytes = path.parent.parent, sum(sizes)
+    scratch = path.parent.parent
+    total_bytes = sum(sizes)
     scratch.mkdir(parents=True, exist_ok=True)
     existing_bytes = path.stat().st_size if path.exists() else 0
-    missing_bytes, free_bytes = total_bytes - existing_bytes, shutil.disk_usage(scratch).free
+    missing_bytes = total_bytes - existing_bytes
+    free_bytes = shutil.disk_usage(scratch).free
     if missing_bytes > MAX_SHARE_OF_DISK * free_bytes:
-        raise OSError(f"that of {sender} needs {missing_bytes:,} bytes, and {scratch} has {free_bytes:,} free")
+        raise OSError(
+            f"that of {sender} needs {missing_bytes:,} bytes, and {scratch} has {free_bytes:,} free"
+        )
     path.parent.mkdir(exist_ok=True)
     # The file is filled with zeros first, because a full disk would crash a write to the map.
     with open(path, "ab") as file:
@@ -115,14 +134,28 @@ def create_file(path: Path, sizes: list[int], sender: str) -> Sequence[Tensor]:
 
 
 def _part_sizes(path: Path) -> list[int]:
-    """Splits a file of `torch.save` where tensors begin and end. A damaged file may be a single part."""
-    size, spans = path.stat().st_size, []
-    with open(path, "rb") as file, contextlib.suppress(zipfile.BadZipFile, struct.error, ValueError):
+    """Splits a file of `torch.save` where tensors begin and end.
+
+    A damaged file may be a single part.
+    """
+    size = path.stat().st_size
+    spans = []
+    with (
+        open(path, "rb") as file,
+        contextlib.suppress(zipfile.BadZipFile, struct.error, ValueError),
+    ):
         for record in zipfile.ZipFile(file).infolist():
-            file.seek(record.header_offset + 26)  # the lengths of the two fields between the header and the data
+            # the lengths of the two fields between the header and the data
+            file.seek(record.header_offset + 26)
             begin = record.header_offset + 30 + sum(struct.unpack("<HH", file.read(4)))
             spans.append([begin, begin + record.compress_size])
-    cuts = {at for span in spans if span[1] - span[0] >= MIN_TENSOR_BYTES for at in span if 0 < at < size}
+    cuts = {
+        at
+        for span in spans
+        if span[1] - span[0] >= MIN_TENSOR_BYTES
+        for at in span
+        if 0 < at < size
+    }
     return [end - begin for begin, end in itertools.pairwise(sorted({0, size, *cuts}))]
 
 

@@ -17,7 +17,9 @@ import difflib
 import re
 from collections.abc import Iterable, Sequence
 
-_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_CONTROL_CHARACTERS = re.compile(
+    "[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+)
 
 
 class LasgdError(Exception):
@@ -25,7 +27,10 @@ class LasgdError(Exception):
 
 
 class ConfigurationError(LasgdError):
-    """An option, the model or the environment is invalid. Usually raised before the first local step."""
+    """An option, the model or the environment is invalid.
+
+    Usually raised before the first local step.
+    """
 
 
 class DataError(ConfigurationError):
@@ -44,11 +49,17 @@ class PeerError(LasgdError):
 
 
 class MalformedMessageError(PeerError):
-    """Another process has sent something that this version of lasgd never sends. Repeating the request cannot help."""
+    """Another process has sent something that this version of lasgd never sends.
+
+    Repeating the request cannot help.
+    """
 
 
 class InternalError(LasgdError):
-    """An event occurred in a state that does not allow it. This is a bug in lasgd: please report it."""
+    """An event occurred in a state that does not allow it.
+
+    This is a bug in lasgd: please report it.
+    """
 
 
 def unknown_name_error(

@@ -19,17 +19,19 @@ EXTRAS = {
     "wandb": ("wandb",),
     "ray": ("ray",),
 }
-"""The import names of the packages in each pip extra. The base install needs only torch, numpy and zmq."""
+"""The import names of the packages in each pip extra. The base install needs only torch, numpy and
+zmq."""
 
 
 def require(extra: str, feature: str) -> None:
     """Raises ConfigurationError with an install command if a package of `extra`, needed by `feature`, is missing.
 
-    Packages are located but not imported, so a broken package raises its own error when it is imported later.
+    Packages are located but not imported, so a broken package raises its own error when it is
+    imported later.
     """
     for package in EXTRAS[extra]:
         if find_spec(package) is None:
             raise ConfigurationError(
-                f"{feature} needs more than the core: pip install '.[{extra}]' in lasgd's source folder "
-                f"({package} is missing)"
+                f"{feature} needs more than the core: pip install '.[{extra}]' in lasgd's source "
+                f"folder ({package} is missing)"
             )

@@ -1,7 +1,8 @@
 """The version of the wire format, and the validation of everything that another process sends.
 
-A message is JSON, and its schema is a type annotation, which msgspec checks. The types below add the ranges that most
-fields need. Conditions that relate several fields are checked with `require`. See docs/design/0040-peer-input.md.
+A message is JSON, and its schema is a type annotation, which msgspec checks. The types below add
+the ranges that most fields need. Conditions that relate several fields are checked with `require`.
+See docs/design/0040-peer-input.md.
 """
 
 from __future__ import annotations
@@ -18,12 +19,17 @@ from msgspec import Meta
 from lasgd.library.common.errors import ConfigurationError, MalformedMessageError, escape_controls
 
 PROTOCOL_VERSION = 2
-"""Processes work together only if this number is equal. tests/test_wire_format.py fails when it has to be raised."""
+"""Processes work together only if this number is equal. tests/test_wire_format.py fails when it has
+to be raised."""
 
-MAX_JSON_BYTES, MAX_JSON_DEPTH, MAX_INTEGER_BITS = 2**24, 32, 256
+MAX_JSON_BYTES = 2**24
+MAX_JSON_DEPTH = 32
+MAX_INTEGER_BITS = 256
 MAX_TEXT_BYTES = 2000
 """Longer free text, such as the reason for a failure, is cut off."""
-MAX_RANK, MAX_COUNT, MAX_SECONDS = 2**31 - 1, 2**63 - 1, 1e10
+MAX_RANK = 2**31 - 1
+MAX_COUNT = 2**63 - 1
+MAX_SECONDS = 1e10
 
 _HOST_NAME = r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}(\.[A-Za-z0-9_-]{1,63}){0,16}\.?"
 _IPV6_ADDRESS = r"\[[0-9A-Fa-f:]{2,39}([0-9]{0,3}(\.[0-9]{1,3}){3})?(%[A-Za-z0-9_-]{1,15})?\]"
@@ -51,30 +57,40 @@ def encode(value: Any) -> bytes:
 def decode(payload: bytes, sender: str, what: str, *, schema: Any) -> Any:
     """Returns the JSON `payload` as a value of the type `schema`. Its strings are safe to print.
 
-    Raises MalformedMessageError, which says that `sender` ("rank 3") has sent `what` ("its status") in a wrong form.
+    Raises MalformedMessageError, which says that `sender` ("rank 3") has sent `what` ("its status")
+    in a wrong form.
     """
     require(len(payload) <= MAX_JSON_BYTES, sender, what, f"it has {len(payload):,} bytes")
     try:
-        # Python's parser is used because losses and deadlines may be NaN or infinite, which strict JSON lacks.
+        # Python's parser is used because losses and deadlines may be NaN or infinite, which strict
+        # JSON lacks.
         value = _sanitized(json.loads(payload.decode()), MAX_JSON_DEPTH)
         return msgspec.convert(value, schema)
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise malformed(sender, what, str(error)) from None
 
 
-def decode_all(payloads: Iterable[bytes], ranks: Iterable[int], what: str, *, schema: Any) -> list[Any]:
+def decode_all(
+    payloads: Iterable[bytes], ranks: Iterable[int], what: str, *, schema: Any
+) -> list[Any]:
     """Decodes the result of an all-gather, which has one payload from each of `ranks`."""
     pairs = zip(ranks, payloads, strict=True)
     return [decode(payload, f"rank {rank}", what, schema=schema) for rank, payload in pairs]
 
 
 def decode_text(payload: bytes) -> str:
-    """Returns the beginning of free text from a peer in a form that is safe to print. It accepts any bytes."""
+    """Returns the beginning of free text from a peer in a form that is safe to print.
+
+    It accepts any bytes.
+    """
     return escape_controls(payload[:MAX_TEXT_BYTES].decode(errors="replace"))
 
 
 def decompress(payload: bytes, sender: str, what: str) -> bytes:
-    """Undoes `zlib.compress`. Raises MalformedMessageError if the result would exceed `MAX_JSON_BYTES`."""
+    """Undoes `zlib.compress`.
+
+    Raises MalformedMessageError if the result would exceed `MAX_JSON_BYTES`.
+    """
     inflater = zlib.decompressobj()
     try:
         content = inflater.decompress(payload, MAX_JSON_BYTES)
@@ -93,8 +109,9 @@ def require(condition: object, sender: str, what: str, problem: str) -> None:
 def malformed(sender: str, what: str, problem: str) -> MalformedMessageError:
     """Returns, without raising it, the error for the message `what` from `sender`."""
     return MalformedMessageError(
-        f"{sender} has sent a malformed message ({what}): {escape_controls(problem[:200])}. Install the same version "
-        "of lasgd on all machines. If they have it, do not trust that machine; see docs/security.md"
+        f"{sender} has sent a malformed message ({what}): {escape_controls(problem[:200])}. "
+        "Install the same version of lasgd on all machines. If they have it, do not trust that "
+        "machine; see docs/security.md"
     )
 
 
@@ -102,13 +119,16 @@ def check_protocol(version: int | str, subject: str) -> None:
     """Raises ConfigurationError unless `subject`, such as "rank 2", has this process's protocol `version`."""
     if str(version) != str(PROTOCOL_VERSION):
         raise ConfigurationError(
-            f"{subject} has version {version} of the lasgd protocol, but this machine has version {PROTOCOL_VERSION}. "
-            "Install the same version of lasgd on all machines"
+            f"{subject} has version {version} of the lasgd protocol, but this machine has version "
+            f"{PROTOCOL_VERSION}. Install the same version of lasgd on all machines"
         )
 
 
 def _sanitized(value: Any, depth: int) -> Any:
-    """Escapes the strings in parsed JSON. Raises ValueError for what would overflow the stack or a float later."""
+    """Escapes the strings in parsed JSON.
+
+    Raises ValueError for what would overflow the stack or a float later.
+    """
     if depth == 0:
         raise ValueError("it is nested too deeply")
     if isinstance(value, str):

@@ -1,8 +1,9 @@
 """Context managers that control how a process reacts to Ctrl-C, SIGTERM and SIGHUP.
 
-Before training starts there is nothing to save, so commands run under `exit_on_sigint`. KeyboardInterrupt is unreliable
-at that stage: inside `import numpy` or `import torch` it can be swallowed or turned into an ImportError. Code that must
-clean up, such as archive extraction, uses `raise_on_sigint`. Training uses `graceful_stop`.
+Before training starts there is nothing to save, so commands run under `exit_on_sigint`.
+KeyboardInterrupt is unreliable at that stage: inside `import numpy` or `import torch` it can be
+swallowed or turned into an ImportError. Code that must clean up, such as archive extraction, uses
+`raise_on_sigint`. Training uses `graceful_stop`.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def signal_handler(handler: Any, signals: Iterable[int], replaces: Any = None) -> Iterator[None]:
     """Installs `handler` for `signals` within the block. Does nothing outside the main thread.
 
-    Ignored signals, such as SIGHUP under nohup, stay ignored. If `replaces` is given, exactly the signals that
-    currently have that handler are changed instead.
+    Ignored signals, such as SIGHUP under nohup, stay ignored. If `replaces` is given, exactly the
+    signals that currently have that handler are changed instead.
     """
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
@@ -57,7 +58,8 @@ def block_sigint() -> Iterator[None]:
 class InterruptCounter:
     """A signal handler that counts requests to stop, so that a repeated Ctrl-C can escalate.
 
-    SIGTERM and SIGHUP count only as the first request, because `timeout` and closing terminals send them twice.
+    SIGTERM and SIGHUP count only as the first request, because `timeout` and closing terminals send
+    them twice.
     """
 
     def __init__(self, on_interrupt: Callable[[int], None] = lambda count: None) -> None:
@@ -75,7 +77,11 @@ class InterruptCounter:
         return signal_handler(self, signals)
 
 
-def graceful_stop(request_stop: Callable[[], None], signals: Iterable[int]) -> AbstractContextManager[None]:
+def graceful_stop(
+    request_stop: Callable[[], None], signals: Iterable[int]
+) -> AbstractContextManager[None]:
     """Within the block, the first of `signals` calls `request_stop`, and a later Ctrl-C exits immediately."""
-    counter = InterruptCounter(lambda count: request_stop() if count == 1 else os._exit(128 + signal.SIGINT))
+    counter = InterruptCounter(
+        lambda count: request_stop() if count == 1 else os._exit(128 + signal.SIGINT)
+    )
     return counter.install(signals)

@@ -21,45 +21,63 @@ MAX_TIMEOUT_S = 30 * 24 * 3600.0
 
 @dataclass(frozen=True, kw_only=True)
 class AveragingConfig:
-    """The advanced options of `lasgd.attach`. Creating one with an invalid value raises ConfigurationError."""
+    """The advanced options of `lasgd.attach`.
+
+    Creating one with an invalid value raises ConfigurationError.
+    """
 
     algorithm_settings: Mapping[str, Any] | None = None
-    """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or {"boost": 0}."""
+    """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or
+    {"boost": 0}."""
     wire: str = "auto"
-    """The format in which "lasgd" sends averages: "fp32", "bf16", "int8" or "sparse". "auto" follows the link."""
+    """The format in which "lasgd" sends averages: "fp32", "bf16", "int8" or "sparse". "auto"
+    follows the link."""
     fragments: int | Literal["auto"] = "auto"
-    """The number of slices of the model, of which each round averages one. "auto" chooses up to 20 to suit the link."""
+    """The number of slices of the model, of which each round averages one. "auto" chooses up to 20
+    to suit the link."""
     steps_per_round: float = 1.0
-    """The minimum number of local steps of the median rank between two rounds. Rounds are at most 30 s apart."""
+    """The minimum number of local steps of the median rank between two rounds. Rounds are at most
+    30 s apart."""
     averages_on: Literal["device", "host"] = "device"
-    """Where to store the averaging buffers, one to two copies of the parameters. "host" saves GPU memory."""
+    """Where to store the averaging buffers, one to two copies of the parameters. "host" saves GPU
+    memory."""
     ddp: bool = False
-    """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call `averaging.model(x)`."""
+    """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
+    `averaging.model(x)`."""
     broadcast_buffers: bool = True
-    """If False, every rank keeps its own buffers, as with this argument of DistributedDataParallel."""
+    """If False, every rank keeps its own buffers, as with this argument of DistributedDataParallel.
+    """
     keep_mean: bool = False
-    """Whether a baseline keeps the latest mean from the start, as "lasgd" does, so that `mean_weights()` finds one."""
+    """Whether a baseline keeps the latest mean from the start, as "lasgd" does, so that
+    `mean_weights()` finds one."""
 
     evaluations: int = 0
-    """Divides the budget into this many intervals. `evaluation_due` is incremented after each but the last."""
+    """Divides the budget into this many intervals. `evaluation_due` is incremented after each but
+    the last."""
     checkpoints: int = 0
-    """Divides the budget into this many intervals. `checkpoint_due` is incremented after each but the last."""
+    """Divides the budget into this many intervals. `checkpoint_due` is incremented after each but
+    the last."""
     checkpoint_every_s: float = 0.0
-    """The maximum time between checkpoints; 0 disables it. The first ones are due sooner, at 15 s, 30 s, 60 s."""
+    """The maximum time between checkpoints; 0 disables it. The first ones are due sooner, at 15 s,
+    30 s, 60 s."""
 
     start_timeout_s: float = 120.0
     """The time in which all ranks must start and complete their first round."""
     must_match: Mapping[str, Any] | None = None
     """Settings of your script that `attach` checks for equality on all ranks."""
     lighthouse: str | None = field(default_factory=lambda: os.environ.get("LASGD_LIGHTHOUSE"))
-    """The HOST:PORT of the membership server, by default LASGD_LIGHTHOUSE. With it, ranks may fail and join."""
+    """The HOST:PORT of the membership server, by default LASGD_LIGHTHOUSE. With it, ranks may fail
+    and join."""
     min_ranks: int = 1
     """A warning is logged when the run has fewer ranks than this."""
     wait_for_ranks: bool = False
     """Whether an elastic run pauses training while it has fewer than `min_ranks` ranks."""
-    transport: str | TransportFactory = field(default_factory=lambda: os.environ.get("LASGD_TRANSPORT") or "auto")
-    """Either "zeromq" (encrypted, works through NAT), "gloo" (for a trusted cluster), or a factory. The default is
-    LASGD_TRANSPORT, or else "auto": Gloo on one host and for a static run inside a cluster, and otherwise ZeroMQ."""
+    transport: str | TransportFactory = field(
+        default_factory=lambda: os.environ.get("LASGD_TRANSPORT") or "auto"
+    )
+    """Either "zeromq" (encrypted, works through NAT), "gloo" (for a trusted cluster), or a factory.
+    The default is LASGD_TRANSPORT, or else "auto": Gloo on one host and for a static run inside a
+    cluster, and otherwise ZeroMQ."""
 
     def __post_init__(self) -> None:
         check_integers(0, evaluations=self.evaluations, checkpoints=self.checkpoints)
@@ -76,7 +94,9 @@ class AveragingConfig:
         )
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
         is_known = callable(self.transport) or self.transport in TRANSPORTS
-        self._check("transport", is_known, "'auto', 'gloo', 'zeromq' or a function that creates a transport")
+        self._check(
+            "transport", is_known, "'auto', 'gloo', 'zeromq' or a function that creates a transport"
+        )
         for name in ("ddp", "broadcast_buffers", "keep_mean", "wait_for_ranks"):
             self._check(name, isinstance(getattr(self, name), bool), "True or False")
         for name in ("algorithm_settings", "must_match"):
@@ -87,14 +107,18 @@ class AveragingConfig:
             try:
                 parse_address(str(self.lighthouse))
             except ValueError:
-                raise ConfigurationError(f"lighthouse should be HOST:PORT, got {self.lighthouse!r}") from None
+                raise ConfigurationError(
+                    f"lighthouse should be HOST:PORT, got {self.lighthouse!r}"
+                ) from None
 
     @property
     def transport_factory(self) -> TransportFactory:
         """The function that connects the ranks, at the start and after each membership change."""
         if not isinstance(self.transport, str):
             return self.transport
-        return TransportSelector("gloo" if self.ddp and self.transport == "auto" else self.transport)
+        return TransportSelector(
+            "gloo" if self.ddp and self.transport == "auto" else self.transport
+        )
 
     @property
     def policy(self) -> MembershipPolicy:
@@ -108,7 +132,11 @@ class AveragingConfig:
 
 def attach_arguments(**options: Any) -> dict[str, Any]:
     """Returns keyword arguments for `attach`, with all options that are AveragingConfig fields moved into `config`."""
-    overrides = {each.name: options.pop(each.name) for each in fields(AveragingConfig) if each.name in options}
+    overrides = {
+        each.name: options.pop(each.name)
+        for each in fields(AveragingConfig)
+        if each.name in options
+    }
     return options | {"config": replace(options.get("config") or AveragingConfig(), **overrides)}
 
 
@@ -116,21 +144,32 @@ def check_integers(minimum: int, **values: int) -> None:
     """Raises ConfigurationError unless every keyword argument is an integer of at least `minimum`."""
     for name, value in values.items():
         if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
-            raise ConfigurationError(f"{name} should be an integer of at least {minimum}, got {value!r}")
+            raise ConfigurationError(
+                f"{name} should be an integer of at least {minimum}, got {value!r}"
+            )
 
 
 def check_range(minimum: float, maximum: float, **values: float) -> None:
     """Raises ConfigurationError unless every keyword argument is a number from `minimum` to `maximum`."""
     for name, value in values.items():
-        if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
-            raise ConfigurationError(f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}")
+        if (
+            not isinstance(value, int | float)
+            or isinstance(value, bool)
+            or not minimum <= value <= maximum
+        ):
+            raise ConfigurationError(
+                f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}"
+            )
 
 
 def check_budget(subject: str, samples: int, world_size: int, batch_size: int) -> None:
-    """Raises ConfigurationError if `samples` is less than one batch per rank. The message starts with `subject`."""
+    """Raises ConfigurationError if `samples` is less than one batch per rank.
+
+    The message starts with `subject`.
+    """
     minimum = world_size * batch_size
     if samples < minimum:
         raise ConfigurationError(
-            f"{subject} is less than one batch on every rank: {format_count(world_size, 'rank')} times a batch of "
-            f"{batch_size} need at least {minimum:,}."
+            f"{subject} is less than one batch on every rank: {format_count(world_size, 'rank')} "
+            f"times a batch of {batch_size} need at least {minimum:,}."
         )

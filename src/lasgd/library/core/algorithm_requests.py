@@ -1,10 +1,12 @@
 """The requests that an algorithm's coroutines yield to their driver, and the responses that they receive.
 
-An algorithm consists of up to three generator-based coroutines: `compute`, `communicate`, and `exchange` for
-point-to-point messages. A driver (the runtime, the simulator or a test) executes each request and sends the response
-back. Failures are responses too: no exception is thrown into an algorithm.
+An algorithm consists of up to three generator-based coroutines: `compute`, `communicate`, and
+`exchange` for point-to-point messages. A driver (the runtime, the simulator or a test) executes
+each request and sends the response back. Failures are responses too: no exception is thrown into an
+algorithm.
 
-Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer, StartAllReduce or Send.
+Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer, StartAllReduce or
+Send.
 """
 
 from __future__ import annotations
@@ -29,19 +31,29 @@ class StepOptimizer:
 
 @dataclass(slots=True)
 class WaitNextRound:
-    """Requests a wait until the next averaging round is due. The response is None, or StopResponse on shutdown."""
+    """Requests a wait until the next averaging round is due.
+
+    The response is None, or StopResponse on shutdown.
+    """
 
     not_before_s: float
-    """The seconds to wait after the end of the previous round, or after this request if there was none."""
+    """The seconds to wait after the end of the previous round, or after this request if there was
+    none."""
 
 
 @dataclass(frozen=True)
 class WaitHandOver:
-    """Requests a bounded wait until the training thread has handed over its last local step. The response is None."""
+    """Requests a bounded wait until the training thread has handed over its last local step.
+
+    The response is None.
+    """
 
 
 class RoundPurpose(Enum):
-    """What the values of a round are. Only ordinary rounds are compressed, and only they say how fast the link is."""
+    """What the values of a round are.
+
+    Only ordinary rounds are compressed, and only they say how fast the link is.
+    """
 
     ORDINARY = "a fragment of the weights, or the gradients"
     RESET = "a range of the weights whose mean replaces the latest one"
@@ -50,19 +62,25 @@ class RoundPurpose(Enum):
 
 @dataclass(frozen=True)
 class AllReduceInput:
-    """One rank's input to a weighted average: flat `values` and their `weight`. The values are zero at weight 0."""
+    """One rank's input to a weighted average: flat `values` and their `weight`.
+
+    The values are zero at weight 0.
+    """
 
     values: Tensor
-    """A flat tensor that is valid until the replica's next snapshot; on the CPU unless `Replica.sends_from_device`. A
-    compressed all-reduce overwrites it with the values that were effectively sent."""
+    """A flat tensor that is valid until the replica's next snapshot; on the CPU unless
+    `Replica.sends_from_device`. A compressed all-reduce overwrites it with the values that were
+    effectively sent."""
     weight: float
     begin: int = 0  # the offset of the values in the flattened model
     is_gradient: bool = False  # otherwise the values are model weights
     buffers: int = 0  # how many of the last values belong to the model's buffers
     momenta: Sequence[tuple[int, float]] = ()
-    """The end offset and the outer momentum of each run of parameters, which a sparse round applies as a gain."""
+    """The end offset and the outer momentum of each run of parameters, which a sparse round applies
+    as a gain."""
     scales: Sequence[tuple[int, int, float]] = ()
-    """The offsets and the factor of each run of parameters whose update is rescaled while it is compressed."""
+    """The offsets and the factor of each run of parameters whose update is rescaled while it is
+    compressed."""
     has_update: bool = True
     """False if the values are the latest mean, because this rank has no new weights to send."""
     purpose: RoundPurpose = RoundPurpose.ORDINARY
@@ -70,11 +88,15 @@ class AllReduceInput:
 
 @dataclass(slots=True)
 class AllReduceMean:
-    """Requests the weighted mean of all ranks' values and their status table. The response is an AllReduceResult."""
+    """Requests the weighted mean of all ranks' values and their status table.
+
+    The response is an AllReduceResult.
+    """
 
     sent: AllReduceInput
     exact: bool = False
-    """If True, the round belongs to the final average, whose result is not compressed in any wire format."""
+    """If True, the round belongs to the final average, whose result is not compressed in any wire
+    format."""
 
 
 @dataclass(slots=True)
@@ -86,27 +108,34 @@ class StartAllReduce:
 
 @dataclass(frozen=True)
 class WaitAllReduce:
-    """Requests the result of the preceding StartAllReduce, and blocks for it. The response is an AllReduceResult."""
+    """Requests the result of the preceding StartAllReduce, and blocks for it.
+
+    The response is an AllReduceResult.
+    """
 
 
 @dataclass(frozen=True)
 class AllReduceResult:
     """The result of an averaging round: the mean values and the header with every rank's status.
 
-    Point-to-point algorithms construct their own from the values of a few ranks, without a status header.
+    Point-to-point algorithms construct their own from the values of a few ranks, without a status
+    header.
     """
 
-    values: Tensor | None  # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0
+    # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0
+    values: Tensor | None
     header: Tensor | None = None  # (world_size, columns) float64, every row filled
     shared: dict[str, Any] | None = None
-    """A cache for results that every rank would compute identically, set if simulated ranks share this object. `values`
-    is then read-only; otherwise the rank may modify it."""
+    """A cache for results that every rank would compute identically, set if simulated ranks share
+    this object. `values` is then read-only; otherwise the rank may modify it."""
     is_partial: bool = False
     """True if this rank has sent only a part of its values, because its uplink is thin."""
     is_sparse: bool = False
-    """True if the round was sparse. Its update of the mean then includes the effect of outer momentum already."""
+    """True if the round was sparse. Its update of the mean then includes the effect of outer
+    momentum already."""
     has_buffers: bool = True
-    """False if the model's buffers were not averaged in this round, so that `values` has outdated ones."""
+    """False if the model's buffers were not averaged in this round, so that `values` has outdated
+    ones."""
 
 
 class MessageChannel(IntEnum):
@@ -118,9 +147,12 @@ class MessageChannel(IntEnum):
 
 @dataclass(slots=True)
 class Send:
-    """Requests a non-blocking send to rank `peer`, which may be the sender itself. The response is None.
+    """Requests a non-blocking send to rank `peer`, which may be the sender itself.
 
-    `values` may be modified immediately afterwards. Messages between two coroutines arrive in the order sent.
+    The response is None.
+
+    `values` may be modified immediately afterwards. Messages between two coroutines arrive in the
+    order sent.
     """
 
     peer: int
@@ -136,7 +168,8 @@ class Receive:
 
     peer: int | None = None
     until_end: bool = False
-    """If True, the response is StopResponse once the run has ended, unless a message has already arrived."""
+    """If True, the response is StopResponse once the run has ended, unless a message has already
+    arrived."""
     has_model: bool = True
     """If True, a message without one value for each element of the model is an error."""
 
@@ -153,10 +186,14 @@ class ReceivedMessage:
 
 @dataclass(slots=True)
 class WaitNextGossip:
-    """Requests a wait until the next gossip exchange is due. The response is StopResponse once the run has ended."""
+    """Requests a wait until the next gossip exchange is due.
+
+    The response is StopResponse once the run has ended.
+    """
 
     not_before_s: float
-    """The seconds to wait after the previous exchange was due. The first is due with the rank's first gradient."""
+    """The seconds to wait after the previous exchange was due. The first is due with the rank's
+    first gradient."""
 
 
 @dataclass(frozen=True)
@@ -189,6 +226,8 @@ Request = (
     | WaitNextGossip
     | WaitGossipEnd
 )
-Answer = Any  # None, AllReduceResult, FailedResponse, ReceivedMessage or StopResponse, depending on the request
+# None, AllReduceResult, FailedResponse, ReceivedMessage or StopResponse, depending on the request
+Answer = Any
 Requests = Generator[Request, Answer, None]
-"""The type of an algorithm's coroutine: a generator that yields requests and receives their responses."""
+"""The type of an algorithm's coroutine: a generator that yields requests and receives their
+responses."""

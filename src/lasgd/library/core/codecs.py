@@ -1,4 +1,6 @@
-"""The codecs that compress a difference from the latest mean. Each encodes a block of elements as one row of bytes.
+"""The codecs that compress a difference from the latest mean.
+
+Each encodes a block of elements as one row of bytes.
 
     codec    elements per block   bytes per block          bits per element
     bf16     256                  512                      16
@@ -21,15 +23,22 @@ from lasgd.library.common.errors import unknown_name_error
 NAMES = ("auto", "fp32", "bf16", "int8", "sparse")
 """The valid values of the `wire` option."""
 
-MIN_INDEX_BITS, MAX_INDEX_BITS = 3, 15
-"""The sparse codecs send one element in 2^bits - 1. Denser ones would take much longer to encode."""
+MIN_INDEX_BITS = 3
+MAX_INDEX_BITS = 15
+"""The sparse codecs send one element in 2^bits - 1. Denser ones would take much longer to encode.
+"""
 
-CPU_TILE_SIZE, GPU_TILE_SIZE = 1 << 18, 1 << 22
-"""The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save kernels."""
+CPU_TILE_SIZE = 1 << 18
+GPU_TILE_SIZE = 1 << 22
+"""The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save
+kernels."""
 
 
 class Codec(Protocol):
-    """Compresses flat tensors to uint8 `codes` of shape (blocks, block_bytes). The last block may be short."""
+    """Compresses flat tensors to uint8 `codes` of shape (blocks, block_bytes).
+
+    The last block may be short.
+    """
 
     name: str
     block: int
@@ -42,7 +51,8 @@ class Codec(Protocol):
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         """Adds several encoded tensors, `codes` (len(factors), blocks, block_bytes), to `total`, each times its factor.
 
-        Decoding them in one call matters for small models, whose rounds consist mostly of the overhead of operations.
+        Decoding them in one call matters for small models, whose rounds consist mostly of the
+        overhead of operations.
         """
         ...
 
@@ -54,14 +64,18 @@ class Codec(Protocol):
 class _BFloat16(Codec):
     """Encodes each element as bfloat16."""
 
-    name, block, block_bytes = "bf16", 256, 512
+    name = "bf16"
+    block = 256
+    block_bytes = 512
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
         values.copy_(codes.view(-1).view(torch.bfloat16)[: values.numel()].copy_(values))
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // self.block):
-            for decoded, factor in zip(rows.view(torch.bfloat16)[..., : blocks.shape[1]], factors, strict=True):
+            for decoded, factor in zip(
+                rows.view(torch.bfloat16)[..., : blocks.shape[1]], factors, strict=True
+            ):
                 blocks.add_(decoded, alpha=factor)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
@@ -72,7 +86,9 @@ class _BFloat16(Codec):
 class _Int8(Codec):
     """Encodes each element as int8, with one float32 absmax scale per block."""
 
-    name, block, block_bytes = "int8", 256, 260
+    name = "int8"
+    block = 256
+    block_bytes = 260
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
         for blocks, rows in _tiles(values, codes, self.block, len(codes)):
@@ -86,7 +102,9 @@ class _Int8(Codec):
             blocks.mul_(divisors)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // (len(codes) * self.block)):
+        for blocks, rows in _tiles(
+            total, codes, self.block, _tile_size(total) // (len(codes) * self.block)
+        ):
             decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
             # A fused multiply-add would round differently on different machines.
             decoded.mul_(rows[..., :4].view(torch.float32).to(total.dtype))
@@ -101,50 +119,80 @@ class _Int8(Codec):
 class _Sparse(Codec):
     """Sends the sign of the largest of every s elements, with one bfloat16 scale per block.
 
-    A block is a matrix of s rows and 32 columns. Each column yields one entry, 2 * row + sign, with rows counted from
-    1. The scale is the root mean square of the selected elements. Entry 0 stands for no element, so that zeros and
-    elements below half the scale stay unchanged. A short last block has fewer columns and thus the same density.
+    A block is a matrix of s rows and 32 columns. Each column yields one entry, 2 * row + sign, with
+    rows counted from
+    1. The scale is the root mean square of the selected elements. Entry 0 stands for no element, so
+       that zeros and
+    elements below half the scale stay unchanged. A short last block has fewer columns and thus the
+    same density.
 
-    Selecting within columns needs no sorting, gives messages of a fixed size, and spends no more bits on indices than
-    an entropy-coded top-k. Sources: A. F. Aji, K. Heafield, "Sparse Communication for Distributed Gradient Descent"
-    (2017), arXiv 1704.05021, and F. Sattler et al., "Sparse Binary Compression" (2018), arXiv 1805.08768.
+    Selecting within columns needs no sorting, gives messages of a fixed size, and spends no more
+    bits on indices than an entropy-coded top-k. Sources: A. F. Aji, K. Heafield, "Sparse
+    Communication for Distributed Gradient Descent" (2017), arXiv 1704.05021, and F. Sattler et al.,
+    "Sparse Binary Compression" (2018), arXiv 1805.08768.
     """
 
-    name, COLUMNS = "sparse", 32
+    name = "sparse"
+    COLUMNS = 32
 
     def __init__(self, index_bits: int):
         self.sparsity = 2**index_bits - 1
         """The number s of elements of which one is sent."""
         self._entry_bits = index_bits + 1
-        self.block, self.block_bytes = self.COLUMNS * self.sparsity, 2 + self.COLUMNS // 8 * self._entry_bits
+        self.block, self.block_bytes = (
+            self.COLUMNS * self.sparsity,
+            2 + self.COLUMNS // 8 * self._entry_bits,
+        )
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
-        row_numbers = torch.arange(self.sparsity, dtype=torch.int32, device=values.device).unsqueeze(1)
+        row_numbers = torch.arange(
+            self.sparsity, dtype=torch.int32, device=values.device
+        ).unsqueeze(1)
         for blocks, rows in _tiles(values, codes, self.block, _tile_size(values) // self.block):
             matrices = self._as_matrices(blocks)
-            # The bits of a magnitude order like an integer. With the row in the lowest of them, a vectorized maximum
-            # replaces argmax, which is several times slower.
+            # The bits of a magnitude order like an integer. With the row in the lowest of them, a
+            # vectorized maximum replaces argmax, which is several times slower.
             keys = matrices.to(torch.float32).view(torch.int32) & (0x7FFFFFFF - self.sparsity)
-            selected = keys.bitwise_or_(row_numbers).amax(1, keepdim=True).bitwise_and_(self.sparsity).long()
+            selected = (
+                keys.bitwise_or_(row_numbers)
+                .amax(1, keepdim=True)
+                .bitwise_and_(self.sparsity)
+                .long()
+            )
             largest = matrices.gather(1, selected)  # (blocks, 1, columns)
             magnitudes = largest.abs()
-            peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)  # dividing by them prevents overflow
-            scales = ((magnitudes / peaks).square_().mean(2).sqrt_() * peaks[:, 0]).to(torch.bfloat16)  # (blocks, 1)
+            # dividing by them prevents overflow
+            peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)
+            # (blocks, 1)
+            scales = ((magnitudes / peaks).square_().mean(2).sqrt_() * peaks[:, 0]).to(
+                torch.bfloat16
+            )
             is_sent = 2 * magnitudes > scales.unsqueeze(1)
             entries = (2 * selected + 2 + (largest < 0)) * is_sent
             rows[:, :2].view(torch.bfloat16).copy_(scales)
-            self._pack(torch.nn.functional.pad(entries.squeeze(1), (0, self.COLUMNS - entries.shape[2])), rows)
-            matrices.zero_().scatter_(1, selected, largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1)))
+            self._pack(
+                torch.nn.functional.pad(entries.squeeze(1), (0, self.COLUMNS - entries.shape[2])),
+                rows,
+            )
+            matrices.zero_().scatter_(
+                1, selected, largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1))
+            )
             self._write_back(matrices, blocks)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         weights = total.new_tensor(factors).view(-1, 1, 1)
         # Only the entries are processed, and each of them takes several int64.
-        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // (4 * len(codes) * self.COLUMNS)):
+        for blocks, rows in _tiles(
+            total, codes, self.block, _tile_size(total) // (4 * len(codes) * self.COLUMNS)
+        ):
             matrices = self._as_matrices(blocks)
             entries = self._unpack(rows)[..., : matrices.shape[2]]  # (tensors, blocks, columns)
-            values = (1 - 2 * (entries & 1)).mul_(entries > 1) * (rows[..., :2].view(torch.bfloat16) * weights)
-            matrices.scatter_add_(1, (entries >> 1).sub_(1).clamp_min_(0).transpose(0, 1), values.transpose(0, 1))
+            values = (1 - 2 * (entries & 1)).mul_(entries > 1) * (
+                rows[..., :2].view(torch.bfloat16) * weights
+            )
+            matrices.scatter_add_(
+                1, (entries >> 1).sub_(1).clamp_min_(0).transpose(0, 1), values.transpose(0, 1)
+            )
             self._write_back(matrices, blocks)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
@@ -174,12 +222,16 @@ class _Sparse(Codec):
         """Splits entries into digits of up to 7 bits, of which eight fill as many bytes of one int64."""
         for low in range(0, self._entry_bits, 7):
             width = min(7, self._entry_bits - low)
-            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)].unflatten(-1, (self.COLUMNS // 8, width))
+            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)].unflatten(
+                -1, (self.COLUMNS // 8, width)
+            )
             yield low, 2**width - 1, torch.arange(0, 8 * width, width, device=rows.device), packed
 
     def _pack(self, entries: Tensor, rows: Tensor) -> None:
         for low, mask, shifts, packed in self._digits(rows):
-            words = (((entries >> low) & mask).view(len(rows), -1, 8) << shifts).sum(2, keepdim=True)
+            words = (((entries >> low) & mask).view(len(rows), -1, 8) << shifts).sum(
+                2, keepdim=True
+            )
             packed.copy_(words.view(torch.uint8)[:, :, : packed.shape[2]])
 
     def _unpack(self, rows: Tensor) -> Tensor:
@@ -190,9 +242,12 @@ class _Sparse(Codec):
         return entries
 
 
-def _tiles(values: Tensor, codes: Tensor, block: int, max_blocks: int) -> Iterator[tuple[Tensor, Tensor]]:
+def _tiles(
+    values: Tensor, codes: Tensor, block: int, max_blocks: int
+) -> Iterator[tuple[Tensor, Tensor]]:
     """Yields 2-D views of up to `max_blocks` full blocks of `values`, then of a short last block, with their codes."""
-    full, max_blocks = values.numel() // block, max(1, max_blocks)
+    full = values.numel() // block
+    max_blocks = max(1, max_blocks)
     for begin in range(0, full, max_blocks):
         end = min(full, begin + max_blocks)
         yield values[begin * block : end * block].view(-1, block), codes[..., begin:end, :]
@@ -219,5 +274,8 @@ def check_wire(name: str) -> None:
 
 
 def find_codec(name: str, index_bits: int = MIN_INDEX_BITS) -> Codec | None:
-    """Returns the codec of a wire format other than "auto", or None for "fp32". Only "sparse" uses `index_bits`."""
+    """Returns the codec of a wire format other than "auto", or None for "fp32".
+
+    Only "sparse" uses `index_bits`.
+    """
     return _SPARSE[index_bits] if name == "sparse" else _DENSE.get(name)

@@ -7,19 +7,22 @@ import sys
 ALL_FRAGMENTS = sys.maxsize
 
 COPIES_PER_ROUND = 8
-"""While a round lasts many steps, the next fragment is copied about this many times, and not after every step."""
+"""While a round lasts many steps, the next fragment is copied about this many times, and not after
+every step."""
 
 
 class CopySchedule:
     """Predicts from the recent pace of rounds which fragments are sent before the next step boundary.
 
-    A wrong prediction is harmless: a fragment without a copy contributes no update, and sends it one cycle later.
+    A wrong prediction is harmless: a fragment without a copy contributes no update, and sends it
+    one cycle later.
     """
 
     def __init__(self) -> None:
         self.rounds = 0
         """The number of snapshots so far. Only the communicator writes it."""
-        self._step, self._due = -1, 0
+        self._step = -1
+        self._due = 0
         self._counted_rounds = 0
         self._rounds_in_previous_step = 0
         self._idle_steps = 0  # since the latest snapshot
@@ -34,11 +37,13 @@ class CopySchedule:
     def _advance(self) -> int:
         new_rounds = self.rounds - self._counted_rounds
         self._counted_rounds += new_rounds
-        # One more than in the recent steps, because a step may contain one more round than the previous one.
+        # One more than in the recent steps, because a step may contain one more round than the
+        # previous one.
         upcoming = 1 + max(new_rounds, self._rounds_in_previous_step)
         self._rounds_in_previous_step = new_rounds
         if new_rounds:
-            self._steps_per_round, self._idle_steps = self._idle_steps + 1, 0
+            self._steps_per_round = self._idle_steps + 1
+            self._idle_steps = 0
             return upcoming
 
         self._idle_steps += 1

@@ -1,10 +1,11 @@
 """Maps a model's averaged tensors to one flat vector, and partitions that vector into fragments.
 
-The vector holds, in this order, the trainable parameters of its own dtype, those of a lower precision (bf16 in a
-float32 vector), and the floating-point buffers. Buffers that contain infinity, such as attention masks, are excluded.
-Offsets follow each tensor's logical order rather than its memory format, so they are equal on all ranks. Fragment
-boundaries fall between rows (indices of the first dimension), because a range of rows is a view for any strides. A
-complex tensor takes two elements per number, as in `torch.view_as_real`.
+The vector holds, in this order, the trainable parameters of its own dtype, those of a lower
+precision (bf16 in a float32 vector), and the floating-point buffers. Buffers that contain infinity,
+such as attention masks, are excluded. Offsets follow each tensor's logical order rather than its
+memory format, so they are equal on all ranks. Fragment boundaries fall between rows (indices of the
+first dimension), because a range of rows is a view for any strides. A complex tensor takes two
+elements per number, as in `torch.view_as_real`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from torch.nn.parameter import is_lazy
 from lasgd.library.common.errors import ConfigurationError
 
 MAX_FINITE = 1e30
-"""Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of -inf."""
+"""Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of
+-inf."""
 
 
 class TensorCategory(IntEnum):
@@ -33,7 +35,8 @@ class TensorCategory(IntEnum):
 
     EXACT = 0  # parameters of the vector's precision
     LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps their rounding error
-    BUFFER = 2  # floating-point buffers: they get no outer momentum and are never sent in the sparse format
+    # floating-point buffers: they get no outer momentum and are never sent in the sparse format
+    BUFFER = 2
 
 
 @dataclass(frozen=True, eq=False)
@@ -46,12 +49,14 @@ class FlatTensorEntry:
     section: TensorCategory
     begin: int
     end: int
-    shape: torch.Size  # of `values` when the layout was made. The communicator must not ask the model for it.
+    # of `values` when the layout was made. The communicator must not ask the model for it.
+    shape: torch.Size
     dtype: torch.dtype
     device: torch.device
     is_contiguous: bool
     excluded: set[str]  # the layout's, which the training thread extends
-    is_optimized: bool = True  # False for a parameter that the script updates itself, such as an EMA
+    # False for a parameter that the script updates itself, such as an EMA
+    is_optimized: bool = True
 
     def tensor(self) -> Tensor:
         """Returns the parameter or buffer, looked up on each call because the module may have reassigned it.
@@ -62,14 +67,18 @@ class FlatTensorEntry:
             if (tensor := tensors.get(self.key)) is not None:
                 return tensor
         raise ConfigurationError(
-            f"{self.name!r} has been renamed or removed since lasgd.attach was called (pruning and other "
-            "reparametrizations do that), and cannot be averaged any more. Attach after changing the model"
+            f"{self.name!r} has been renamed or removed since lasgd.attach was called (pruning and "
+            "other reparametrizations do that), and cannot be averaged any more. Attach after "
+            "changing the model"
         )
 
     def values(self) -> Tensor:
-        """Returns the real-valued view of `tensor` that is averaged. Only the training thread may access it.
+        """Returns the real-valued view of `tensor` that is averaged.
 
-        For a buffer that `is_local`, it returns a placeholder. Raises ConfigurationError for a resized parameter.
+        Only the training thread may access it.
+
+        For a buffer that `is_local`, it returns a placeholder. Raises ConfigurationError for a
+        resized parameter.
         """
         values = real_view(self.tensor())
         if values.shape == self.shape and self.name not in self.excluded:
@@ -77,12 +86,16 @@ class FlatTensorEntry:
         if self.section is TensorCategory.BUFFER:
             return self._placeholder
         raise ConfigurationError(
-            f"{self.name!r} has changed its shape since lasgd.attach was called, from {tuple(self.shape)} to "
-            f"{tuple(values.shape)}, and cannot be averaged any more. Attach after changing the model"
+            f"{self.name!r} has changed its shape since lasgd.attach was called, from "
+            f"{tuple(self.shape)} to {tuple(values.shape)}, and cannot be averaged any more. "
+            "Attach after changing the model"
         )
 
     def view_in(self, vector: Tensor) -> Tensor:
-        """Returns this tensor's part of a flat `vector`, shaped like the model's. A complex one is a copy."""
+        """Returns this tensor's part of a flat `vector`, shaped like the model's.
+
+        A complex one is a copy.
+        """
         values = vector[self.begin : self.end].view(self.shape)
         return torch.complex(*values.unbind(-1)) if self.tensor().is_complex() else values
 
@@ -148,21 +161,30 @@ class ModelFragment:
 class FlatLayout:
     """The position of each averaged parameter and buffer of `model` in one flat vector."""
 
-    def __init__(self, model: nn.Module, optimized: Iterable[Tensor] | None = None, broadcast_buffers: bool = True):
+    def __init__(
+        self,
+        model: nn.Module,
+        optimized: Iterable[Tensor] | None = None,
+        broadcast_buffers: bool = True,
+    ):
         """Places the buffers and the trainable parameters, of which only the `optimized` ones count if given."""
         self.local = local_names(model, broadcast_buffers)
         """The names of the tensors of which every rank keeps its own values."""
         self._parameters, self._buffers = _model_tensors(model, self.local)
         keys = None if optimized is None else set(map(memory_key, optimized))
         parameters = [p for p in self._parameters if keys is None or memory_key(p[3]) in keys]
-        # Some loops freeze everything, and set requires_grad only for the duration of each backward pass.
+        # Some loops freeze everything, and set requires_grad only for the duration of each backward
+        # pass.
         parameters = [p for p in parameters if p[3].requires_grad] or (parameters if keys else [])
         if not parameters:
-            raise ConfigurationError("the model has no trainable floating-point parameter; there is nothing to average")
+            raise ConfigurationError(
+                "the model has no trainable floating-point parameter; there is nothing to average"
+            )
         has_double = any(p[3].dtype in (torch.float64, torch.complex128) for p in parameters)
         self.dtype = torch.float64 if has_double else torch.float32
         self.excluded: set[str] = set()
-        """The buffers that keep their place in the flat vector, but whose mean would be meaningless."""
+        """The buffers that keep their place in the flat vector, but whose mean would be
+        meaningless."""
         self._initial_shapes: dict[str, torch.Size] = {}
         self._initial_names = {p[0] for p in parameters}
         self._previous: FlatLayout | None = None
@@ -170,20 +192,29 @@ class FlatLayout:
 
     def _place(self, added: Mapping[str, bool]) -> None:
         self.added = dict(added)
-        """The parameters that were not averaged from the start, by name, and whether an optimizer trains each."""
+        """The parameters that were not averaged from the start, by name, and whether an optimizer
+        trains each."""
         names = self._initial_names | added.keys()
-        parameters = [(*p[:3], p[1]._parameters.get(p[2], p[3])) for p in self._parameters if p[0] in names]
+        parameters = [
+            (*p[:3], p[1]._parameters.get(p[2], p[3])) for p in self._parameters if p[0] in names
+        ]
         _check_parameters(parameters)
         _check_no_overlap(parameters + self._buffers)
         self.device = _common_device(parameters + self._buffers)
         if self.device.type not in ("cpu", "cuda"):
-            raise ConfigurationError(f"the model is on device {self.device}; lasgd averages models on cpu or cuda")
+            raise ConfigurationError(
+                f"the model is on device {self.device}; lasgd averages models on cpu or cuda"
+            )
         self.frozen: dict[str, Tensor] = {p[0]: p[3] for p in self._parameters if p[0] not in names}
         """The parameters that are not averaged, by name."""
-        slots, offset = [], 0
+        slots = []
+        offset = 0
         for section, members in (
             (TensorCategory.EXACT, [p for p in parameters if p[3].dtype.to_real() == self.dtype]),
-            (TensorCategory.LOW_PRECISION, [p for p in parameters if p[3].dtype.to_real() != self.dtype]),
+            (
+                TensorCategory.LOW_PRECISION,
+                [p for p in parameters if p[3].dtype.to_real() != self.dtype],
+            ),
             (TensorCategory.BUFFER, self._buffers),
         ):
             for name, owner, key, tensor in members:
@@ -191,9 +222,17 @@ class FlatLayout:
                 # A buffer keeps its place in a later layout, even if it has been resized since.
                 shape = self._initial_shapes.setdefault(name, values.shape)
                 end = offset + shape.numel()
-                properties = shape, values.dtype, values.device, values.is_contiguous(), self.excluded
+                properties = (
+                    shape,
+                    values.dtype,
+                    values.device,
+                    values.is_contiguous(),
+                    self.excluded,
+                )
                 slots.append(
-                    FlatTensorEntry(name, owner, key, section, offset, end, *properties, added.get(name, True))
+                    FlatTensorEntry(
+                        name, owner, key, section, offset, end, *properties, added.get(name, True)
+                    )
                 )
                 offset = end
         self.slots: tuple[FlatTensorEntry, ...] = tuple(slots)
@@ -216,8 +255,13 @@ class FlatLayout:
         return self._previous.of(vector)
 
     @torch.no_grad()
-    def convert(self, vector: Tensor, source: FlatLayout, out: Tensor, from_model: bool = True) -> Tensor:
-        """Copies `vector` of the layout `source` into `out` of this one. Tensors that it lacks come `from_model`."""
+    def convert(
+        self, vector: Tensor, source: FlatLayout, out: Tensor, from_model: bool = True
+    ) -> Tensor:
+        """Copies `vector` of the layout `source` into `out` of this one.
+
+        Tensors that it lacks come `from_model`.
+        """
         places = {slot.name: slot for slot in source.slots}
         for slot in self.slots:
             if (old := places.get(slot.name)) is not None:
@@ -249,7 +293,8 @@ class FlatLayout:
     def rows_within(self, begin: int, end: int) -> Iterator[TensorRowRange]:
         """Yields each tensor's row range between two offsets of the flat vector, which must be row boundaries."""
         for slot in self.slots:
-            first, last = max(begin, slot.begin), min(end, slot.end)
+            first = max(begin, slot.begin)
+            last = min(end, slot.end)
             if first >= last:
                 continue
             row = slot.row_size
@@ -262,14 +307,21 @@ class FlatLayout:
                 end=last,
             )
 
-    def state_dict(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
+    def state_dict(
+        self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
+    ) -> dict[str, Tensor]:
         """Returns a copy of the model's state dict, with the averaged tensors taken from the flat `vector` if given.
 
-        Frozen parameters, which may be large, are copied only with `copies_frozen`. Otherwise they alias the model's
-        and must not be modified.
+        Frozen parameters, which may be large, are copied only with `copies_frozen`. Otherwise they
+        alias the model's and must not be modified.
         """
-        averaged = {memory_key(slot.tensor()): slot for slot in (self if vector is None else self.of(vector)).slots}
-        aliased = set() if copies_frozen else set(map(memory_key, self.frozen.values())) - averaged.keys()
+        averaged = {
+            memory_key(slot.tensor()): slot
+            for slot in (self if vector is None else self.of(vector)).slots
+        }
+        aliased = (
+            set() if copies_frozen else set(map(memory_key, self.frozen.values())) - averaged.keys()
+        )
         copies: dict[Hashable, Tensor] = {}  # tied tensors stay tied
         state = {}
         for name, tensor in model.state_dict(keep_vars=True).items():
@@ -277,7 +329,8 @@ class FlatLayout:
                 continue
             key = memory_key(tensor)
             if key not in copies:
-                values, slot = tensor.detach() if key in aliased else tensor.detach().clone(), averaged.get(key)
+                values = tensor.detach() if key in aliased else tensor.detach().clone()
+                slot = averaged.get(key)
                 if vector is not None and slot is not None and not slot.is_local:
                     local_tensor(values).copy_(slot.view_in(vector))
                 copies[key] = values
@@ -285,15 +338,24 @@ class FlatLayout:
         return state
 
     def names(self, model: nn.Module) -> dict[str, FlatTensorEntry]:
-        """Returns each averaged tensor's place in the flat vector by state dict key. Tied ones have several keys."""
+        """Returns each averaged tensor's place in the flat vector by state dict key.
+
+        Tied ones have several keys.
+        """
         averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
         tensors = model.state_dict(keep_vars=True).items()
         keys = {name: memory_key(tensor) for name, tensor in tensors if isinstance(tensor, Tensor)}
         return {name: averaged[key] for name, key in keys.items() if key in averaged}
 
     def describe(self) -> list[tuple[str, list[int], str]]:
-        """Returns the name, shape and dtype of every averaged tensor, in order. It must be equal on all ranks."""
-        return [(slot.name, list(slot.shape), str(slot.dtype).removeprefix("torch.")) for slot in self.slots]
+        """Returns the name, shape and dtype of every averaged tensor, in order.
+
+        It must be equal on all ranks.
+        """
+        return [
+            (slot.name, list(slot.shape), str(slot.dtype).removeprefix("torch."))
+            for slot in self.slots
+        ]
 
     def digest(self) -> str:
         """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
@@ -304,17 +366,24 @@ class FlatLayout:
         sha = hashlib.sha256()
         for slot in self.slots:
             # A copy, because `numpy` would make the tensor's storage unresizable.
-            values = slot.tensor().detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
+            values = (
+                slot.tensor().detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
+            )
             sha.update(values.view(-1).view(torch.uint8).numpy().data)
         return sha.hexdigest()
 
 
 def local_names(model: nn.Module, broadcast_buffers: bool = True) -> set[str]:
     """Returns the names of the tensors that DistributedDataParallel would not synchronize, not even at the start."""
-    names = set() if broadcast_buffers else {name for name, _ in model.named_buffers(remove_duplicate=False)}
+    names = (
+        set()
+        if broadcast_buffers
+        else {name for name, _ in model.named_buffers(remove_duplicate=False)}
+    )
     for prefix, module in model.named_modules():
         names.update(
-            f"{prefix}.{name}".lstrip(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+            f"{prefix}.{name}".lstrip(".")
+            for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
         )
     return names
 
@@ -332,9 +401,15 @@ def _model_tensors(model: nn.Module, local: Container[str]):
     Both are lists of (name, owner, key, tensor), in which tied tensors come once.
     """
     check_not_lazy(model)
-    parameters, buffers, seen = [], [], set()
+    parameters = []
+    buffers = []
+    seen = set()
     for prefix, owner in model.named_modules():
-        persistent = {key: b for key, b in owner._buffers.items() if key not in owner._non_persistent_buffers_set}
+        persistent = {
+            key: b
+            for key, b in owner._buffers.items()
+            if key not in owner._non_persistent_buffers_set
+        }
         for key, tensor in [*owner._parameters.items(), *persistent.items()]:
             name = f"{prefix}.{key}" if prefix else key
             if tensor is None:
@@ -353,13 +428,14 @@ def _check_parameters(parameters) -> None:
     for name, _, _, tensor in parameters:
         if not (tensor.is_floating_point() or tensor.is_complex()):
             raise ConfigurationError(
-                f"parameter {name!r} is {tensor.dtype}; only floating-point and complex parameters are averaged"
+                f"parameter {name!r} is {tensor.dtype}; only floating-point and complex parameters "
+                "are averaged"
             )
         if type(tensor.data) is not Tensor:
             raise ConfigurationError(
-                f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain tensors. Every rank "
-                "must hold the whole model, or fully_shard must shard it over the ranks of one node "
-                "(docs/how-to/multi-gpu.md)"
+                f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain "
+                "tensors. Every rank must hold the whole model, or fully_shard must shard it over "
+                "the ranks of one node (docs/how-to/multi-gpu.md)"
             )
 
 
@@ -388,35 +464,42 @@ def memory_key(tensor: Tensor) -> Hashable:
 
 def check_not_expanded(name: str, tensor: Tensor) -> None:
     """Raises ConfigurationError for an expanded tensor, several elements of which are the same memory."""
-    if any(size > 1 and stride == 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)):
+    if any(
+        size > 1 and stride == 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
+    ):
         raise ConfigurationError(
-            f"{name!r} {tuple(tensor.shape)} is expanded: several of its elements are the same memory, and cannot be "
-            "averaged one by one. Store a copy (.clone()), or register it with persistent=False"
+            f"{name!r} {tuple(tensor.shape)} is expanded: several of its elements are the same "
+            "memory, and cannot be averaged one by one. Store a copy (.clone()), or register it "
+            "with persistent=False"
         )
 
 
 def _check_no_overlap(tensors) -> None:
     """Raises ConfigurationError for tensors that overlap in memory, because the overlap would be corrected twice."""
-    end, previous_name = 0, ""
+    end = 0
+    previous_name = ""
     for name, _, _, tensor in sorted(tensors, key=lambda averaged: averaged[3].data_ptr()):
         check_not_expanded(name, tensor)
         begin = tensor.data_ptr()
         if begin < end:
             raise ConfigurationError(
-                f"{previous_name!r} and {name!r} share a part of their memory, which would be averaged twice. "
-                "Tie whole tensors, or give each its own memory"
+                f"{previous_name!r} and {name!r} share a part of their memory, which would be "
+                "averaged twice. Tie whole tensors, or give each its own memory"
             )
-        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        last = sum(
+            (size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
+        )
         if begin:
-            end, previous_name = begin + (last + 1) * tensor.element_size(), name
+            end = begin + (last + 1) * tensor.element_size()
+            previous_name = name
 
 
 def _common_device(tensors) -> torch.device:
     devices = {tensor.device for _, _, _, tensor in tensors}
     if len(devices) > 1:
         raise ConfigurationError(
-            f"the model's tensors are on {len(devices)} devices ({', '.join(sorted(map(str, devices)))}); "
-            "lasgd needs one device per rank"
+            f"the model's tensors are on {len(devices)} devices "
+            f"({', '.join(sorted(map(str, devices)))}); lasgd needs one device per rank"
         )
     return devices.pop()
 

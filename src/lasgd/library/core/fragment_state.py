@@ -5,11 +5,13 @@
     remainder ────────────> correction
     any       ──replace───> replacement ─apply──> empty
 
-x is the rank's parameters, r the residual, z the value that the rank contributes to a mean, s a snapshot of z, and m
-the mean. The communicator thread corrects and replaces, and the training thread applies, each under the replica's lock.
+x is the rank's parameters, r the residual, z the value that the rank contributes to a mean, s a
+snapshot of z, and m the mean. The communicator thread corrects and replaces, and the training
+thread applies, each under the replica's lock.
 
-The training thread also hands over a copy of x, from which the communicator takes its snapshot. While r is empty, its
-memory is free and holds that copy, so the copy costs no memory. The next correction then overwrites it.
+The training thread also hands over a copy of x, from which the communicator takes its snapshot.
+While r is empty, its memory is free and holds that copy, so the copy costs no memory. The next
+correction then overwrites it.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ class WeightMergeMode(Enum):
 
     EMPTY = "r counts as 0, whatever its memory contains"
     CORRECTION = "z = x + r, and the latest correction has not been applied to x yet"
-    REMAINDER = "z = x + r, and r is what x could not take: rounding error, or the corrections of tensors in use"
+    REMAINDER = (
+        "z = x + r, and r is what x could not take: rounding error, or the corrections of tensors "
+        "in use"
+    )
     REPLACEMENT = "z = r, and x will become r"
 
 
@@ -59,20 +64,25 @@ class FragmentState:
 
     views: FragmentViews
     copies: Mapping[str, Tensor] | None = None
-    """The tensors that hold the copy of x by name, or None if the memory of the residual holds it."""
+    """The tensors that hold the copy of x by name, or None if the memory of the residual holds it.
+    """
     state: WeightMergeMode = WeightMergeMode.EMPTY
     copied_step: int | None = None
     """The local step count at which x was copied, or None if there is no valid copy."""
     sent_step: int = 0
     """The local step count of the weights in the latest snapshot."""
     pending_since_step: int = 0
-    """The local step count at the snapshot of the oldest correction that has not been applied yet."""
+    """The local step count at the snapshot of the oldest correction that has not been applied yet.
+    """
     awaits_mean: bool = False
-    """True while the rank is recovering and has not yet received the other ranks' mean of this fragment."""
+    """True while the rank is recovering and has not yet received the other ranks' mean of this
+    fragment."""
     lacks_mean: bool = False
-    """True from an extension of the layout to the next mean, while ranks have no common reference for quantization."""
+    """True from an extension of the layout to the next mean, while ranks have no common reference
+    for quantization."""
     constraints: list[tuple[WriteConstraint, Tensor]] = field(default_factory=list)
-    """After `absorb_model`, the constraints that corrections must keep, each with its view of the residual."""
+    """After `absorb_model`, the constraints that corrections must keep, each with its view of the
+    residual."""
 
     @property
     def is_pending(self) -> bool:
@@ -85,11 +95,16 @@ class FragmentState:
         return self.copied_step is not None or self.state is WeightMergeMode.REPLACEMENT
 
     def move(self, event: str) -> None:
-        """Makes the state transition for `event`. An illegal one raises InternalError and changes nothing."""
+        """Makes the state transition for `event`.
+
+        An illegal one raises InternalError and changes nothing.
+        """
         next_state = MOVES.get((self.state, event))
         if next_state is None:
             index = self.views.fragment.index
-            raise InternalError(f"fragment {index}: {event!r} cannot happen when its residual is {self.state.name}")
+            raise InternalError(
+                f"fragment {index}: {event!r} cannot happen when its residual is {self.state.name}"
+            )
         if next_state in _PENDING and not self.is_pending:
             self.pending_since_step = self.sent_step
         # A copy in its own memory stays valid as long as z = copy + r.
@@ -117,9 +132,12 @@ class FragmentState:
         self.sent_step = step
 
     def absorb_model(self, constrained: Container[str]) -> None:
-        """Stores z in the residual, so that x is no longer needed. The send buffer may be in use and is left alone.
+        """Stores z in the residual, so that x is no longer needed.
 
-        The parameters that are named in `constrained` keep their zeros and their bounds from now on.
+        The send buffer may be in use and is left alone.
+
+        The parameters that are named in `constrained` keep their zeros and their bounds from now
+        on.
         """
         if self.state is WeightMergeMode.REPLACEMENT:
             return
@@ -142,7 +160,10 @@ class FragmentState:
 
     @torch.no_grad()
     def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
-        """Applies the pending correction or replacement in place. A correction omits tensors that `skips` selects."""
+        """Applies the pending correction or replacement in place.
+
+        A correction omits tensors that `skips` selects.
+        """
         replace = self.state is WeightMergeMode.REPLACEMENT
         has_remainder = self.views.write_model(replace=replace, skips=None if replace else skips)
         self.move("apply partially" if has_remainder else "apply")
@@ -150,7 +171,10 @@ class FragmentState:
     # Communicator thread
 
     def read_copy(self) -> None:
-        """Writes z into the send buffer, reading x from its copy. The fragment must be `is_readable`."""
+        """Writes z into the send buffer, reading x from its copy.
+
+        The fragment must be `is_readable`.
+        """
         views = self.views
         if self.copied_step is not None:
             self.sent_step = self.copied_step
@@ -173,16 +197,21 @@ class FragmentState:
             add_to_buffers([views.sent_buffers], [views.residual_buffers], [floors])
 
     def add_correction(self, mean: Tensor, has_buffers: bool = True) -> None:
-        """Adds `mean` minus the sent values to the pending corrections. Without `has_buffers`, buffers get none."""
+        """Adds `mean` minus the sent values to the pending corrections.
+
+        Without `has_buffers`, buffers get none.
+        """
         views = self.views
         if not has_buffers and not self.is_pending:
             views.residual_buffers.zero_()
         end = len(mean) if has_buffers else views.parameter_end
-        residual, sent = views.residual[:end], views.sent[:end]
+        residual = views.residual[:end]
+        sent = views.sent[:end]
         if self.state is WeightMergeMode.EMPTY:
             torch.sub(mean[:end], sent, out=residual)
         elif self.state is WeightMergeMode.REPLACEMENT:
-            residual.sub_(sent.sub_(mean[:end]))  # in this order, a rank that is alone gets no rounding error
+            # in this order, a rank that is alone gets no rounding error
+            residual.sub_(sent.sub_(mean[:end]))
             self._apply_constraints()
         else:
             residual.add_(mean[:end]).sub_(sent)
@@ -199,9 +228,10 @@ class FragmentState:
     def catch_up(self, mean: Tensor, previous_mean: Tensor, fraction: float) -> None:
         """Moves a returning rank to the current `mean`, plus a `fraction` of its progress since `previous_mean`.
 
-        The weights z, with pending corrections, become mean + fraction (z - previous_mean). Outer momentum beta
-        amplifies every change of the mean by 1 / (1 - beta), so a fraction of 1 - beta makes the progress made while
-        disconnected count exactly once (docs/experiments.md). Steps that have not been handed over are kept whole.
+        The weights z, with pending corrections, become mean + fraction (z - previous_mean). Outer
+        momentum beta amplifies every change of the mean by 1 / (1 - beta), so a fraction of 1 -
+        beta makes the progress made while disconnected count exactly once (docs/experiments.md).
+        Steps that have not been handed over are kept whole.
         """
         views = self.views
         if self.is_readable:
@@ -214,8 +244,8 @@ class FragmentState:
     def continue_from(self, previous: Sequence[FragmentState]) -> None:
         """Inherits the state of the fragments that covered these elements before a repartition."""
         states = {old.state for old in previous}
-        # If only some fragments hold a replacement, the rank is recovering and will receive the mean of every new
-        # fragment anyway.
+        # If only some fragments hold a replacement, the rank is recovering and will receive the
+        # mean of every new fragment anyway.
         order = (
             WeightMergeMode.REPLACEMENT,
             WeightMergeMode.CORRECTION,
@@ -224,9 +254,15 @@ class FragmentState:
         )
         self.state = next(state for state in order if state in states)
         self.lacks_mean = any(old.lacks_mean for old in previous)
-        self.pending_since_step = min((old.pending_since_step for old in previous if old.is_pending), default=0)
+        self.pending_since_step = min(
+            (old.pending_since_step for old in previous if old.is_pending), default=0
+        )
         self.sent_step = min(old.sent_step for old in previous)
-        steps = [old.copied_step for old in previous if old.copied_step is not None and old.copies is self.copies]
+        steps = [
+            old.copied_step
+            for old in previous
+            if old.copied_step is not None and old.copies is self.copies
+        ]
         self.copied_step = min(steps) if len(steps) == len(previous) else None
 
     def clear_unused(self, within: ModelFragment) -> None:

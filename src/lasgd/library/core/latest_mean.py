@@ -1,7 +1,8 @@
 """The latest all-rank mean of every parameter, from which the mean's updates and each rank's drift are measured.
 
-m is the mean of a fragment that has just arrived, and m' the previous one. Outer momentum, the boost (an extra whitened
-step of the mean) and divergence detection are inactive while m' is unknown.
+m is the mean of a fragment that has just arrived, and m' the previous one. Outer momentum, the
+boost (an extra whitened step of the mean) and divergence detection are inactive while m' is
+unknown.
 """
 
 from __future__ import annotations
@@ -18,19 +19,24 @@ from lasgd.library.core.boost_preconditioner import BoostPreconditioner
 from lasgd.library.core.flat_layout import ModelFragment
 from lasgd.library.core.fragment_views import FragmentViews
 
-CPU_CHUNK_SIZE, GPU_CHUNK_SIZE = 1 << 16, 1 << 22
-"""Elements per chunk when computing drift: small enough for a CPU's cache, large enough to save GPU kernel launches."""
+CPU_CHUNK_SIZE = 1 << 16
+GPU_CHUNK_SIZE = 1 << 22
+"""Elements per chunk when computing drift: small enough for a CPU's cache, large enough to save GPU
+kernel launches."""
 
 
 class LatestMean:
     """A flat vector that holds the most recent all-rank mean of each parameter and buffer.
 
-    The communicator owns it; other threads only read it, for evaluation and checkpoints. A read during a round mixes
-    two consecutive means, as any mean that is assembled from fragments does.
+    The communicator owns it; other threads only read it, for evaluation and checkpoints. A read
+    during a round mixes two consecutive means, as any mean that is assembled from fragments does.
     """
 
     def __init__(self, values: Tensor, is_on_host: bool):
-        """Takes ownership of the flat tensor `values` as storage. It holds the initial weights until means arrive."""
+        """Takes ownership of the flat tensor `values` as storage.
+
+        It holds the initial weights until means arrive.
+        """
         self._values = values
         self._chunk_size = CPU_CHUNK_SIZE if is_on_host else GPU_CHUNK_SIZE
         self._known: set[int] = set()
@@ -38,24 +44,30 @@ class LatestMean:
         self._fragments: Sequence[ModelFragment] = ()
         self._boost: BoostPreconditioner | None = None
         self._previous: Tensor | None = None
-        """The previous mean of the fragment being averaged. Needed only if the averager overwrites `_values`."""
+        """The previous mean of the fragment being averaged. Needed only if the averager overwrites
+        `_values`."""
 
     @property
     def values(self) -> Tensor:
-        """The flat vector. Unlike `view`, it is available while some fragments still hold the initial weights."""
+        """The flat vector.
+
+        Unlike `view`, it is available while some fragments still hold the initial weights.
+        """
         return self._values
 
     def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
         """Resizes the scratch buffers for a new partition into `fragments` of at most `largest` elements."""
         is_complete = self._is_complete()
-        self._fragments, self._boost = fragments, None
+        self._fragments = fragments
+        self._boost = None
         self._known = set(range(len(fragments))) if is_complete else set()
         self._previous = None if self._previous is None else self._values.new_empty(largest)
         self._scratch = self._values.new_empty(min(largest, self._chunk_size))
 
     def relocate(self, convert: Callable[[Tensor], Tensor]) -> None:
         """Replaces the storage by `convert(storage)` for a new layout, in which no previous mean is known."""
-        self._values, self._known = convert(self._values), set()
+        self._values = convert(self._values)
+        self._known = set()
 
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""
@@ -77,11 +89,14 @@ class LatestMean:
         momentum: float,
         excluded: Container[str] = (),
     ) -> Tensor:
-        """Adds the boost (an extra whitened step) to the new and previous mean and returns the new one. Needs no lock.
+        """Adds the boost (an extra whitened step) to the new and previous mean and returns the new one.
+
+        Needs no lock.
 
         `mean` is modified in place unless simulated ranks share it. A `strength` of 0 resets the
-        boost's history, so that ranks that missed rounds compute the same boost as the others afterwards.
-        The tensors named in `excluded` get no boost. They may change only together with `overwrite`.
+        boost's history, so that ranks that missed rounds compute the same boost as the others
+        afterwards. The tensors named in `excluded` get no boost. They may change only together with
+        `overwrite`.
         """
         if not strength or not self.is_known(views):
             self._boost = None
@@ -98,10 +113,19 @@ class LatestMean:
             shared["boost"] = self._boost, mean, previous.clone()
         return mean
 
-    def add_momentum(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> None:
-        """Adds `momentum * (mean - previous mean)` to a fragment's residual and stores `mean`. Overwrites `sent`."""
-        for (begin, _), (end, beta) in pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ():
-            update = torch.sub(mean[begin:end], self.previous(views)[begin:end], out=views.sent[begin:end])
+    def add_momentum(
+        self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]
+    ) -> None:
+        """Adds `momentum * (mean - previous mean)` to a fragment's residual and stores `mean`.
+
+        Overwrites `sent`.
+        """
+        for (begin, _), (end, beta) in (
+            pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ()
+        ):
+            update = torch.sub(
+                mean[begin:end], self.previous(views)[begin:end], out=views.sent[begin:end]
+            )
             views.residual_parameters[begin:end].add_(update, alpha=beta)
         if self._previous is None:
             self._values[views.fragment.begin : views.fragment.end].copy_(mean)
@@ -116,10 +140,14 @@ class LatestMean:
         """Returns a view of a fragment's latest mean, including its buffers."""
         return self._values[fragment.begin : fragment.end]
 
-    def without_gain(self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]) -> Tensor:
+    def without_gain(
+        self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]
+    ) -> Tensor:
         """Returns a copy of `mean` as it would be if a sparse round had not amplified its update."""
         mean = mean.clone()
-        for (begin, _), (end, beta) in pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ():
+        for (begin, _), (end, beta) in (
+            pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ()
+        ):
             mean[begin:end].lerp_(self.previous(views)[begin:end], beta)
         return mean
 
@@ -129,17 +157,22 @@ class LatestMean:
 
     def previous(self, views: FragmentViews) -> Tensor:
         """Returns a view of the previous mean of the parameters that are being averaged in the current round."""
-        return self._slice(views) if self._previous is None else self._previous[: views.parameter_end]
+        return (
+            self._slice(views) if self._previous is None else self._previous[: views.parameter_end]
+        )
 
     def drift(self, views: FragmentViews) -> float:
         """Returns the L2 distance of a model slice's sent weights from its previous mean, or NaN without one."""
         if not self.is_known(views):
             return math.nan
-        latest, length = self._slice(views), self._scratch.numel()
+        latest = self._slice(views)
+        length = self._scratch.numel()
         squares = 0.0
         for begin in range(0, views.parameter_end, length):
             end = min(begin + length, views.parameter_end)
-            difference = torch.sub(views.sent[begin:end], latest[begin:end], out=self._scratch[: end - begin])
+            difference = torch.sub(
+                views.sent[begin:end], latest[begin:end], out=self._scratch[: end - begin]
+            )
             squares = squares + torch.dot(difference, difference)
         return math.sqrt(squares)
 
@@ -153,10 +186,17 @@ class LatestMean:
 
     def copy(self) -> Tensor:
         """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""
-        return self._values.to("cpu", copy=True) if self._is_complete() else torch.full(self._values.shape, math.nan)
+        return (
+            self._values.to("cpu", copy=True)
+            if self._is_complete()
+            else torch.full(self._values.shape, math.nan)
+        )
 
     def load(self, latest: Tensor) -> None:
-        """Restores the latest mean from a checkpointed `copy` that is not NaN. Call it before the first round."""
+        """Restores the latest mean from a checkpointed `copy` that is not NaN.
+
+        Call it before the first round.
+        """
         self._values.copy_(latest)
         self._known = set(range(len(self._fragments)))
 

@@ -35,8 +35,12 @@ class _FragmentAssembler:
         self._next_begin: int | None = None
 
     def take(self, begin: int, values: Tensor) -> bool:
-        """Copies one averaged fragment into the vector. Returns whether all elements have been filled."""
-        size, end = self.vector.numel(), begin + values.numel()
+        """Copies one averaged fragment into the vector.
+
+        Returns whether all elements have been filled.
+        """
+        size = self.vector.numel()
+        end = begin + values.numel()
         if self._next_begin not in (None, begin):
             self.filled = 0  # a round was missed
         self.vector[begin:end].copy_(values)
@@ -46,11 +50,16 @@ class _FragmentAssembler:
 
 
 class MeanCollector:
-    """Keeps a CPU copy of the latest averaged model. It allocates memory only once a mean is requested."""
+    """Keeps a CPU copy of the latest averaged model.
+
+    It allocates memory only once a mean is requested.
+    """
 
     def __init__(self, size: int, dtype: torch.dtype, existing: LatestMean | None = None):
         """If the replica has an `existing` latest mean, that is read instead of keeping a copy."""
-        self._size, self._dtype, self._existing = size, dtype, existing
+        self._size = size
+        self._dtype = dtype
+        self._existing = existing
         self._lock = threading.Lock()
         self._latest: _FragmentAssembler | None = None
         self._is_complete = threading.Event()
@@ -66,12 +75,16 @@ class MeanCollector:
                 self._latest = _FragmentAssembler(self._size, self._dtype)
 
     def set_layout(self, layout: FlatLayout) -> None:
-        """Converts the vectors to a changed `layout`. New parameters have this rank's values until their next mean."""
+        """Converts the vectors to a changed `layout`.
+
+        New parameters have this rank's values until their next mean.
+        """
         with self._lock:
             self._size = layout.size
             for each in filter(None, (self._latest, self._collecting)):
                 converted = torch.empty(layout.size, dtype=self._dtype)
-                each.vector, each.filled = layout.convert(each.vector, layout.of(each.vector), converted), 0
+                each.vector = layout.convert(each.vector, layout.of(each.vector), converted)
+                each.filled = 0
 
     def deliver_evaluations(self, callback: Callable[[MeanSnapshot], None]) -> None:
         """Registers a callback that gets the averaged model on the communicator thread when an evaluation is due."""
@@ -100,18 +113,23 @@ class MeanCollector:
             self._evaluation = run_state.evaluation
             self._collecting = _FragmentAssembler(self._size, self._dtype)
         if self._collecting is not None and self._collecting.take(begin, values):
-            done, self._collecting = self._collecting, None
-            self._callback(MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation))
+            done = self._collecting
+            self._collecting = None
+            self._callback(
+                MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation)
+            )
 
     def wait_vector(self, timeout_s: float, is_over: Callable[[], bool]) -> Tensor | None:
         """Returns the latest complete averaged model, of shape (D,). It must not be modified.
 
-        Once `is_over()` is true, it returns the replica's latest mean even if that is incomplete, or else None. It also
-        returns None if no fragment arrives for `timeout_s`.
+        Once `is_over()` is true, it returns the replica's latest mean even if that is incomplete,
+        or else None. It also returns None if no fragment arrives for `timeout_s`.
         """
         self.keep()
         idle_timer = NoProgressTimeout(timeout_s, self._fragments_received)
-        while (vector := self._existing and self._existing.view()) is None and not self._is_complete.wait(0.02):
+        while (
+            vector := self._existing and self._existing.view()
+        ) is None and not self._is_complete.wait(0.02):
             if is_over() or idle_timer.has_expired(self._fragments_received):
                 return self._existing.values if self._existing and is_over() else None
         if vector is not None:

@@ -1,9 +1,10 @@
 """The state transition at a membership change, as a pure function that real and simulated ranks share.
 
-The source is the rank whose model holds the most training, however many ranks have another one. A rank that has
-completed the same rounds as the source continues unchanged. Any other rank adopts the source's state and receives the
-average of the whole model before it contributes again. A returning rank keeps the progress that it made while
-disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
+The source is the rank whose model holds the most training, however many ranks have another one. A
+rank that has completed the same rounds as the source continues unchanged. Any other rank adopts the
+source's state and receives the average of the whole model before it contributes again. A returning
+rank keeps the progress that it made while disconnected. A joining rank, which is new or was away
+for too long, replaces its model by the mean.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from lasgd.library.common.protocol import Count, Label, Rank
 from lasgd.library.core.replica_health import Health
 
 MAX_STEPS_ALONE = 300
-"""A rank that took more local steps while disconnected discards them. Progress this stale is of little use, and after
-a thousand steps it harms the model (docs/experiments.md)."""
+"""A rank that took more local steps while disconnected discards them. Progress this stale is of
+little use, and after a thousand steps it harms the model (docs/experiments.md)."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +29,8 @@ class MemberSyncState:
     generation: Label
     """The generation in which the rank completed its latest round. It is empty for a new rank."""
     round: Count
-    """The number of completed rounds. Ranks with equal generation and round have the same run state."""
+    """The number of completed rounds. Ranks with equal generation and round have the same run
+    state."""
     health: Health = Health.HEALTHY
     steps_alone: Count = 0
     """The number of local steps since the rank's latest round."""
@@ -47,7 +49,11 @@ class MemberSyncState:
     @property
     def keeps_progress(self) -> bool:
         """Whether the rank adds its local steps to the mean if it has missed rounds."""
-        return self.has_model and self.health != Health.NOT_FINITE and self.steps_alone <= MAX_STEPS_ALONE
+        return (
+            self.has_model
+            and self.health != Health.NOT_FINITE
+            and self.steps_alone <= MAX_STEPS_ALONE
+        )
 
     @property
     def samples_at_stake(self) -> int:
@@ -66,7 +72,8 @@ class MembershipTransition:
     rejoining: Mapping[int, Health]
     """RETURNING or JOINING for each rank that has missed rounds."""
     health: Mapping[int, Health]
-    """The same, plus the ranks that were catching up already. These start again, unless one of them is the source."""
+    """The same, plus the ranks that were catching up already. These start again, unless one of them
+    is the source."""
 
     @property
     def has_joining_ranks(self) -> bool:
@@ -75,7 +82,10 @@ class MembershipTransition:
 
 
 def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition | None:
-    """Decides which rank the members synchronize with, and how. Returns None if no member has the model."""
+    """Decides which rank the members synchronize with, and how.
+
+    Returns None if no member has the model.
+    """
     candidates = [member for member in members if member.has_model]
     if not candidates:
         return None
@@ -87,7 +97,9 @@ def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition 
         has_same_rounds = (member.generation, member.round) == (source.generation, source.round)
         if member is not source and not (has_same_rounds and shares_mean):
             rejoining[member.rank] = Health.RETURNING if member.keeps_progress else Health.JOINING
-    health = {member.rank: Health(member.health) for member in members if member.health >= Health.JOINING} | rejoining
+    health = {
+        member.rank: Health(member.health) for member in members if member.health >= Health.JOINING
+    } | rejoining
     if not shares_mean:
         health[source.rank] = Health.HEALTHY
     return MembershipTransition(source.rank, rejoining, health)

@@ -1,8 +1,9 @@
 """Converts hyperparameters tuned for synchronous training into local hyperparameters and outer momentum.
 
-The user's hyperparameters suit one optimizer that follows the mean gradient of n ranks, as in DistributedDataParallel.
-With `lasgd`, each rank's optimizer follows its own gradient, and the mean of the replicas has outer momentum beta. To
-get the same overall effect, each local optimizer steps with these values:
+The user's hyperparameters suit one optimizer that follows the mean gradient of n ranks, as in
+DistributedDataParallel. With `lasgd`, each rank's optimizer follows its own gradient, and the mean
+of the replicas has outer momentum beta. To get the same overall effect, each local optimizer steps
+with these values:
 
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
     SGD with a boost     momentum       0
@@ -14,30 +15,36 @@ get the same overall effect, each local optimizer steps with these values:
     Adagrad              lr             lr n^(1/2)
     embedding tables     lr             n^(1/4) times the above, unless the optimizer is SGD
 
-SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as much as the user's
-momentum alone. If a schedule lowers the user's momentum below beta, the local optimizers get no momentum and a lower
-learning rate. An optimizer without momentum is left unchanged.
+SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as
+much as the user's momentum alone. If a schedule lowers the user's momentum below beta, the local
+optimizers get no momentum and a lower learning rate. An optimizer without momentum is left
+unchanged.
 
-SGD with many ranks: the boost (an extra whitened step of the mean) replaces local momentum, which would drive
-the ranks twice as far apart and delay their response to a boost.
+SGD with many ranks: the boost (an extra whitened step of the mean) replaces local momentum, which
+would drive the ranks twice as far apart and delay their response to a boost.
 
-Adam divides by the RMS of the gradient, so its step size barely depends on gradient noise. That noise mostly cancels in
-the mean gradient of n ranks, but each rank divides by all of its own. The mean of the local steps is therefore up to
-n^(1/2) times shorter than a synchronous step, and a higher learning rate compensates. The exponent 3/8 is a little
-lower because gradients are not pure noise and larger steps drive the ranks apart. The factor 1 - beta cancels the
-amplification by outer momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the
-SDEs and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.10287. Muon normalizes its
-steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the signal. A parameter that
-gets a gradient in only some steps needs a still higher learning rate (`sparse_lr_scale`).
+Adam divides by the RMS of the gradient, so its step size barely depends on gradient noise. That
+noise mostly cancels in the mean gradient of n ranks, but each rank divides by all of its own. The
+mean of the local steps is therefore up to n^(1/2) times shorter than a synchronous step, and a
+higher learning rate compensates. The exponent 3/8 is a little lower because gradients are not pure
+noise and larger steps drive the ranks apart. The factor 1 - beta cancels the amplification by outer
+momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the SDEs
+and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.10287. Muon normalizes its
+steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the
+signal. A parameter that gets a gradient in only some steps needs a still higher learning rate
+(`sparse_lr_scale`).
 
-Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the terms, and its step
-counts 1 / n in the mean, so the square-root rule holds once a sum has many terms.
+Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the
+terms, and its step counts 1 / n in the mean, so the square-root rule holds once a sum has many
+terms.
 
-An embedding row that few batches touch is different. Its gradient is normalized mostly by itself, so it takes a full
-step under DDP and needs the factor n here. A table has both frequent and rare rows, and gets a factor in between.
+An embedding row that few batches touch is different. Its gradient is normalized mostly by itself,
+so it takes a full step under DDP and needs the factor n here. A table has both frequent and rare
+rows, and gets a factor in between.
 
-Each parameter group has its own beta. Local steps must not be shorter than the user's if the parameters have 16 bits,
-because more of them would round to nothing. Such a group's beta is at most 1 - n^(-3/8), or 0 with SGD.
+Each parameter group has its own beta. Local steps must not be shorter than the user's if the
+parameters have 16 bits, because more of them would round to nothing. Such a group's beta is at most
+1 - n^(-3/8), or 0 with SGD.
 """
 
 from __future__ import annotations
@@ -48,7 +55,8 @@ from typing import Any, Literal
 from lasgd.library.common.errors import ConfigurationError
 
 MAX_LOCAL_MOMENTUM = 0.5
-"""The maximum momentum of local optimizers. More drives the ranks apart; less requires more outer momentum."""
+"""The maximum momentum of local optimizers. More drives the ranks apart; less requires more outer
+momentum."""
 
 MAX_OUTER_MOMENTUM_WITH_ADAM = 0.65
 """The maximum default outer momentum when the local optimizer is Adam or a variant of it."""
@@ -57,30 +65,37 @@ ADAM_LR_EXPONENT = 3 / 8
 """With n ranks, the learning rate of Adam-like optimizers is multiplied by n to this power."""
 
 RARE_ROWS_LR_EXPONENT = 1 / 4
-"""The learning rate of a table whose rows few batches touch is additionally multiplied by n to this power."""
+"""The learning rate of a table whose rows few batches touch is additionally multiplied by n to this
+power."""
 
 MIN_FRAGMENTS = 4
-"""The minimum fragment count with outer momentum. With fewer, a cycle takes one to three local steps, momentum is
-reapplied before any gradient has responded to it, and runs diverge even at small learning rates
-(docs/explanation/theory.md)."""
+"""The minimum fragment count with outer momentum. With fewer, a cycle takes one to three local
+steps, momentum is reapplied before any gradient has responded to it, and runs diverge even at small
+learning rates (docs/explanation/theory.md)."""
 
 MIN_RANKS_FOR_BOOST = 5
-"""The world size from which `boost="auto"` enables the boost. Fewer ranks match synchronous SGD without it."""
+"""The world size from which `boost="auto"` enables the boost. Fewer ranks match synchronous SGD
+without it."""
 
 DEFAULT_BOOST = 3.0
-"""The strength that `boost="auto"` uses for an outer momentum of up to 0.8 (docs/experiments.md)."""
+"""The strength that `boost="auto"` uses for an outer momentum of up to 0.8 (docs/experiments.md).
+"""
 
 BoostStrength = float | Literal["auto"]
-"""The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the world size."""
+"""The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the
+world size."""
 
 Hyperparameters = Mapping[str, Any]
 """One entry of an optimizer's `param_groups`, or a mapping with the same hyperparameter keys."""
 
 
-def default_outer_momentum(groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]) -> float:
+def default_outer_momentum(
+    groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]
+) -> float:
     """Returns the largest outer momentum that suits one of these parameter groups, for a world size and fragment count.
 
-    It is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS fragments, or with one rank.
+    It is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS fragments, or
+    with one rank.
 
     >>> default_outer_momentum([{"momentum": 0.9, "dampening": 0}], ranks=4, fragments="auto")
     0.8
@@ -98,26 +113,37 @@ def default_outer_settings(
     fragments: int | Literal["auto"],
     given: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Returns `outer_momentum` and `boost` for these optimizer parameter groups. Values in `given` take precedence.
+    """Returns `outer_momentum` and `boost` for these optimizer parameter groups.
 
-    The boost (an extra whitened step of the mean) is off for Adam-like optimizers, which already normalize their steps,
-    and if the outer momentum is low or set by the user.
+    Values in `given` take precedence.
+
+    The boost (an extra whitened step of the mean) is off for Adam-like optimizers, which already
+    normalize their steps, and if the outer momentum is low or set by the user.
 
     >>> default_outer_settings([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
     {'outer_momentum': 0.8, 'boost': 'auto'}
     """
-    given, outer_momentum = given or {}, default_outer_momentum(groups, ranks, fragments)
-    lowest = min((default_outer_momentum([group], ranks, fragments) for group in groups), default=0.0)
-    use_boost = lowest >= MAX_LOCAL_MOMENTUM and all(map(_sgd_momentum, groups)) and "outer_momentum" not in given
+    given = given or {}
+    outer_momentum = default_outer_momentum(groups, ranks, fragments)
+    lowest = min(
+        (default_outer_momentum([group], ranks, fragments) for group in groups), default=0.0
+    )
+    use_boost = (
+        lowest >= MAX_LOCAL_MOMENTUM
+        and all(map(_sgd_momentum, groups))
+        and "outer_momentum" not in given
+    )
     outer_momentum = lowest if use_boost else outer_momentum
     return {"outer_momentum": outer_momentum, "boost": "auto" if use_boost else 0.0, **given}
 
 
 def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) -> float:
-    """Resolves "auto" for the strength of the boost, an extra step of the mean. More outer momentum makes it weaker.
+    """Resolves "auto" for the strength of the boost, an extra step of the mean.
 
-    >>> boost_strength("auto", 4, 0.8), boost_strength("auto", 16, 0.8), boost_strength("auto", 16, 0.9)
-    (0.0, 3.0, 1.5)
+    More outer momentum makes it weaker.
+
+    >>> boost_strength("auto", 4, 0.8), boost_strength("auto", 16, 0.8), boost_strength("auto", 16,
+    0.9) (0.0, 3.0, 1.5)
     """
     if requested != "auto":
         return requested
@@ -131,17 +157,25 @@ def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) 
 def max_outer_momentum(group: Hyperparameters, ranks: int) -> float:
     """Returns the largest default outer momentum for the parameters of one group."""
     parameters = [p for p in group.get("params", ()) if p.requires_grad] or group.get("params", ())
-    is_coarse = 2 * sum(p.numel() for p in parameters if p.element_size() < 4) > sum(p.numel() for p in parameters)
+    is_coarse = 2 * sum(p.numel() for p in parameters if p.element_size() < 4) > sum(
+        p.numel() for p in parameters
+    )
     if is_normalized(group):
         limit = round(1 - ranks**-ADAM_LR_EXPONENT, 9) if is_coarse else 1.0
-        return min(group["betas"][0] if "betas" in group else group["momentum"], MAX_OUTER_MOMENTUM_WITH_ADAM, limit)
+        return min(
+            group["betas"][0] if "betas" in group else group["momentum"],
+            MAX_OUTER_MOMENTUM_WITH_ADAM,
+            limit,
+        )
     momentum = 0.0 if is_coarse else _sgd_momentum(group)
     return round(1 - (1 - momentum) / (1 - min(momentum, MAX_LOCAL_MOMENTUM)), 9)
 
 
 def is_normalized(group: Hyperparameters) -> bool:
     """Returns whether a group's steps have about the same size for any gradient, as with Adam and Muon."""
-    return "betas" in group or ("momentum" in group and ("ns_steps" in group or bool(group.get("use_muon"))))
+    return "betas" in group or (
+        "momentum" in group and ("ns_steps" in group or bool(group.get("use_muon")))
+    )
 
 
 def is_adaptive(group: Hyperparameters) -> bool:
@@ -169,8 +203,9 @@ def rare_row_hyperparameters(local: Hyperparameters, ranks: int) -> dict[str, An
 def sparse_lr_scale(probability: float, ranks: int) -> float:
     """Returns the additional learning rate factor for a parameter that a rank's batch uses with this `probability`.
 
-    DDP takes a full normalized step if any rank has a gradient, but the mean of the replicas moves by k / n of a step
-    if k ranks have one. With n / k to compensate, and k^(3/8) in place of n^(3/8), the factor is (n / k)^(5/8).
+    DDP takes a full normalized step if any rank has a gradient, but the mean of the replicas moves
+    by k / n of a step if k ranks have one. With n / k to compensate, and k^(3/8) in place of
+    n^(3/8), the factor is (n / k)^(5/8).
 
     >>> sparse_lr_scale(1.0, 4), round(sparse_lr_scale(1e-6, 4) * 4**ADAM_LR_EXPONENT, 3)
     (1.0, 4.0)
@@ -178,10 +213,13 @@ def sparse_lr_scale(probability: float, ranks: int) -> float:
     return ((1 - (1 - probability) ** ranks) / probability) ** (1 - ADAM_LR_EXPONENT)
 
 
-def sparse_hyperparameters(group: Hyperparameters, local: Hyperparameters, scale: float) -> dict[str, Any]:
+def sparse_hyperparameters(
+    group: Hyperparameters, local: Hyperparameters, scale: float
+) -> dict[str, Any]:
     """Returns the `local` values of `group` for a parameter whose `sparse_lr_scale` is `scale`.
 
-    One of its local steps stands for n / k steps of DDP, so beta1^(n/k) keeps the time span of the first moment.
+    One of its local steps stands for n / k steps of DDP, so beta1^(n/k) keeps the time span of the
+    first moment.
     """
     values = {**local, "lr": local["lr"] * scale}
     if "betas" in local:
@@ -197,16 +235,23 @@ def _sgd_momentum(group: Hyperparameters) -> float:
 
 def check_momentum(groups: Iterable[Hyperparameters], outer_momentum: float) -> None:
     """Raises ConfigurationError if `outer_momentum` exceeds the SGD momentum that it is split off from."""
-    min_momentum = min((_sgd_momentum(group) for group in groups if not is_normalized(group)), default=1.0)
+    min_momentum = min(
+        (_sgd_momentum(group) for group in groups if not is_normalized(group)), default=1.0
+    )
     if outer_momentum > min_momentum:
         raise ConfigurationError(
-            f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, which is only "
-            f"{min_momentum:g}. Lower outer_momentum, or attach with adapt_steps=False, so that the two multiply"
+            f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, which "
+            f"is only {min_momentum:g}. Lower outer_momentum, or attach with adapt_steps=False, so "
+            "that the two multiply"
         )
 
 
 def local_hyperparameters(
-    group: Hyperparameters, ranks: int, outer_momentum: float, is_decoupled: bool, boost: BoostStrength = 0.0
+    group: Hyperparameters,
+    ranks: int,
+    outer_momentum: float,
+    is_decoupled: bool,
+    boost: BoostStrength = 0.0,
 ) -> dict[str, Any]:
     """Returns the hyperparameters to override in `group` during a local step, given world size and outer momentum.
 
@@ -228,9 +273,11 @@ def local_hyperparameters(
         if boost_strength(boost, ranks, outer_momentum):
             return {
                 "momentum": 0.0,
-                "lr": group["lr"] * round((1 - MAX_LOCAL_MOMENTUM) * (1 - outer_momentum) / (1 - momentum), 9),
+                "lr": group["lr"]
+                * round((1 - MAX_LOCAL_MOMENTUM) * (1 - outer_momentum) / (1 - momentum), 9),
             }
-        if momentum < outer_momentum:  # a schedule has lowered it since the outer momentum was chosen
+        # a schedule has lowered it since the outer momentum was chosen
+        if momentum < outer_momentum:
             return {"momentum": 0.0, "lr": group["lr"] * (1 - outer_momentum) / (1 - momentum)}
         return {"momentum": round(1 - (1 - momentum) / (1 - outer_momentum), 9)}
     return {}

@@ -44,7 +44,8 @@ def subtract(ranges: Iterable[Range], removed: Ranges) -> Ranges:
         while index < len(removed) and removed[index][0] < end:
             if begin < removed[index][0]:
                 result.append((begin, removed[index][0]))
-            begin, index = removed[index][1], index + 1
+            begin = removed[index][1]
+            index = index + 1
         if begin < end:
             result.append((begin, end))
     return tuple(result)

@@ -52,7 +52,8 @@ class RankCounters:
     """Seconds for which the training thread has waited for the network, a lock or another rank."""
     staleness: StalenessStats = field(default_factory=StalenessStats)
     exchanges: int = 0
-    """The number of point-to-point averaging exchanges. Written by the thread that performs them."""
+    """The number of point-to-point averaging exchanges. Written by the thread that performs them.
+    """
     loss: float = math.nan
     """The mean of the losses that this rank logged recently, or NaN before the first one."""
     has_left: bool = False
@@ -60,21 +61,27 @@ class RankCounters:
     wants_stop: bool = False
     """True if this rank requests that all ranks stop early, for example after Ctrl-C."""
     wants_abort: bool = False
-    """True if this rank requests an early stop with a final average, because its script cannot continue."""
+    """True if this rank requests an early stop with a final average, because its script cannot
+    continue."""
     wants_finish: bool = False
-    """True if this rank requests that the run ends as if its budget were used, as in early stopping."""
+    """True if this rank requests that the run ends as if its budget were used, as in early
+    stopping."""
     wants_change: bool = False
-    """True if this rank requests a membership change because some rank is waiting to join or leave."""
+    """True if this rank requests a membership change because some rank is waiting to join or leave.
+    """
     wants_extension: bool = False
     """True if this rank trains parameters that are not averaged yet."""
     lacks_mean: bool = False
     """True if such parameters have been added, and not all fragments have been averaged since."""
     has_update: bool = True
-    """False if this rank sends the latest mean in the current round, because it has no new weights to send."""
+    """False if this rank sends the latest mean in the current round, because it has no new weights
+    to send."""
     has_writes: bool = False
-    """True if the script has written to this rank's weights, and the ranks have not averaged that yet."""
+    """True if the script has written to this rank's weights, and the ranks have not averaged that
+    yet."""
     is_ready_for_reset: bool = False
-    """True if this rank has handed over all its weights, and the others need not wait for it to write to them."""
+    """True if this rank has handed over all its weights, and the others need not wait for it to
+    write to them."""
     wants_survey: bool = False
     """True if the scales at which updates are compressed no longer suit this rank's updates."""
     wants_weighting: bool = False
@@ -93,10 +100,12 @@ class RankCounters:
     checksum: int = 0
     """The checksum of the latest average that this rank received; 0 if there is none."""
     scalar: tuple[int, float] = (0, 0.0)
-    """The key and the value of the user's scalar that the next round sends. Written by the communicator."""
+    """The key and the value of the user's scalar that the next round sends. Written by the
+    communicator."""
 
     sampler_report: tuple[float, ...] = ()
-    """The header columns for the sample schedule, which the communicator sets before a round; empty without one."""
+    """The header columns for the sample schedule, which the communicator sets before a round; empty
+    without one."""
 
     started_s: float | None = None
     """The time.monotonic() at which training started, or None before that."""
@@ -104,8 +113,11 @@ class RankCounters:
     """The seconds of training before the checkpoint that this run resumed from."""
     boundary_s: float = 0.0
     """time.monotonic() of the latest step boundary, or of the start."""
-    recent_s: array[float] = field(default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False)
-    """A ring buffer of the durations of recent local steps, in seconds; 0 for steps not yet taken."""
+    recent_s: array[float] = field(
+        default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False
+    )
+    """A ring buffer of the durations of recent local steps, in seconds; 0 for steps not yet taken.
+    """
 
     def count_step(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
@@ -131,16 +143,23 @@ class RankCounters:
     @property
     def elapsed_s(self) -> float:
         """Seconds from the start of the run to the latest step boundary."""
-        return self.earlier_s + (0.0 if self.started_s is None else self.boundary_s - self.started_s)
+        return self.earlier_s + (
+            0.0 if self.started_s is None else self.boundary_s - self.started_s
+        )
 
-    def resume(self, local_steps: int, samples: int, checkpoint: int, elapsed_s: float = 0.0) -> None:
+    def resume(
+        self, local_steps: int, samples: int, checkpoint: int, elapsed_s: float = 0.0
+    ) -> None:
         """Restores the rank's step count, sample count, checkpoint number and elapsed time from a checkpoint."""
-        self.local_steps, self.samples, self.saved_checkpoint = local_steps, samples, checkpoint
+        self.local_steps = local_steps
+        self.samples = samples
+        self.saved_checkpoint = checkpoint
         self.earlier_s = elapsed_s
 
 
 IntervalCallback = Callable[[str, float, float], None]
-"""A callback that receives (kind, begin_s, end_s) of each timeline interval, in real or simulated time."""
+"""A callback that receives (kind, begin_s, end_s) of each timeline interval, in real or simulated
+time."""
 
 
 class StepTimer:
@@ -155,11 +174,16 @@ class StepTimer:
         self._record = record
         self._since_s: float | None = None  # the end of the latest wait within the current step
 
-    def record_wait(self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False) -> None:
-        """Records the time from `begin_s` to `end_s` as waiting. A wait between two steps belongs to neither.
+    def record_wait(
+        self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False
+    ) -> None:
+        """Records the time from `begin_s` to `end_s` as waiting.
 
-        `before` overrides the kind of the preceding timeline interval, which is "compute" before a step's first wait
-        and "update" after it. `drops_step` means that the current local step will not be completed.
+        A wait between two steps belongs to neither.
+
+        `before` overrides the kind of the preceding timeline interval, which is "compute" before a
+        step's first wait and "update" after it. `drops_step` means that the current local step will
+        not be completed.
         """
         self.counters.waited_s += end_s - begin_s
         if self.has_gradient:
@@ -168,13 +192,15 @@ class StepTimer:
         if self._record is not None:
             self._record("wait", begin_s, end_s)
         if drops_step or not self.has_gradient:
-            self.has_gradient, self._since_s = False, None
+            self.has_gradient = False
+            self._since_s = None
             self.counters.start_clock(end_s)
 
     def step_done(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
         self._record_until(now_s)
-        self.has_gradient, self._since_s = False, None
+        self.has_gradient = False
+        self._since_s = None
         self.counters.count_step(now_s)
 
     def _record_until(self, now_s: float, kind: str | None = None) -> None:

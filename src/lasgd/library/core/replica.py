@@ -1,8 +1,8 @@
 """One rank's copy of the model (x) and its residual (r), which holds the corrections not yet applied to x.
 
-The rank contributes z = x + r to each mean m. Only the training thread accesses x. At a step boundary, it applies the
-pending corrections and hands over a copy of the fragments that are sent next. This is the only module in which two
-threads share tensors:
+The rank contributes z = x + r to each mean m. Only the training thread accesses x. At a step
+boundary, it applies the pending corrections and hands over a copy of the fragments that are sent
+next. This is the only module in which two threads share tensors:
 
     data                          written by                                      synchronization
     model tensors (x)             training thread                                 none; no other thread reads them
@@ -14,11 +14,12 @@ threads share tensors:
 
 Why an outdated snapshot s is harmless, even if it is just the latest mean:
  1. The correction adds m - s to r, never s itself, so z changes by exactly m - s whatever s was.
- 2. With equal weights sum_i (m - s_i) = 0, so only local steps change the sum of all z. Local steps that are missing
-    from s stay in x, and enter a later snapshot.
+ 2. With equal weights sum_i (m - s_i) = 0, so only local steps change the sum of all z. Local steps
+    that are missing from s stay in x, and enter a later snapshot.
 
-The lock is held for one pass over a fragment. The training thread never blocks on it at a step boundary: if the lock is
-taken, corrections are applied and copies are made at the next boundary instead.
+The lock is held for one pass over a fragment. The training thread never blocks on it at a step
+boundary: if the lock is taken, corrections are applied and copies are made at the next boundary
+instead.
 """
 
 from __future__ import annotations
@@ -36,9 +37,20 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse, RoundPurpose
+from lasgd.library.core.algorithm_requests import (
+    AllReduceInput,
+    AllReduceResult,
+    FailedResponse,
+    RoundPurpose,
+)
 from lasgd.library.core.copy_schedule import CopySchedule
-from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, ModelFragment, TensorCategory, real_view
+from lasgd.library.core.flat_layout import (
+    FlatLayout,
+    FlatTensorEntry,
+    ModelFragment,
+    TensorCategory,
+    real_view,
+)
 from lasgd.library.core.fragment_state import FragmentState, WeightMergeMode
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
@@ -54,7 +66,8 @@ from lasgd.library.core.write_reporter import MAX_WAITED_STEPS, WriteReporter
 class Replica:
     """Wraps one rank's model for averaging: copies weights to send, and stores and applies corrections to them.
 
-    The model's tensors are modified in place, and only by `merge`, `apply_final_average` and `set_gradient`.
+    The model's tensors are modified in place, and only by `merge`, `apply_final_average` and
+    `set_gradient`.
     """
 
     def __init__(
@@ -68,69 +81,102 @@ class Replica:
     ):
         """Allocates the residual (unapplied corrections) and, with `keeps_mean`, the latest mean for outer momentum.
 
-        `averages_on_host` offloads both to CPU memory and does the communicator's arithmetic there. Only a buffer for
-        one fragment then stays on the GPU.
+        `averages_on_host` offloads both to CPU memory and does the communicator's arithmetic there.
+        Only a buffer for one fragment then stays on the GPU.
         """
-        self.layout = self.initial_layout = model if isinstance(model, FlatLayout) else FlatLayout(model)
+        self.layout = self.initial_layout = (
+            model if isinstance(model, FlatLayout) else FlatLayout(model)
+        )
         """The averaged tensors, now and at the start. Checkpoints use the initial layout."""
         self.resumed_additions: Mapping[str, bool] = {}
         """The parameters that had been added to the layout in the run that this one resumes."""
         self.counters = counters
         self.fences = create_fences(self.layout.device, averages_on_host)
         self.on_recovery: Callable[[], None] = lambda: None
-        """Called on the training thread after a diverged model has been overwritten with the other ranks' mean."""
+        """Called on the training thread after a diverged model has been overwritten with the other
+        ranks' mean."""
         self.reset_reason = Health.DIVERGED
         """The reason for the latest recovery."""
         self.on_apply: Callable[[ModelFragment], None] = lambda fragment: None
-        """Called on the training thread for each fragment whose correction a merge applies to the model."""
+        """Called on the training thread for each fragment whose correction a merge applies to the
+        model."""
         self.lr_scale: Callable[[], float | None] = lambda: None
-        """Returns the factor by which weighting by shard lengthens local steps, which is no sign of divergence."""
-        self.on_mean: Callable[[FragmentViews, Callable[[], Tensor]], None] = lambda views, get_mean: None
-        """Called on the communicator thread with a getter of each mean to which this rank has contributed."""
+        """Returns the factor by which weighting by shard lengthens local steps, which is no sign of
+        divergence."""
+        self.on_mean: Callable[[FragmentViews, Callable[[], Tensor]], None] = (
+            lambda views, get_mean: None
+        )
+        """Called on the communicator thread with a getter of each mean to which this rank has
+        contributed."""
         self.node_health = NodeHealth.NONE
         """The combined health of the ranks that train this model synchronously within a node."""
         self.may_merge: Callable[[ModelFragment], bool] | None = None
-        """If set, a merge is deferred unless it is true for every pending fragment, because a node is not ready."""
+        """If set, a merge is deferred unless it is true for every pending fragment, because a node
+        is not ready."""
         self.is_in_use: Callable[[Tensor], bool] | None = None
-        """If set, a merge skips the tensors for which it is true, and their corrections stay in the residual."""
+        """If set, a merge skips the tensors for which it is true, and their corrections stay in the
+        residual."""
         self.momentum_limit: Callable[[Tensor], float] | None = None
-        """If set, it returns the largest outer momentum for a parameter. The communicator calls it."""
+        """If set, it returns the largest outer momentum for a parameter. The communicator calls it.
+        """
         self.training_stage: Callable[[], object] = int
-        """Returns a value that changes when earlier drift is no longer comparable, as when more layers are trained."""
+        """Returns a value that changes when earlier drift is no longer comparable, as when more
+        layers are trained."""
         self.sends_from_device = False
-        """If True, snapshots and means stay on the residual's device, because the averager compresses them there."""
+        """If True, snapshots and means stay on the residual's device, because the averager
+        compresses them there."""
         self.deferred_merges = 0
         """The number of merges that were postponed because the communicator held the lock."""
         self.is_frozen = False
-        """True once merges are disabled because the final average will overwrite the model. Read only."""
+        """True once merges are disabled because the final average will overwrite the model. Read
+        only."""
         self.is_released = False
-        """True once the residual holds all of z, so that neither the model nor its copies are needed. Read only."""
+        """True once the residual holds all of z, so that neither the model nor its copies are
+        needed. Read only."""
         self.writes: WriteDetector | None = None
-        """The detector of external writes, once `detect_writes` has been called. The training thread replaces it."""
+        """The detector of external writes, once `detect_writes` has been called. The training
+        thread replaces it."""
         self._lock = threading.Lock()
-        self._copies: dict[str, Tensor] | None = None  # unless the memory of the residual holds them
-        self._copy_schedule, self._uses_copies = CopySchedule(), False
+        # unless the memory of the residual holds them
+        self._copies: dict[str, Tensor] | None = None
+        self._copy_schedule = CopySchedule()
+        self._uses_copies = False
         self._handed_step = 0
         self._first_invalid_step: int | None = None  # of a copy with NaN or Inf
         self._joined_step = -math.inf
-        self._wants_all_since: int | None = None  # the step since which the communicator needs all fragments
-        self._has_remainders = any(slot.section is TensorCategory.LOW_PRECISION for slot in self.layout.slots)
-        self._reporter, self._scales = WriteReporter(), UpdateScales()
-        size, dtype = self.layout.size, self.layout.dtype
+        # the step since which the communicator needs all fragments
+        self._wants_all_since: int | None = None
+        self._has_remainders = any(
+            slot.section is TensorCategory.LOW_PRECISION for slot in self.layout.slots
+        )
+        self._reporter = WriteReporter()
+        self._scales = UpdateScales()
+        size = self.layout.size
+        dtype = self.layout.dtype
         self._residual = self._allocate(size, dtype).zero_()
-        buffers = sum(slot.end - slot.begin for slot in self.layout.slots if slot.section is TensorCategory.BUFFER)
+        buffers = sum(
+            slot.end - slot.begin
+            for slot in self.layout.slots
+            if slot.section is TensorCategory.BUFFER
+        )
         self._floors = torch.zeros(buffers, dtype=dtype, device=self.layout.device)
         self._latest = None
         if keeps_mean:
-            self._latest = LatestMean(self.parameters(self._allocate(size, dtype)), self.fences.is_on_host)
+            self._latest = LatestMean(
+                self.parameters(self._allocate(size, dtype)), self.fences.is_on_host
+            )
         self._extremes = tuple(self._residual.new_zeros(()) for _ in range(2))
         self._health = Health.HEALTHY  # the reason for a recovery, until the mean is applied to x
         self._divergence = DivergenceDetector()
         self._stage: object = 0
-        self._outgoing, self._incoming = StagingBuffer(self.fences.host_buffer), StagingBuffer(self._allocate)
+        self._outgoing, self._incoming = (
+            StagingBuffer(self.fences.host_buffer),
+            StagingBuffer(self._allocate),
+        )
         self._set_states(self._create_states(fragments, self.layout, self._residual), fragments)
         self._index = len(self.fragments) - 1
-        self.fences.after_training()  # orders the communicator's first read after this initialization
+        # orders the communicator's first read after this initialization
+        self.fences.after_training()
 
     def _allocate(self, size: int, dtype: torch.dtype) -> Tensor:
         if self.fences.is_on_host:
@@ -139,7 +185,9 @@ class Replica:
 
     def _to_host(self, values: Tensor) -> Tensor:
         if not self.fences.is_on_host:
-            values = self._outgoing.view_like(values, self.max_fragment_size).copy_(values, non_blocking=True)
+            values = self._outgoing.view_like(values, self.max_fragment_size).copy_(
+                values, non_blocking=True
+            )
             self.fences.wait_side_stream()
         return values
 
@@ -181,7 +229,10 @@ class Replica:
     # Communicator thread
 
     def next_fragment(self, fragments: int) -> ModelFragment:
-        """Returns the next model slice in round-robin order. A new count of `fragments` applies after the last one."""
+        """Returns the next model slice in round-robin order.
+
+        A new count of `fragments` applies after the last one.
+        """
         self._index = (self._index + 1) % len(self.fragments)
         if self._index == 0 and fragments != self._requested_fragments:
             self._repartition(fragments)
@@ -193,11 +244,13 @@ class Replica:
     ) -> AllReduceInput:
         """Returns the handed-over copy of a fragment plus its unapplied corrections, without waiting for a new copy.
 
-        If there is none, or the rank has pending external writes, it returns the latest mean instead. While the rank
-        is recovering, it returns zeros of weight 0. `momentum` is the outer momentum of the round.
+        If there is none, or the rank has pending external writes, it returns the latest mean
+        instead. While the rank is recovering, it returns zeros of weight 0. `momentum` is the outer
+        momentum of the round.
         """
         self._copy_schedule.rounds += 1
-        self._wants_all_since, self.counters.is_ready_for_reset = None, False
+        self._wants_all_since = None
+        self.counters.is_ready_for_reset = False
         with self.fences.side_stream():
             if self._copies is None and self._needs_own_copies(len(self._states)):
                 self._separate_copies()
@@ -216,16 +269,23 @@ class Replica:
                     self._check_health(entry, is_finite)
                     self._measure_scales(entry.views, treatment)
             if not has_update:
-                assert self._latest is not None, "without a latest mean, every fragment always has a copy"
+                assert self._latest is not None, (
+                    "without a latest mean, every fragment always has a copy"
+                )
                 entry.views.sent.copy_(self._latest.of(fragment))
                 entry.sent_step = self.counters.local_steps
-            return self._create_input(entry.views, momentum, treatment, has_update or self.is_recovering)
+            return self._create_input(
+                entry.views, momentum, treatment, has_update or self.is_recovering
+            )
 
     @torch.no_grad()
     def snapshot(
         self, fragment: ModelFragment, momentum: float = 0.0, treatment: TensorTreatment = UNIFORM
     ) -> AllReduceInput:
-        """Like `snapshot_of_copy`, but reads the model. Only the training thread may call it, unless `is_released`."""
+        """Like `snapshot_of_copy`, but reads the model.
+
+        Only the training thread may call it, unless `is_released`.
+        """
         entry = self._states[fragment.index]
         with self.fences.side_stream():
             with self._lock:
@@ -247,15 +307,23 @@ class Replica:
     def _create_input(
         self, views: FragmentViews, momentum: float, treatment: TensorTreatment, has_update: bool
     ) -> AllReduceInput:
-        """Describes the snapshot in the send buffer for the all-reduce. Call it on the side stream."""
-        fragment, is_recovering = views.fragment, self.is_recovering
+        """Describes the snapshot in the send buffer for the all-reduce.
+
+        Call it on the side stream.
+        """
+        fragment = views.fragment
+        is_recovering = self.is_recovering
         if is_recovering:
             views.sent.zero_()
         if self._latest is not None:
             self._latest.save_previous(views)
         self.counters.has_update = has_update
         scales = [
-            (rows.begin - fragment.begin, rows.end - fragment.begin, 2.0 ** treatment.exponents[rows.slot.name])
+            (
+                rows.begin - fragment.begin,
+                rows.end - fragment.begin,
+                2.0 ** treatment.exponents[rows.slot.name],
+            )
             for rows in fragment.rows
             if rows.slot.name in treatment.exponents
         ]
@@ -269,20 +337,32 @@ class Replica:
             has_update=has_update,
         )
 
-    def _momenta(self, fragment: ModelFragment, momentum: float, treatment: TensorTreatment) -> list[tuple[int, float]]:
+    def _momenta(
+        self, fragment: ModelFragment, momentum: float, treatment: TensorTreatment
+    ) -> list[tuple[int, float]]:
         """Returns the end offset and the outer momentum of each run of parameters in the fragment."""
 
         def momentum_of(slot: FlatTensorEntry) -> float:
             if slot.name in treatment.unamplified:
                 return 0.0
-            return momentum if self.momentum_limit is None else min(momentum, self.momentum_limit(slot.tensor()))
+            return (
+                momentum
+                if self.momentum_limit is None
+                else min(momentum, self.momentum_limit(slot.tensor()))
+            )
 
-        parameters = (rows for rows in fragment.rows if momentum and rows.slot.section is not TensorCategory.BUFFER)
+        parameters = (
+            rows
+            for rows in fragment.rows
+            if momentum and rows.slot.section is not TensorCategory.BUFFER
+        )
         runs = groupby(parameters, lambda rows: momentum_of(rows.slot))
         return [(list(run)[-1].end - fragment.begin, beta) for beta, run in runs]
 
     def _measure_scales(self, views: FragmentViews, treatment: TensorTreatment) -> None:
-        if self._latest is not None and self._scales.measure_if_due(views, self._latest.of(views.fragment)):
+        if self._latest is not None and self._scales.measure_if_due(
+            views, self._latest.of(views.fragment)
+        ):
             self.counters.wants_survey = self._scales.differs_from(treatment.exponents)
 
     @torch.no_grad()
@@ -298,11 +378,12 @@ class Replica:
     ) -> None:
         """Turns a round's mean m into a pending correction: r <- r + (m - s) + momentum (m - m').
 
-        r is the sum of unapplied corrections, s the weights `sent`, and m' the previous mean. If s had weight 0, m
-        replaces the rank's values. Momentum is skipped for buffers and while m' is unknown. Only the `updating_share`
-        of the ranks that sent new weights add it, each that much more of it. `boost` is the strength of the boost (an
-        extra whitened step), which shifts m and m' first and must be equal on all ranks. A failure changes nothing. If
-        every rank has diverged, there is no mean, and each continues with its own values.
+        r is the sum of unapplied corrections, s the weights `sent`, and m' the previous mean. If s
+        had weight 0, m replaces the rank's values. Momentum is skipped for buffers and while m' is
+        unknown. Only the `updating_share` of the ranks that sent new weights add it, each that much
+        more of it. `boost` is the strength of the boost (an extra whitened step), which shifts m
+        and m' first and must be equal on all ranks. A failure changes nothing. If every rank has
+        diverged, there is no mean, and each continues with its own values.
         """
         if isinstance(outcome, FailedResponse):
             return
@@ -311,13 +392,16 @@ class Replica:
                 self._set_health(Health.HEALTHY)
             return
         entry = self._states[fragment.index]
-        views, latest = entry.views, self._latest
+        views = entry.views
+        latest = self._latest
         assert not momentum or latest is not None, "created without keeps_mean"
         entry.lacks_mean = False
         with self.fences.side_stream():
             mean = outcome.values
             if not (self.sends_from_device or self.fences.is_on_host):
-                mean = self._incoming.view_like(mean, self.max_fragment_size).copy_(mean, non_blocking=True)
+                mean = self._incoming.view_like(mean, self.max_fragment_size).copy_(
+                    mean, non_blocking=True
+                )
             momenta = self._momenta(fragment, momentum, treatment)
             if sent.weight and latest is not None and outcome.is_sparse:
                 self.on_mean(views, partial(latest.without_gain, views, mean, momenta))
@@ -327,9 +411,16 @@ class Replica:
             if latest is not None:
                 excluded = treatment.unamplified
                 mean = latest.apply_boost(
-                    views, mean, outcome.shared, strength=boost, momentum=momentum, excluded=excluded
+                    views,
+                    mean,
+                    outcome.shared,
+                    strength=boost,
+                    momentum=momentum,
+                    excluded=excluded,
                 )
-            if boost:  # otherwise the next merge would make the training stream wait for the float64 boost kernels
+            # otherwise the next merge would make the training stream wait for the float64 boost
+            # kernels
+            if boost:
                 self.fences.wait_side_stream()
             with self._lock:
                 self.fences.before_reading()
@@ -343,14 +434,20 @@ class Replica:
                 if sent.weight == 0 and self._health.is_joining:
                     momenta = []  # this rank's previous mean is outdated
                 if outcome.is_partial or outcome.is_sparse or not sent.has_update:
-                    momenta = []  # the other ranks, or the gain, add all of the momentum to the mean
+                    # the other ranks, or the gain, add all of the momentum to the mean
+                    momenta = []
                 if latest is not None:
-                    latest.add_momentum(views, mean, [(end, beta / updating_share) for end, beta in momenta])
+                    latest.add_momentum(
+                        views, mean, [(end, beta / updating_share) for end, beta in momenta]
+                    )
                 self.fences.after_residual_access()
             self.fences.wait_side_stream()
 
     def empty_contribution(self) -> AllReduceInput:
-        """Returns an empty all-reduce input, for rounds that send only status. Its weight is 0 while recovering."""
+        """Returns an empty all-reduce input, for rounds that send only status.
+
+        Its weight is 0 while recovering.
+        """
         return AllReduceInput(self._residual[:0], weight=float(not self.is_recovering))
 
     def freeze(self) -> None:
@@ -365,7 +462,9 @@ class Replica:
 
     @torch.no_grad()
     def release_copies(self) -> None:
-        """Does what `release` does, unless that has been called, but from the copies. Later local steps are discarded.
+        """Does what `release` does, unless that has been called, but from the copies.
+
+        Later local steps are discarded.
 
         A fragment without a copy continues from its latest mean.
         """
@@ -376,17 +475,21 @@ class Replica:
                     entry.read_copy()
                     entry.replace(entry.views.sent)
                 else:
-                    assert self._latest is not None, "without a latest mean, every fragment always has a copy"
+                    assert self._latest is not None, (
+                        "without a latest mean, every fragment always has a copy"
+                    )
                     entry.replace(self._latest.of(entry.views.fragment))
             self.is_frozen = self.is_released = True
             self.fences.after_residual_access()
 
     @torch.no_grad()
     def adopt(self, fragment: ModelFragment, outcome: AllReduceResult | FailedResponse) -> None:
-        """Stores a round's mean for `apply_final_average` to overwrite the model with. A failure changes nothing.
+        """Stores a round's mean for `apply_final_average` to overwrite the model with.
 
-        Local steps taken since the weights were sent are discarded, so this suits the final average and blocking
-        algorithms.
+        A failure changes nothing.
+
+        Local steps taken since the weights were sent are discarded, so this suits the final average
+        and blocking algorithms.
         """
         if isinstance(outcome, FailedResponse) or outcome.values is None:
             return
@@ -404,13 +507,17 @@ class Replica:
             self._set_health(Health.NOT_FINITE)
         elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
-        elif self._latest is not None and not self.is_frozen:  # divergence must not make the final average fail
+        elif self._latest is not None and not self.is_frozen:
+            # divergence must not make the final average fail
             if (stage := self.training_stage()) != self._stage:
                 self._stage = stage
                 self._divergence.reset()
-            drift, norm = self._latest.drift(entry.views), partial(self._latest.norm, entry.views)
+            drift = self._latest.drift(entry.views)
+            norm = partial(self._latest.norm, entry.views)
             drift /= max(1.0, self.lr_scale() or 1.0)
-            if self._divergence.has_diverged(entry.views.fragment.index, drift, entry.sent_step, norm):
+            if self._divergence.has_diverged(
+                entry.views.fragment.index, drift, entry.sent_step, norm
+            ):
                 self._set_health(Health.DIVERGED)
 
     def _set_health(self, health: Health) -> None:
@@ -425,14 +532,18 @@ class Replica:
                 entry.awaits_mean = health is not Health.HEALTHY
 
     def _is_finite(self, values: Tensor) -> bool:
-        # Both extremes are NaN if any value is. This is far quicker than a norm, and allocates nothing.
+        # Both extremes are NaN if any value is. This is far quicker than a norm, and allocates
+        # nothing.
         torch.aminmax(values, out=self._extremes)
         return all(math.isfinite(extreme.item()) for extreme in self._extremes)
 
     # External writes, on the communicator thread (algorithms/external_writes.py)
 
     def _read_writes(self, treatment: TensorTreatment | None = None) -> None:
-        """Learns of the external writes that are in the copies. Call it under the lock, on the side stream."""
+        """Learns of the external writes that are in the copies.
+
+        Call it under the lock, on the side stream.
+        """
         if (writes := self.writes) is None:
             return
         if treatment is not None:
@@ -465,29 +576,38 @@ class Replica:
                 report = self._reporter.begin_survey(writes)
                 self.fences.after_residual_access()
         self.counters.wants_survey = self.counters.is_ready_for_reset = False
-        # A rank that has just joined or has ended its loop was not there to write, and must not dilute the write.
+        # A rank that has just joined or has ended its loop was not there to write, and must not
+        # dilute the write.
         was_absent = (self._wants_all_since or 0) - self._joined_step < MAX_WAITED_STEPS
         self.counters.has_update = self.counters.has_writes or not (includes_writes and was_absent)
         if self.counters.has_writes:
             self._scales = UpdateScales()  # the writes may have changed the sizes of the updates
-        values = replace(report, exponents=self._scales.exponents()).encode(self.layout.slot_names, self.layout.dtype)
+        values = replace(report, exponents=self._scales.exponents()).encode(
+            self.layout.slot_names, self.layout.dtype
+        )
         weight = float(not self.is_recovering)
         return AllReduceInput(values.mul_(weight), weight, purpose=RoundPurpose.STATUS)
 
     @torch.no_grad()
     def reset_input(
-        self, fragment: ModelFragment, names: Container[str], copied: Container[str], factors: tuple[float, float]
+        self,
+        fragment: ModelFragment,
+        names: Container[str],
+        copied: Container[str],
+        factors: tuple[float, float],
     ) -> AllReduceInput | None:
         """Returns the shortest range of a fragment's weights that covers the tensors `names`, or None if it has none.
 
-        This rank's difference from the latest mean is multiplied by the first of the `factors`, or for the buffers that
-        are named in `copied` by the second. A rank with the factor 0 has no influence on their mean.
+        This rank's difference from the latest mean is multiplied by the first of the `factors`, or
+        for the buffers that are named in `copied` by the second. A rank with the factor 0 has no
+        influence on their mean.
         """
         ranges = [rows for rows in fragment.rows if rows.slot.name in names]
         if not ranges:
             return None
         assert self._latest is not None
-        entry, latest = self._states[fragment.index], self._latest.of(fragment)
+        entry = self._states[fragment.index]
+        latest = self._latest.of(fragment)
         with self.fences.side_stream():
             with self._lock:
                 self.fences.before_reading()
@@ -504,17 +624,23 @@ class Replica:
                 if (factor := factors[is_copied]) != 1.0:
                     part = slice(rows.begin - fragment.begin, rows.end - fragment.begin)
                     values[part].sub_(latest[part]).mul_(factor).add_(latest[part])
-            begin, end = ranges[0].begin, ranges[-1].end
+            begin = ranges[0].begin
+            end = ranges[-1].end
             values = values[begin - fragment.begin : end - fragment.begin].cpu()
         if self.is_recovering:
             values.zero_()
-        return AllReduceInput(values, float(not self.is_recovering), begin, purpose=RoundPurpose.RESET)
+        return AllReduceInput(
+            values, float(not self.is_recovering), begin, purpose=RoundPurpose.RESET
+        )
 
     @torch.no_grad()
-    def reset_mean(self, fragment: ModelFragment, sent: AllReduceInput, outcome: AllReduceResult) -> None:
+    def reset_mean(
+        self, fragment: ModelFragment, sent: AllReduceInput, outcome: AllReduceResult
+    ) -> None:
         """Corrects the range in `sent` by its mean, which also becomes the previous mean and is not amplified."""
         assert self._latest is not None and outcome.values is not None
-        entry, offset = self._states[fragment.index], sent.begin - fragment.begin
+        entry = self._states[fragment.index]
+        offset = sent.begin - fragment.begin
         with self.fences.side_stream():
             mean = entry.views.sent.clone()  # outside the range, the correction is zero
             mean[offset : offset + outcome.values.numel()].copy_(outcome.values)
@@ -542,17 +668,23 @@ class Replica:
 
     @property
     def cycle_position(self) -> tuple[int, int]:
-        """The requested fragment count and the index of the last fragment averaged. Equal on all ranks."""
+        """The requested fragment count and the index of the last fragment averaged.
+
+        Equal on all ranks.
+        """
         return self._requested_fragments, self._index
 
     def rejoin(self, position: tuple[int, int], health: Health) -> None:
         """Resumes at another rank's `position` in the order of model slices, and only receives each slice's next mean.
 
-        A RETURNING rank adds the progress that it made while disconnected to the mean. A JOINING rank just copies it.
+        A RETURNING rank adds the progress that it made while disconnected to the mean. A JOINING
+        rank just copies it.
         """
         self.resume_from(position)
         # The others may have averaged the same write meanwhile, which would then count twice.
-        self._set_health(Health.JOINING if health.is_joining and self.counters.has_writes else health)
+        self._set_health(
+            Health.JOINING if health.is_joining and self.counters.has_writes else health
+        )
 
     def resume_from(self, position: tuple[int, int]) -> None:
         """Sets the number of model slices and the round-robin position to another member's `cycle_position`."""
@@ -574,7 +706,10 @@ class Replica:
 
     @torch.no_grad()
     def merge(self) -> None:
-        """Applies all pending corrections to the model, without blocking or allocating. Call it at a step boundary."""
+        """Applies all pending corrections to the model, without blocking or allocating.
+
+        Call it at a step boundary.
+        """
         if not any(entry.is_pending for entry in self._states):
             return
         if not self.node_health.allows_merge(self.is_healthy):
@@ -583,9 +718,15 @@ class Replica:
             self.deferred_merges += 1
             return
         try:
-            if self.is_frozen or self.is_recovering or (self.may_merge and not all(map(self.may_merge, self.pending))):
+            if (
+                self.is_frozen
+                or self.is_recovering
+                or (self.may_merge and not all(map(self.may_merge, self.pending)))
+            ):
                 return
-            has_recovered = all(entry.state is WeightMergeMode.REPLACEMENT for entry in self._states)
+            has_recovered = all(
+                entry.state is WeightMergeMode.REPLACEMENT for entry in self._states
+            )
             self.fences.before_merge()
             pending = [entry for entry in self._states if entry.is_pending]
             for entry in pending:
@@ -596,7 +737,8 @@ class Replica:
             if has_recovered and self.writes is not None:
                 self.writes.discard()
                 self.writes.accept()
-            if self._copies is not None:  # which must stay valid, because there may be no latest mean to send instead
+            # which must stay valid, because there may be no latest mean to send instead
+            if self._copies is not None:
                 self._copy(pending)
             self.fences.after_merge()
             self._health = Health.HEALTHY
@@ -607,23 +749,32 @@ class Replica:
 
     @torch.no_grad()
     def hand_over(self) -> None:
-        """Copies the fragments that are sent next, without blocking or allocating. Call it after `merge`."""
+        """Copies the fragments that are sent next, without blocking or allocating.
+
+        Call it after `merge`.
+        """
         if not self._uses_copies or self.is_frozen or not self._lock.acquire(blocking=False):
             return
         try:
-            states, step = self._states, self.counters.local_steps
+            states = self._states
+            step = self.counters.local_steps
             count = min(len(states), self._copy_schedule.fragments_due(step))
             if self._wants_all_since is not None or self.is_recovering:
                 count = len(states)
             upcoming = [states[(self._index + 1 + ahead) % len(states)] for ahead in range(count)]
             # `merge` has already renewed the copies that have their own memory.
-            self._copy([entry for entry in upcoming if entry.copies is None or entry.copied_step != step])
+            self._copy(
+                [entry for entry in upcoming if entry.copies is None or entry.copied_step != step]
+            )
         finally:
             self._lock.release()
 
     @torch.no_grad()
     def hand_over_all(self) -> None:
-        """Copies the whole model for the communicator. It may block and allocate, so call it outside of training."""
+        """Copies the whole model for the communicator.
+
+        It may block and allocate, so call it outside of training.
+        """
         self._uses_copies = True
         if self._copies is None and self._needs_own_copies(len(self._states)):
             self._separate_copies()
@@ -631,7 +782,10 @@ class Replica:
 
     @torch.no_grad()
     def renew_copies(self) -> None:
-        """Copies the whole model again, if the algorithm uses copies. It may block, so call it before training."""
+        """Copies the whole model again, if the algorithm uses copies.
+
+        It may block, so call it before training.
+        """
         if self._uses_copies:
             with self._lock:
                 for entry in self._states:
@@ -639,7 +793,10 @@ class Replica:
                 self._copy(self._states)
 
     def _copy(self, entries: Iterable[FragmentState]) -> None:
-        """Copies these fragments, and reports the external writes that they may contain. Call it under the lock."""
+        """Copies these fragments, and reports the external writes that they may contain.
+
+        Call it under the lock.
+        """
         if self.writes is not None and self.writes.holds_copies:
             return
         self.fences.before_merge()
@@ -652,7 +809,10 @@ class Replica:
 
     @torch.no_grad()
     def release(self) -> None:
-        """Hands over the whole model after the last local step. The model is not read or corrected afterwards."""
+        """Hands over the whole model after the last local step.
+
+        The model is not read or corrected afterwards.
+        """
         repeated = () if self.writes is None else self.writes.repeated
         with self._lock:
             if self.is_released:
@@ -666,13 +826,19 @@ class Replica:
             self.is_frozen = self.is_released = True
 
     def take_model_as_mean(self) -> None:
-        """Takes the model's values, which must be equal on all ranks, as the latest mean. No round may be running."""
+        """Takes the model's values, which must be equal on all ranks, as the latest mean.
+
+        No round may be running.
+        """
         if self._latest is not None:
             self.parameters(self._latest.values)
             self.fences.after_training()
 
     def detect_writes(self) -> None:
-        """Starts or restarts detecting external writes, from the model's current values. It needs `keeps_mean`."""
+        """Starts or restarts detecting external writes, from the model's current values.
+
+        It needs `keeps_mean`.
+        """
         self.writes = WriteDetector(self.layout)
         self.fences.after_training()
 
@@ -680,7 +846,8 @@ class Replica:
     def take_as_mean(self, slots: Iterable[FlatTensorEntry]) -> None:
         """Takes the values of parameters that were written before the first round as their latest mean.
 
-        A survey then checks that all ranks have written the same values, in which case they need not be sent.
+        A survey then checks that all ranks have written the same values, in which case they need
+        not be sent.
         """
         assert self._latest is not None
         slots = list(slots)
@@ -706,13 +873,17 @@ class Replica:
                 if entry.state is WeightMergeMode.REPLACEMENT:
                     entry.apply()
             self.fences.after_merge()
-            was_unhealthy, self._health = self._health is not Health.HEALTHY, Health.HEALTHY
+            was_unhealthy = self._health is not Health.HEALTHY
+            self._health = Health.HEALTHY
         if was_unhealthy:
             self.on_recovery()
 
     @torch.no_grad()
     def parameters(self, flat: Tensor | None = None) -> Tensor:
-        """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU. Training thread only."""
+        """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU.
+
+        Training thread only.
+        """
         layout = self.layout
         flat = torch.empty(layout.size, dtype=layout.dtype) if flat is None else flat
         for slot in layout.slots:
@@ -723,7 +894,8 @@ class Replica:
     def gradient(self) -> AllReduceInput:
         """Returns a flat copy of all gradients (zeros for missing ones), followed by the model's buffers.
 
-        Returns zeros of weight 0 if any value is NaN or Inf. Training thread only; requires a single fragment.
+        Returns zeros of weight 0 if any value is NaN or Inf. Training thread only; requires a
+        single fragment.
         """
         (views,) = (entry.views for entry in self._states)
         self.fences.after_training()  # orders the read after the backward pass
@@ -742,7 +914,10 @@ class Replica:
 
     @torch.no_grad()
     def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:
-        """Writes a round's mean into every parameter's `.grad` and into the buffers. A failure changes nothing."""
+        """Writes a round's mean into every parameter's `.grad` and into the buffers.
+
+        A failure changes nothing.
+        """
         if isinstance(outcome, FailedResponse) or outcome.values is None:
             return
         (views,) = (entry.views for entry in self._states)
@@ -761,7 +936,9 @@ class Replica:
 
     @torch.no_grad()
     def wait_state(self, timeout_s: float) -> dict[str, Any]:
-        """Returns a copy of the averaging state that a checkpoint needs. Call it at a step boundary.
+        """Returns a copy of the averaging state that a checkpoint needs.
+
+        Call it at a step boundary.
 
             residual        corrections not yet applied, (D,) on the CPU; zeros where a replacement is pending
             latest_mean     (D,) on the CPU, all NaN until every fragment has one; only with `keeps_mean`
@@ -772,8 +949,8 @@ class Replica:
         begin_s = time.monotonic()
         if not self._lock.acquire(timeout=timeout_s):
             raise PeerError(
-                f"the communicator did not release the residual within {timeout_s:g} s, so its state cannot be saved. "
-                "Raise timeout_s if the machine is busy"
+                f"the communicator did not release the residual within {timeout_s:g} s, so its "
+                "state cannot be saved. Raise timeout_s if the machine is busy"
             )
         self.counters.waited_s += time.monotonic() - begin_s
         try:
@@ -792,18 +969,23 @@ class Replica:
 
     @torch.no_grad()
     def load_state(self, state: dict[str, Any]) -> None:
-        """Restores the result of `wait_state` before the first round. The latest mean must be equal on all ranks."""
+        """Restores the result of `wait_state` before the first round.
+
+        The latest mean must be equal on all ranks.
+        """
         if state["residual"].shape != self._residual.shape:
             raise ConfigurationError(
-                f"the checkpoint's residual has {state['residual'].numel()} elements, "
-                f"this model's has {self._residual.numel()}; resume with the model that the checkpoint was saved from"
+                f"the checkpoint's residual has {state['residual'].numel()} elements, this model's "
+                f"has {self._residual.numel()}; resume with the model that the checkpoint was "
+                "saved from"
             )
         with self._lock:
             self._residual.copy_(state["residual"])
             for entry in self._states:
                 entry.move("load")
             if self._latest is not None and "latest_mean" in state:
-                if bool(state["latest_mean"].isnan().all()):  # saved before the first cycle was complete
+                # saved before the first cycle was complete
+                if bool(state["latest_mean"].isnan().all()):
                     self.take_model_as_mean()
                 else:
                     self._latest.load(state["latest_mean"])
@@ -815,13 +997,16 @@ class Replica:
     def share_mean(self) -> Tensor:
         """Returns the flat tensor in which a compressing averager must keep the latest mean, so it is stored only once.
 
-        Call it before the first round. The averager may write to a fragment only between its `snapshot` and `correct`.
+        Call it before the first round. The averager may write to a fragment only between its
+        `snapshot` and `correct`.
         """
         if self._latest is None:
             return self._allocate(self.layout.size, self.layout.dtype)
         return self._latest.share(self.max_fragment_size)
 
-    def _create_states(self, count: int, layout: FlatLayout, residual: Tensor) -> list[FragmentState]:
+    def _create_states(
+        self, count: int, layout: FlatLayout, residual: Tensor
+    ) -> list[FragmentState]:
         """Partitions the flat vector into `count` fragments without pending corrections, and allocates buffers."""
         fragments = layout.cut(count)
         largest = max(fragment.size for fragment in fragments)
@@ -833,23 +1018,29 @@ class Replica:
     def _needs_own_copies(self, fragments: int) -> bool:
         """Returns whether the copies of the model need their own memory, instead of that of the residual.
 
-        A single fragment may be corrected before every snapshot, and a remainder never leaves the residual.
+        A single fragment may be corrected before every snapshot, and a remainder never leaves the
+        residual.
         """
         is_usable = fragments > 1 and self._latest is not None and not self._has_remainders
         return self._uses_copies and not is_usable
 
     def _allocate_copies(self, layout: FlatLayout) -> dict[str, Tensor]:
-        return {slot.name: self._allocate(slot.end - slot.begin, slot.dtype).view(slot.shape) for slot in layout.slots}
+        return {
+            slot.name: self._allocate(slot.end - slot.begin, slot.dtype).view(slot.shape)
+            for slot in layout.slots
+        }
 
     def _separate_copies(self) -> None:
         copies = self._allocate_copies(self.layout)
         with self._lock:
             self._copies = copies
             for entry in self._states:
-                entry.copies, entry.copied_step = copies, None
+                entry.copies = copies
+                entry.copied_step = None
 
     def _set_states(self, states: list[FragmentState], requested: int) -> None:
-        self._states, self._requested_fragments = states, requested
+        self._states = states
+        self._requested_fragments = requested
         self.fragments = [entry.views.fragment for entry in states]
         self.max_fragment_size = max(fragment.size for fragment in self.fragments)
         if self._latest is not None:
@@ -863,27 +1054,44 @@ class Replica:
     @torch.no_grad()
     def _repartition(self, fragments: int, layout: FlatLayout | None = None) -> None:
         """Changes the number of model fragments or their layout, preserving pending corrections."""
-        with self.fences.side_stream():  # allocates outside the lock, because pinning memory is slow
-            residual = self._residual if layout is None else self._allocate(layout.size, layout.dtype).zero_()
+        # allocates outside the lock, because pinning memory is slow
+        with self.fences.side_stream():
+            residual = (
+                self._residual
+                if layout is None
+                else self._allocate(layout.size, layout.dtype).zero_()
+            )
             states = self._create_states(fragments, layout or self.layout, residual)
             copies = None
             if self._needs_own_copies(len(states)):
                 copies = (
-                    self._copies if self._copies and layout is None else self._allocate_copies(layout or self.layout)
+                    self._copies
+                    if self._copies and layout is None
+                    else self._allocate_copies(layout or self.layout)
                 )
             with self._lock:
                 self.fences.before_reading()
-                old_states, is_recovering = self._states, self.is_recovering
+                old_states = self._states
+                is_recovering = self.is_recovering
                 if layout is not None:
                     self._move_to(layout, residual)
                 self._copies = copies
                 self._set_states(states, fragments)
-                self._divergence.remap_fragments([entry.views.fragment for entry in old_states], self.fragments)
+                self._divergence.remap_fragments(
+                    [entry.views.fragment for entry in old_states], self.fragments
+                )
                 for entry in self._states:
-                    fragment, entry.copies = entry.views.fragment, copies
-                    previous = [old for old in old_states if layout or old.views.fragment.overlaps(fragment)]
+                    fragment = entry.views.fragment
+                    entry.copies = copies
+                    previous = [
+                        old for old in old_states if layout or old.views.fragment.overlaps(fragment)
+                    ]
                     entry.continue_from(previous)
-                    for old in previous if layout is None and entry.state is not WeightMergeMode.EMPTY else ():
+                    for old in (
+                        previous
+                        if layout is None and entry.state is not WeightMergeMode.EMPTY
+                        else ()
+                    ):
                         old.clear_unused(fragment)
                     entry.lacks_mean |= layout is not None
                     # A recovery restarts, and lasts one full cycle.
@@ -891,7 +1099,10 @@ class Replica:
                 self.fences.after_residual_access()
 
     def _move_to(self, layout: FlatLayout, residual: Tensor) -> None:
-        """Copies the residual and the latest mean into vectors of another layout. Call it under the lock."""
+        """Copies the residual and the latest mean into vectors of another layout.
+
+        Call it under the lock.
+        """
         for entry in self._states:
             if entry.state is WeightMergeMode.REPLACEMENT and not self.is_released:
                 entry.state = WeightMergeMode.EMPTY  # it lacks the new parameters
@@ -899,7 +1110,10 @@ class Replica:
             entry.copied_step = None
         layout.convert(self._residual, self.layout, residual, from_model=self.is_released)
         if self._latest is not None:
-            self._latest.relocate(lambda old: layout.convert(old, self.layout, self._allocate(layout.size, old.dtype)))
+            self._latest.relocate(
+                lambda old: layout.convert(old, self.layout, self._allocate(layout.size, old.dtype))
+            )
         self.fences.wait_side_stream()  # before the old vectors are freed
-        self.layout, self._residual = layout, residual
+        self.layout = layout
+        self._residual = residual
         self._divergence.reset()

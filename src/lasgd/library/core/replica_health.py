@@ -1,9 +1,10 @@
 """Health states of a replica, and early detection of divergence.
 
-A diverging rank eventually holds NaN or Inf, but a few rounds with its large, finite values in the mean already damage
-all ranks. Its drift, the distance of the weights that it sends from the previous mean, reveals the problem in time.
-Drift is compared with earlier values of the same rank: ranks may differ in speed, batch size and data, but one rank's
-drift rarely changes much from one average to the next.
+A diverging rank eventually holds NaN or Inf, but a few rounds with its large, finite values in the
+mean already damage all ranks. Its drift, the distance of the weights that it sends from the
+previous mean, reveals the problem in time. Drift is compared with earlier values of the same rank:
+ranks may differ in speed, batch size and data, but one rank's drift rarely changes much from one
+average to the next.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ if TYPE_CHECKING:  # displays import this module, and must not load torch for it
 
 
 class Health(IntEnum):
-    """Whether a rank contributes to the mean, and if not, why. It is sent in the per-rank status header."""
+    """Whether a rank contributes to the mean, and if not, why.
+
+    It is sent in the per-rank status header.
+    """
 
     HEALTHY = 0
     NOT_FINITE = 1  # the replica holds NaN or Inf
@@ -52,47 +56,62 @@ class NodeHealth(Enum):
     READY = "all ranks have collected the mean, and apply it at the next step boundary"
 
     def allows_merge(self, is_healthy: bool) -> bool:
-        """Returns whether a rank may apply pending corrections. An unhealthy rank waits until its node is ready."""
-        return self in (NodeHealth.NONE, NodeHealth.READY) or (self is NodeHealth.HEALTHY and is_healthy)
+        """Returns whether a rank may apply pending corrections.
+
+        An unhealthy rank waits until its node is ready.
+        """
+        return self in (NodeHealth.NONE, NodeHealth.READY) or (
+            self is NodeHealth.HEALTHY and is_healthy
+        )
 
 
 MAX_DRIFT_GROWTH = 4.0
-"""A rank has diverged when its drift per local step exceeds its recent maximum by this factor. Changes of the learning
-rate or of the network cause smaller increases (docs/experiments.md)."""
+"""A rank has diverged when its drift per local step exceeds its recent maximum by this factor.
+Changes of the learning rate or of the network cause smaller increases (docs/experiments.md)."""
 
 MAX_RELATIVE_DRIFT = 0.5
-"""Sudden drift is tolerated up to this fraction of the weights' norm, unless it also far exceeds all earlier drift."""
+"""Sudden drift is tolerated up to this fraction of the weights' norm, unless it also far exceeds
+all earlier drift."""
 
 WARM_UP_STEPS = 20
-"""In its first steps, a rank is reset only for NaN or Inf, because its learning rate may be rising from zero."""
+"""In its first steps, a rank is reset only for NaN or Inf, because its learning rate may be rising
+from zero."""
 
 DECAY = 0.9
-"""The decay per cycle of a fragment's maximum drift and of the step count by which drift is normalized."""
+"""The decay per cycle of a fragment's maximum drift and of the step count by which drift is
+normalized."""
 
 
 class DivergenceDetector:
-    """Detects divergence from a sudden growth of a rank's drift, its distance from the mean. Not thread-safe.
+    """Detects divergence from a sudden growth of a rank's drift, its distance from the mean.
 
-    Drift is divided by the local steps since the fragment's previous round. Some drift is outer momentum from earlier
-    steps: after an outage of a thousand steps, the mean keeps moving fast for a while. The divisor is therefore at
-    least `DECAY` times the previous one, and the maximum does not decay in a round in which that bound applies. A rank
-    that took no local step is never flagged, because only outer momentum has moved it.
+    Not thread-safe.
 
-    A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as far as a typical
-    one. A rarely used expert or head causes sudden drift as well, but of a size that the run has had before.
+    Drift is divided by the local steps since the fragment's previous round. Some drift is outer
+    momentum from earlier steps: after an outage of a thousand steps, the mean keeps moving fast for
+    a while. The divisor is therefore at least `DECAY` times the previous one, and the maximum does
+    not decay in a round in which that bound applies. A rank that took no local step is never
+    flagged, because only outer momentum has moved it.
+
+    A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as
+    far as a typical one. A rarely used expert or head causes sudden drift as well, but of a size
+    that the run has had before.
     """
 
     def __init__(self) -> None:
         self._history: dict[int, tuple[int, float, float]] = {}
-        """Per fragment: the local step count and the divisor at its last round, and its maximum drift per step."""
+        """Per fragment: the local step count and the divisor at its last round, and its maximum
+        drift per step."""
         self._peak = 0.0
         """The largest drift per step that the whole model has had."""
 
-    def has_diverged(self, fragment: int, drift: float, local_steps: int, norm: Callable[[], float] = float) -> bool:
+    def has_diverged(
+        self, fragment: int, drift: float, local_steps: int, norm: Callable[[], float] = float
+    ) -> bool:
         """Records a fragment's distance from the previous mean and returns whether it has grown too fast.
 
-        A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence. `norm` returns the
-        norm of the fragment's previous mean.
+        A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence.
+        `norm` returns the norm of the fragment's previous mean.
         """
         if math.isnan(drift):
             return False
@@ -100,14 +119,17 @@ class DivergenceDetector:
             self._history[fragment] = (local_steps, 0.0, 0.0)
             return drift == math.inf
         steps_before, divisor, largest = self._history[fragment]
-        steps, min_divisor = local_steps - steps_before, DECAY * divisor
+        steps = local_steps - steps_before
+        min_divisor = DECAY * divisor
         divisor = max(1.0, steps, min_divisor)
         drift /= divisor
         if drift == math.inf:
             return True
-        if not (steps or largest):  # the first rounds of a resumed run may all precede its first step
+        # the first rounds of a resumed run may all precede its first step
+        if not (steps or largest):
             return False
-        typical, root_count = self._typical_drift(), math.sqrt(len(self._history))
+        typical = self._typical_drift()
+        root_count = math.sqrt(len(self._history))
         self._peak = max(self._peak, typical * root_count)
         if steps > 0 and largest > 0 and drift > max(MAX_DRIFT_GROWTH * largest, typical):
             model_drift = drift * root_count  # if all fragments drifted like this one
@@ -126,15 +148,22 @@ class DivergenceDetector:
         return False
 
     def _typical_drift(self) -> float:
-        return math.sqrt(math.fsum(largest**2 for _, _, largest in self._history.values()) / len(self._history))
+        return math.sqrt(
+            math.fsum(largest**2 for _, _, largest in self._history.values()) / len(self._history)
+        )
 
-    def remap_fragments(self, before: Sequence[ModelFragment], after: Sequence[ModelFragment]) -> None:
+    def remap_fragments(
+        self, before: Sequence[ModelFragment], after: Sequence[ModelFragment]
+    ) -> None:
         """Carries the drift history over from the fragments `before` a repartition to those `after` it."""
-        history, self._history = self._history, {}
+        history = self._history
+        self._history = {}
         for fragment in after:
             overlapping = [old.index for old in before if old.overlaps(fragment)]
             if history and all(index in history for index in overlapping):
-                steps, divisors, largest = zip(*(history[index] for index in overlapping), strict=True)
+                steps, divisors, largest = zip(
+                    *(history[index] for index in overlapping), strict=True
+                )
                 self._history[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
 
     def reset(self) -> None:

@@ -1,12 +1,14 @@
 """One rank's progress through the samples that the shared `SampleSchedule` assigns to it.
 
-The training thread draws samples and marks them as trained, and the communicator reports that. They need no lock:
+The training thread draws samples and marks them as trained, and the communicator reports that. They
+need no lock:
  1. Each thread replaces the immutable values that it owns, and only reads those of the other.
- 2. The cursor remembers positions, not offsets into a queue, so it stays correct when a round changes the queue.
+ 2. The cursor remembers positions, not offsets into a queue, so it stays correct when a round
+    changes the queue.
  3. A report that misses the latest step only delays its effect until the next round.
 
-A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank would have to wait for a
-late round (docs/design/0023-sample-schedule.md).
+A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank would
+have to wait for a late round (docs/design/0023-sample-schedule.md).
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
 
 RESERVED_ROUNDS = 2.0
-"""A rank reserves the samples that it needs for this multiple of the longest recent time between two rounds."""
+"""A rank reserves the samples that it needs for this multiple of the longest recent time between
+two rounds."""
 
 ROUND_TIME_DECAY = 0.9
 """The factor by which that longest time decays in each round."""
@@ -30,17 +33,23 @@ class SampleCursor:
 
     def __init__(self, counters: RankCounters, schedule: Callable[[], SampleSchedule]):
         """`schedule` returns the schedule of the latest round."""
-        self._counters, self._rank, self._latest = counters, counters.rank, schedule
+        self._counters = counters
+        self._rank = counters.rank
+        self._latest = schedule
         self.trained: Ranges = ()
-        """Positions that this rank has trained on, sorted. It contains all that no round has confirmed yet."""
+        """Positions that this rank has trained on, sorted. It contains all that no round has
+        confirmed yet."""
         self.agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
-        """Replaces the next positions with those of the leader, on the ranks of a multi-GPU node."""
+        """Replaces the next positions with those of the leader, on the ranks of a multi-GPU node.
+        """
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
         self._shared: SampleSchedule | None = None
-        self._extended: SampleSchedule | None = None  # with the future epochs that this rank has needed
-        self._reported_s, self._round_s = math.inf, 0.0
+        # with the future epochs that this rank has needed
+        self._extended: SampleSchedule | None = None
+        self._reported_s = math.inf
+        self._round_s = 0.0
         self._max_step_samples = self._max_untrained = 0
 
     # Training thread
@@ -62,7 +71,11 @@ class SampleCursor:
         """Returns the next `samples` positions of this rank, up to the first one that is not below `end`."""
         self._refill(samples)
         ranges = split(self._available, samples)[0]
-        return self.agree(ranges if end == math.inf else split(ranges, covered_prefix(ranges, ((0, int(end)),)))[0])
+        return self.agree(
+            ranges
+            if end == math.inf
+            else split(ranges, covered_prefix(ranges, ((0, int(end)),)))[0]
+        )
 
     def draw(self, samples: int, end: float = math.inf) -> Ranges:
         """Returns the same positions as `peek`, and takes them from the queue."""
@@ -84,10 +97,14 @@ class SampleCursor:
     def rewind(self, keep: int) -> None:
         """Returns all untrained positions except the oldest `keep` to the queue, as their batches were discarded."""
         self._untrained, returned = split(self._untrained, keep)
-        self._drawn, self._available = subtract(self._drawn, union(returned)), returned + self._available
+        self._drawn, self._available = (
+            subtract(self._drawn, union(returned)),
+            returned + self._available,
+        )
 
     def _refill(self, samples: int) -> None:
-        # A rank that was dropped from the run continues with its old schedule until a round includes it again.
+        # A rank that was dropped from the run continues with its old schedule until a round
+        # includes it again.
         latest = self._latest()
         if self._extended is None or (latest is not self._shared and self._rank in latest.speeds):
             self._shared = self._extended = latest
@@ -106,14 +123,21 @@ class SampleCursor:
 
     def report(self, now_s: float) -> SamplerReport:
         """Returns this rank's report for a round that begins at `now_s`."""
-        counters, rank, schedule = self._counters, self._rank, self._latest()
-        trained, drawn, size, step_s = self.trained, self._drawn, counters.batch_size, counters.step_s
+        counters = self._counters
+        rank = self._rank
+        schedule = self._latest()
+        trained = self.trained
+        drawn = self._drawn
+        size = counters.batch_size
+        step_s = counters.step_s
         is_first = self._reported_s == math.inf
-        self._round_s, self._reported_s = max(now_s - self._reported_s, ROUND_TIME_DECAY * self._round_s), now_s
+        self._round_s = max(now_s - self._reported_s, ROUND_TIME_DECAY * self._round_s)
+        self._reported_s = now_s
         while drawn and schedule.frontier < drawn[-1][1] and rank in schedule.speeds:
             schedule = schedule.extended(rank, count(schedule.queue(rank)) + 1)
         queue = schedule.queue(rank)
-        num_trained, reserved = covered_prefix(queue, trained), covered_prefix(queue, drawn)
+        num_trained = covered_prefix(queue, trained)
+        reserved = covered_prefix(queue, drawn)
         if counters.has_left:
             return SamplerReport(num_trained, num_trained)
         if is_first:  # nothing tells how long this round takes, so it must not reassign anything
@@ -121,8 +145,11 @@ class SampleCursor:
         # A loader that prefetches draws many batches at once when an epoch begins.
         reserved = max(reserved, num_trained + self._max_untrained)
         is_idle = schedule.is_exhausted and num_trained == count(queue)
-        paused_s = max(0.0, now_s - counters.boundary_s - 2 * step_s) if step_s and not is_idle else 0.0
-        steps_per_round = self._round_s / step_s if step_s else 1.0  # an unfinished first step has lasted a round
+        paused_s = (
+            max(0.0, now_s - counters.boundary_s - 2 * step_s) if step_s and not is_idle else 0.0
+        )
+        # an unfinished first step has lasted a round
+        steps_per_round = self._round_s / step_s if step_s else 1.0
         steps = math.ceil(RESERVED_ROUNDS * steps_per_round)
         reserved += max(1, steps) * max(size, self._max_step_samples)
         return SamplerReport(num_trained, reserved, size, step_s, paused_s)

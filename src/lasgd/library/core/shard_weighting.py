@@ -1,12 +1,13 @@
 """Gives every rank's data the same weight in training, however many local steps each rank takes.
 
-Source: J. Wang, Q. Liu, H. Liang, G. Joshi, H. V. Poor, "Tackling the Objective Inconsistency Problem in Heterogeneous
-Federated Optimization" (FedNova, 2020), arXiv 2007.07481.
+Source: J. Wang, Q. Liu, H. Liang, G. Joshi, H. V. Poor, "Tackling the Objective Inconsistency
+Problem in Heterogeneous Federated Optimization" (FedNova, 2020), arXiv 2007.07481.
 
     lr_i <- lr_i mean_j(tau_j) / tau_i          tau_i: the number of recent local steps of rank i
 
-The paper scales each rank's accumulated update by this factor on the server. Scaling the learning rate changes the mean
-in the same way and needs no change to the averaging. It also lets all ranks drift equally far from the mean.
+The paper scales each rank's accumulated update by this factor on the server. Scaling the learning
+rate changes the mean in the same way and needs no change to the averaging. It also lets all ranks
+drift equally far from the mean.
 """
 
 from __future__ import annotations
@@ -21,13 +22,18 @@ from lasgd.library.core.status_header import RankRequestFlags, RankStatusField
 WINDOW_STEPS = 50
 """Steps are counted with exponential forgetting, over this many steps of the average rank."""
 MAX_SCALE = 4.0
-"""The largest factor of a learning rate. If the slowest rank needs more, all factors are reduced in proportion."""
+"""The largest factor of a learning rate. If the slowest rank needs more, all factors are reduced in
+proportion."""
 MAX_SPEED_RATIO = 32.0
-"""A slower or stalled rank counts as this many times slower than the fastest, so that the others keep learning."""
+"""A slower or stalled rank counts as this many times slower than the fastest, so that the others
+keep learning."""
 
 
 class ShardWeighting:
-    """Derives each rank's learning rate factor from the step counts in the status header. One thread updates it."""
+    """Derives each rank's learning rate factor from the step counts in the status header.
+
+    One thread updates it.
+    """
 
     def __init__(self, is_active: bool):
         self.is_active = is_active
@@ -37,33 +43,53 @@ class ShardWeighting:
         self.speed_ratio = 1.0
         """How many times more recent steps the fastest rank has taken than the slowest."""
         self.steps_per_round = 0.0
-        """The moving average of a rank's steps between two rounds, each multiplied by its factor."""
+        """The moving average of a rank's steps between two rounds, each multiplied by its factor.
+        """
         self._totals: dict[int, float] = {}
         self._recent: dict[int, float] = {}
         self._scales: dict[int, float] = {}
 
     def scale(self, rank: int) -> float | None:
-        """Returns the factor of a rank's learning rate, or None while the weighting is not active. Thread-safe."""
+        """Returns the factor of a rank's learning rate, or None while the weighting is not active.
+
+        Thread-safe.
+        """
         return self._scales.get(rank, 1.0) if self.is_active else None
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Counts the steps in the status `table` of a round. Ranks whose loops have ended are ignored."""
+        """Counts the steps in the status `table` of a round.
+
+        Ranks whose loops have ended are ignored.
+        """
         rows = table[:, [RankStatusField.LOCAL_STEPS, RankStatusField.LEFT]].tolist()
-        totals = {rank: steps for rank, (steps, has_left) in zip(members, rows, strict=True) if not has_left}
+        totals = {
+            rank: steps
+            for rank, (steps, has_left) in zip(members, rows, strict=True)
+            if not has_left
+        }
         requests = table[table[:, RankStatusField.LEFT] == 0, RankStatusField.REQUESTS].astype(int)
         self.is_active |= bool((requests & RankRequestFlags.WEIGHT_BY_SHARD).any())
         self.corrects_drift = bool((requests & RankRequestFlags.CORRECT_DRIFT).all())
         if not totals:
             return
-        new = {rank: max(0.0, steps - self._totals.get(rank, steps)) for rank, steps in totals.items()}
+        new = {
+            rank: max(0.0, steps - self._totals.get(rank, steps)) for rank, steps in totals.items()
+        }
         decay = math.exp(-sum(new.values()) / (len(new) * WINDOW_STEPS))
-        typical = sum(self._recent.values()) / max(1, len(self._recent))  # the estimate for a new member
-        self._totals, self._recent = totals, {rank: decay * self._recent.get(rank, typical) + new[rank] for rank in new}
-        # A rank reads its factor just before a step, when its count is half a step below its average.
+        # the estimate for a new member
+        typical = sum(self._recent.values()) / max(1, len(self._recent))
+        self._totals, self._recent = (
+            totals,
+            {rank: decay * self._recent.get(rank, typical) + new[rank] for rank in new},
+        )
+        # A rank reads its factor just before a step, when its count is half a step below its
+        # average.
         floor = max(self._recent.values()) / MAX_SPEED_RATIO
         counts = {rank: max(steps + 0.5, floor) for rank, steps in self._recent.items()}
         target = min(sum(counts.values()) / len(counts), MAX_SCALE * min(counts.values()))
         self._scales = {rank: target / steps for rank, steps in counts.items()}
         steps = sum(self._scales[rank] * steps for rank, steps in new.items()) / len(new)
-        self.steps_per_round += (steps - self.steps_per_round) * (0.1 if self.steps_per_round else 1.0)
+        self.steps_per_round += (steps - self.steps_per_round) * (
+            0.1 if self.steps_per_round else 1.0
+        )
         self.speed_ratio = max(counts.values()) / min(counts.values())

@@ -22,7 +22,9 @@ class RankStatusField(IntEnum):
     SAMPLES = 0  # samples processed since the start of the run
     LOCAL_STEPS = 1  # local steps taken since the start of the run
     STEP_S = 2  # seconds per local step; 0: not known yet
-    ROUND_S = 3  # seconds of the latest round, from when it was due (else from joining) to its end; 0: not known yet
+    # seconds of the latest round, from when it was due (else from joining) to its end; 0: not known
+    # yet
+    ROUND_S = 3
     FRAGMENTS = 4  # number of fragments in that latest round
     WEIGHT = 5  # weight of this rank's contribution to this round
     UNHEALTHY = 6  # a Health: the reason why this rank is recovering; 0 if it is healthy
@@ -41,9 +43,11 @@ class RankRequestFlags(IntFlag):
     ABORT = 8  # stop the run early because of an error in the script, but with a final average
     FINISH = 16  # end the run as if its budget were used
     WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
-    EXTEND = 64  # add parameters to the flat vector after this round, because this rank has unfrozen them
+    # add parameters to the flat vector after this round, because this rank has unfrozen them
+    EXTEND = 64
     FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
-    NO_UPDATE = 256  # let the other ranks carry the outer momentum, because this rank sends the latest mean
+    # let the other ranks carry the outer momentum, because this rank sends the latest mean
+    NO_UPDATE = 256
     SURVEY = 512  # agree on the scales at which the updates of each tensor are compressed
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
     WRITES = 2048  # pause averaging, because the script has written to this rank's weights
@@ -51,14 +55,21 @@ class RankRequestFlags(IntFlag):
 
 
 class RankMetricField(IntEnum):
-    """Monitoring columns of the per-rank status header. They never affect training; simulated ranks omit them."""
+    """Monitoring columns of the per-rank status header.
 
-    STALENESS_STEPS = len(RankStatusField)  # local steps between snapshot and merge, average of the latest merges
-    WAITED_S = len(RankStatusField) + 1  # seconds for which its training thread has waited since the start of the run
+    They never affect training; simulated ranks omit them.
+    """
+
+    # local steps between snapshot and merge, average of the latest merges
+    STALENESS_STEPS = len(RankStatusField)
+    # seconds for which its training thread has waited since the start of the run
+    WAITED_S = len(RankStatusField) + 1
     LOSS = len(RankStatusField) + 2  # mean of the losses that it has logged recently; NaN: none
     FIRST_BATCH = len(RankStatusField) + 3  # hash of the rank's first batch; 0: unknown
-    CHECKSUM = len(RankStatusField) + 4  # checksum of the average received in the previous round; 0: none
-    SCALAR_KEY = len(RankStatusField) + 5  # hash of the name of one scalar of `averaging.all_reduce`; 0: none
+    # checksum of the average received in the previous round; 0: none
+    CHECKSUM = len(RankStatusField) + 4
+    # hash of the name of one scalar of `averaging.all_reduce`; 0: none
+    SCALAR_KEY = len(RankStatusField) + 5
     SCALAR_VALUE = len(RankStatusField) + 6  # the rank's latest value of that scalar
 
 
@@ -68,7 +79,8 @@ SAMPLER_COLUMN = len(RankStatusField) + len(RankMetricField)
 NO_SAMPLER = (0, 0, *SamplerReport())
 
 UPLOAD_COLUMN = SAMPLER_COLUMN + len(NO_SAMPLER)
-"""The seconds in which a real rank could send an equal share of the quantized model, or 0 if that is unknown."""
+"""The seconds in which a real rank could send an equal share of the quantized model, or 0 if that
+is unknown."""
 
 HEADER_COLUMNS = UPLOAD_COLUMN + 1
 """The number of header columns that real ranks send, including the monitoring columns."""
@@ -80,11 +92,14 @@ class _Range(NamedTuple):
     smallest: float = 0.0  # the smallest positive value, because some columns are divisors
 
 
-_COUNT, _SIGNED_COUNT = _Range(0, 2**53, smallest=1), _Range(-(2**53), 2**53)
-_SECONDS, _STEP_SECONDS = _Range(-MAX_SECONDS, MAX_SECONDS), _Range(0, MAX_SECONDS, smallest=1e-12)
+_COUNT = _Range(0, 2**53, smallest=1)
+_SIGNED_COUNT = _Range(-(2**53), 2**53)
+_SECONDS = _Range(-MAX_SECONDS, MAX_SECONDS)
+_STEP_SECONDS = _Range(0, MAX_SECONDS, smallest=1e-12)
 _ANY = _Range(-math.inf, math.inf)  # which includes NaN
 _RANGES = {
-    "SAMPLES": _SIGNED_COUNT,  # it may be negative while a first step is being corrected for a short batch
+    # it may be negative while a first step is being corrected for a short batch
+    "SAMPLES": _SIGNED_COUNT,
     "LOCAL_STEPS": _COUNT,
     "STEP_S": _STEP_SECONDS,
     "ROUND_S": _SECONDS,  # it is negative if a round ends before it was due
@@ -104,7 +119,8 @@ _RANGES = {
     "SCALAR_VALUE": _ANY,
     "DATASET_SIZE": _COUNT,
     "DATASET_HASH": _COUNT,
-    **dict.fromkeys(SamplerReport._fields, _COUNT) | {"step_s": _STEP_SECONDS, "paused_s": _Range(0, MAX_SECONDS)},
+    **dict.fromkeys(SamplerReport._fields, _COUNT)
+    | {"step_s": _STEP_SECONDS, "paused_s": _Range(0, MAX_SECONDS)},
     "UPLOAD_S": _Range(0, 1e40),
 }
 """The valid values of each column, in their order."""
@@ -119,7 +135,11 @@ def check_header(table: np.ndarray, members: Sequence[int]) -> None:
     is_valid = (is_in_range & ~is_too_small) | _IS_UNCHECKED
     if not is_valid.all():
         row, column = np.argwhere(~is_valid)[0].tolist()
-        raise malformed(f"rank {members[row]}", "its status header", f"{list(_RANGES)[column]} is {table[row, column]}")
+        raise malformed(
+            f"rank {members[row]}",
+            "its status header",
+            f"{list(_RANGES)[column]} is {table[row, column]}",
+        )
 
 
 def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
@@ -163,7 +183,13 @@ def full_row(
 ) -> tuple[float, ...]:
     """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
     sampler = counters.sampler_report or NO_SAMPLER
-    stats = (counters.staleness.recent_steps, counters.waited_s, counters.loss, counters.first_batch, counters.checksum)
+    stats = (
+        counters.staleness.recent_steps,
+        counters.waited_s,
+        counters.loss,
+        counters.first_batch,
+        counters.checksum,
+    )
     return (
         *header_row(counters, weight, health, round_s, num_fragments),
         *stats,

@@ -1,11 +1,12 @@
 """CUDA stream synchronization between the training and communicator threads, and buffers for host-device copies.
 
-On a CPU, program order and the replica's lock are sufficient, so every fence (synchronization point) is a no-op. On a
-GPU both threads only enqueue work. The communicator uses a side stream, and events order the two streams without a
-device-wide synchronize.
+On a CPU, program order and the replica's lock are sufficient, so every fence (synchronization
+point) is a no-op. On a GPU both threads only enqueue work. The communicator uses a side stream, and
+events order the two streams without a device-wide synchronize.
 
-If the residual (corrections not yet applied) and the latest mean are offloaded to host memory, the communicator's
-arithmetic is synchronous, but the training thread's copies to and from that memory are still asynchronous.
+If the residual (corrections not yet applied) and the latest mean are offloaded to host memory, the
+communicator's arithmetic is synchronous, but the training thread's copies to and from that memory
+are still asynchronous.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from torch import Tensor
 
 
 class StreamFences:
-    """Synchronization points between the training stream and the communicator's stream. No-ops for a CPU model."""
+    """Synchronization points between the training stream and the communicator's stream.
+
+    No-ops for a CPU model.
+    """
 
     is_on_host = True
     """True if the residual and the latest mean are in CPU memory."""
@@ -30,19 +34,31 @@ class StreamFences:
         return contextlib.nullcontext()
 
     def after_residual_access(self) -> None:
-        """Records a CUDA event after the communicator has accessed the pending corrections. Call it under the lock."""
+        """Records a CUDA event after the communicator has accessed the pending corrections.
+
+        Call it under the lock.
+        """
 
     def before_merge(self) -> None:
-        """Makes the training stream wait for the last access to the pending corrections. Call it under the lock."""
+        """Makes the training stream wait for the last access to the pending corrections.
+
+        Call it under the lock.
+        """
 
     def after_training(self) -> None:
         """Records an event on the training stream after a backward pass or an optimizer step."""
 
     def after_merge(self) -> None:
-        """Records an event after the training stream has applied averaging corrections. Call it under the lock."""
+        """Records an event after the training stream has applied averaging corrections.
+
+        Call it under the lock.
+        """
 
     def before_saving(self) -> None:
-        """Orders a checkpoint's read of the pending corrections after all enqueued writes. Call it under the lock."""
+        """Orders a checkpoint's read of the pending corrections after all enqueued writes.
+
+        Call it under the lock.
+        """
 
     def before_reading(self) -> None:
         """Makes the communicator's stream wait for the last event recorded on the training stream."""
@@ -52,7 +68,10 @@ class StreamFences:
         return torch.empty(size, dtype=dtype)
 
     def wait_side_stream(self) -> None:
-        """Blocks until all work on the communicator's stream is complete. That work never depends on other ranks."""
+        """Blocks until all work on the communicator's stream is complete.
+
+        That work never depends on other ranks.
+        """
 
 
 class _CudaFences(StreamFences):
@@ -65,7 +84,8 @@ class _CudaFences(StreamFences):
         self._stream = torch.cuda.Stream(device)
         self._residual_event = torch.cuda.Event()
         self._training_event = torch.cuda.Event()
-        self._side_event = torch.cuda.Event(blocking=True)  # sleeps instead of spinning on a CPU core
+        # sleeps instead of spinning on a CPU core
+        self._side_event = torch.cuda.Event(blocking=True)
         self._stream.wait_stream(torch.cuda.current_stream(device))
 
     @contextlib.contextmanager
@@ -111,7 +131,8 @@ class _OffloadFences(_CudaFences):
     @contextlib.contextmanager
     def side_stream(self) -> Iterator[None]:
         with super().side_stream():
-            self._merge_event.synchronize()  # wait before taking the lock, so that the lock is held only briefly
+            # wait before taking the lock, so that the lock is held only briefly
+            self._merge_event.synchronize()
             yield
 
     def after_residual_access(self) -> None:
@@ -140,8 +161,14 @@ class StagingBuffer:
         self._memory: Tensor | None = None
 
     def view_like(self, tensor: Tensor, capacity: int) -> Tensor:
-        """Returns a view with the shape and dtype of `tensor`. Reallocates only if the dtype or `capacity` changed."""
-        if self._memory is None or (self._memory.numel(), self._memory.dtype) != (capacity, tensor.dtype):
+        """Returns a view with the shape and dtype of `tensor`.
+
+        Reallocates only if the dtype or `capacity` changed.
+        """
+        if self._memory is None or (self._memory.numel(), self._memory.dtype) != (
+            capacity,
+            tensor.dtype,
+        ):
             self._memory = self._allocate(capacity, tensor.dtype)
         return self._memory[: tensor.numel()].view(tensor.shape)
 
@@ -151,7 +178,10 @@ class StagingBuffer:
 
 
 def create_fences(device: torch.device, averages_on_host: bool = False) -> StreamFences:
-    """Returns the stream synchronization for a model on `device`. `averages_on_host` means averaging on the CPU."""
+    """Returns the stream synchronization for a model on `device`.
+
+    `averages_on_host` means averaging on the CPU.
+    """
     if device.type != "cuda":
         return StreamFences()
     return _OffloadFences(device) if averages_on_host else _CudaFences(device)

@@ -1,7 +1,7 @@
 """The survey: a round in which the ranks agree on the tensors that need other treatment than the rest of the model.
 
-Each rank encodes its `TensorReport` as a short vector. The mean of these vectors is equal on all ranks, and so is the
-`SurveyResult` that they decode from it.
+Each rank encodes its `TensorReport` as a short vector. The mean of these vectors is equal on all
+ranks, and so is the `SurveyResult` that they decode from it.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from torch import Tensor
 
 DIGEST_BITS = 32
 
-MIN_EXPONENT, MAX_EXPONENT = 4, 60
-"""The range of the magnitudes of `TensorTreatment.exponents`. Updates that differ less from the rest stay as is."""
+MIN_EXPONENT = 4
+MAX_EXPONENT = 60
+"""The range of the magnitudes of `TensorTreatment.exponents`. Updates that differ less from the
+rest stay as is."""
 
 
 class TreatmentState(TypedDict):
@@ -32,9 +34,11 @@ class TensorTreatment:
     """How individual tensors are averaged, by name. It is equal on all ranks."""
 
     unamplified: frozenset[str] = frozenset()
-    """The tensors that the script writes repeatedly. They get no outer momentum, sparse gain or boost."""
+    """The tensors that the script writes repeatedly. They get no outer momentum, sparse gain or
+    boost."""
     exponents: Mapping[str, int] = field(default_factory=dict)
-    """The power of two by which a tensor's update is multiplied while it is compressed with its neighbours."""
+    """The power of two by which a tensor's update is multiplied while it is compressed with its
+    neighbours."""
 
     def state_dict(self) -> TreatmentState:
         """Returns the treatment in a JSON-serializable form, for a joining rank."""
@@ -59,11 +63,13 @@ class TensorReport:
     repeated: Collection[str] = ()
     """Those of them that were written again soon after their previous write."""
     initialized: Collection[str] = ()
-    """The parameters that were written before the first step. This rank has taken their new values as the mean."""
+    """The parameters that were written before the first step. This rank has taken their new values
+    as the mean."""
     digest: int = 0
     """A hash of the mean of the `initialized` parameters, with DIGEST_BITS bits."""
     exponents: Mapping[str, float] = field(default_factory=dict)
-    """The base-2 logarithm of the typical update's size over that of each tensor's update, where it is known."""
+    """The base-2 logarithm of the typical update's size over that of each tensor's update, where it
+    is known."""
 
     def encode(self, names: Sequence[str], dtype: torch.dtype) -> Tensor:
         """Returns the report as a flat CPU vector of 5 len(names) + DIGEST_BITS elements."""
@@ -80,7 +86,8 @@ class SurveyResult:
 
     treatment: TensorTreatment
     written: Mapping[str, float]
-    """The tensors whose mean must be computed anew, each with the fraction of the ranks that have written to it."""
+    """The tensors whose mean must be computed anew, each with the fraction of the ranks that have
+    written to it."""
 
     @classmethod
     def decode(cls, mean: Tensor, names: Sequence[str], previous: TensorTreatment) -> SurveyResult:
@@ -88,15 +95,24 @@ class SurveyResult:
         mean = mean.nan_to_num(0.0, 0.0, 0.0)  # a faulty peer must not crash this rank
         digests_agree = all(bit in (0.0, 1.0) for bit in mean[:DIGEST_BITS].tolist())
         columns = mean[DIGEST_BITS:].view(-1, len(names)).tolist()
-        unamplified, exponents, written = set(previous.unamplified), dict(previous.exponents), {}
-        for name, wrote, repeated, initialized, has_exponent, exponent_sum in zip(names, *columns, strict=True):
+        unamplified = set(previous.unamplified)
+        exponents = dict(previous.exponents)
+        written = {}
+        for name, wrote, repeated, initialized, has_exponent, exponent_sum in zip(
+            names, *columns, strict=True
+        ):
             if digests_agree and initialized == 1.0:
-                initialized = 0.0  # all ranks have loaded the same values, so nothing needs to be sent
+                # all ranks have loaded the same values, so nothing needs to be sent
+                initialized = 0.0
             if wrote or initialized:
                 written[name] = max(wrote, initialized)
             if repeated:
                 unamplified.add(name)
             if has_exponent:
-                exponents[name] = round(min(max(exponent_sum / has_exponent, -MAX_EXPONENT), MAX_EXPONENT))
-        exponents = {name: exponent for name, exponent in exponents.items() if abs(exponent) >= MIN_EXPONENT}
+                exponents[name] = round(
+                    min(max(exponent_sum / has_exponent, -MAX_EXPONENT), MAX_EXPONENT)
+                )
+        exponents = {
+            name: exponent for name, exponent in exponents.items() if abs(exponent) >= MIN_EXPONENT
+        }
         return cls(TensorTreatment(frozenset(unamplified), exponents), written)

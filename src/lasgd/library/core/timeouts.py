@@ -47,11 +47,14 @@ class NoProgressTimeout:
     """Detects that a progress counter has not changed for `limit_s` seconds."""
 
     def __init__(self, limit_s: float, progress: int):
-        self._limit_s, self._progress, self._since_s = limit_s, progress, time.monotonic()
+        self._limit_s = limit_s
+        self._progress = progress
+        self._since_s = time.monotonic()
 
     def has_expired(self, progress: int) -> bool:
         """Returns whether the progress counter has been unchanged for longer than the limit."""
         now_s = time.monotonic()
         if progress != self._progress:
-            self._progress, self._since_s = progress, now_s
+            self._progress = progress
+            self._since_s = now_s
         return now_s - self._since_s > self._limit_s

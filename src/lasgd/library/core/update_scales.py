@@ -1,8 +1,9 @@
 """Measures how the size of each parameter's updates compares with that of the rest of the model.
 
-A codec compresses blocks of the flat vector, which span several small tensors. It sends a block's largest elements,
-or rounds relative to them, so a parameter with much smaller updates than its neighbours would never be sent. The ranks
-therefore agree on a power of two for such a parameter, by which its updates are multiplied while they are compressed.
+A codec compresses blocks of the flat vector, which span several small tensors. It sends a block's
+largest elements, or rounds relative to them, so a parameter with much smaller updates than its
+neighbours would never be sent. The ranks therefore agree on a power of two for such a parameter, by
+which its updates are multiplied while they are compressed.
 """
 
 from __future__ import annotations
@@ -19,18 +20,26 @@ from lasgd.library.core.tensor_survey import MIN_EXPONENT
 
 MAX_CYCLES_BETWEEN_MEASUREMENTS = 64
 MAX_SAMPLE_SIZE = 1 << 14
-"""At most this many evenly spaced elements of each tensor are measured, which limits the temporary memory."""
+"""At most this many evenly spaced elements of each tensor are measured, which limits the temporary
+memory."""
 
 
 class UpdateScales:
-    """The root mean square of each parameter's unsent update on one rank. Only the communicator uses it."""
+    """The root mean square of each parameter's unsent update on one rank.
+
+    Only the communicator uses it.
+    """
 
     def __init__(self) -> None:
-        self._sizes: dict[str, tuple[float, int]] = {}  # the root mean square and the number of elements
+        # the root mean square and the number of elements
+        self._sizes: dict[str, tuple[float, int]] = {}
         self._snapshots: dict[int, int] = {}  # by the offset of the fragment
 
     def measure_if_due(self, views: FragmentViews, mean: Tensor) -> bool:
-        """Compares the snapshot in `views` with the fragment's latest `mean` now and then. Returns whether it has."""
+        """Compares the snapshot in `views` with the fragment's latest `mean` now and then.
+
+        Returns whether it has.
+        """
         begin = views.fragment.begin
         count = self._snapshots[begin] = self._snapshots.get(begin, 0) + 1
         if count.bit_count() > 1 and count % MAX_CYCLES_BETWEEN_MEASUREMENTS:
@@ -39,7 +48,9 @@ class UpdateScales:
         if not ranges:
             return False
         parts = [_sample(rows.begin - begin, rows.end - begin) for rows in ranges]
-        distances = torch.stack([torch.dist(views.sent[part], mean[part]) for part in parts]).tolist()
+        distances = torch.stack(
+            [torch.dist(views.sent[part], mean[part]) for part in parts]
+        ).tolist()
         for rows, part, distance in zip(ranges, parts, distances, strict=True):
             if 0 < distance < math.inf:
                 rms = distance / math.sqrt(len(range(part.start, part.stop, part.step)))
@@ -52,14 +63,21 @@ class UpdateScales:
             return {}
         ordered = sorted(self._sizes.values())
         totals = list(itertools.accumulate(elements for _, elements in ordered))
-        typical = next(rms for (rms, _), total in zip(ordered, totals, strict=True) if 2 * total >= totals[-1])
+        typical = next(
+            rms for (rms, _), total in zip(ordered, totals, strict=True) if 2 * total >= totals[-1]
+        )
         return {name: math.log2(typical / rms) for name, (rms, _) in self._sizes.items()}
 
     def differs_from(self, agreed: Mapping[str, int]) -> bool:
         """Returns whether the measured exponent of some parameter is far from the `agreed` one."""
-        return any(abs(own - agreed.get(name, 0)) > MIN_EXPONENT for name, own in self.exponents().items())
+        return any(
+            abs(own - agreed.get(name, 0)) > MIN_EXPONENT for name, own in self.exponents().items()
+        )
 
 
 def _sample(begin: int, end: int) -> slice:
-    """Returns an evenly spaced sample of a range. Its stride is odd, so that it covers all columns of most matrices."""
+    """Returns an evenly spaced sample of a range.
+
+    Its stride is odd, so that it covers all columns of most matrices.
+    """
     return slice(begin, end, math.ceil((end - begin) / MAX_SAMPLE_SIZE) | 1)

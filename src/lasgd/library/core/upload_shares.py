@@ -1,8 +1,8 @@
 """Decides which ranks have a thin uplink, and how much of each compressed round they send.
 
-A thin rank reduces no chunk. Of every chunk it sends one of P parts, in rotation, where the period P is the factor by
-which its uplink is too slow. core/compressed_all_reduce.py has the arithmetic, and design note 0031 the
-reasons.
+A thin rank reduces no chunk. Of every chunk it sends one of P parts, in rotation, where the period
+P is the factor by which its uplink is too slow. core/compressed_all_reduce.py has the arithmetic,
+and design note 0031 the reasons.
 """
 
 from __future__ import annotations
@@ -12,12 +12,15 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-THIN_RATIO, RECOVERED_RATIO = 3.0, 1.75
-"""A rank becomes thin when its uploads take this many times as long as allowed, and stays so down to the second."""
+THIN_RATIO = 3.0
+RECOVERED_RATIO = 1.75
+"""A rank becomes thin when its uploads take this many times as long as allowed, and stays so down
+to the second."""
 TOLERANCE = 1.3
 """A period is kept while it is within this factor of the measured ratio."""
 HOLD_S = 2.5
-"""A period grows at once, but at most halves in this time, because short messages can overstate a link's rate."""
+"""A period grows at once, but at most halves in this time, because short messages can overstate a
+link's rate."""
 MAX_PERIOD = 256
 
 
@@ -26,15 +29,20 @@ class RoundShares:
     """What each member sends in one round. It must be equal on all of them."""
 
     periods: Sequence[int]
-    """For each member, 0 if it reduces a chunk. Otherwise it sends one of this many parts of every chunk."""
+    """For each member, 0 if it reduces a chunk. Otherwise it sends one of this many parts of every
+    chunk."""
     turn: int = 0
     """Selects the part. It grows by one between two rounds of the same fragment."""
     parameters: int = 0
-    """The number of leading elements that may be sent late. The others are buffers, of which no parts are sent."""
+    """The number of leading elements that may be sent late. The others are buffers, of which no
+    parts are sent."""
 
 
 class UploadShares:
-    """Derives the periods from the upload times in the status header. The communicator thread updates it."""
+    """Derives the periods from the upload times in the status header.
+
+    The communicator thread updates it.
+    """
 
     def __init__(self, state: Sequence[Sequence[float]] = ()):
         """`state` is the result of another member's `state_dict`."""
@@ -56,15 +64,20 @@ class UploadShares:
 
         A rank may take as long as the median rank, or `harmless_s` if that is longer.
         """
-        median_s = statistics.median_low(math.inf if rank in self.periods else s for rank, s in uploads_s.items())
+        median_s = statistics.median_low(
+            math.inf if rank in self.periods else s for rank, s in uploads_s.items()
+        )
         periods = {}
         for rank, upload_s in uploads_s.items():
-            ratio, period = min(MAX_PERIOD, upload_s / max(median_s, harmless_s)), self.periods.get(rank, 1)
+            ratio = min(MAX_PERIOD, upload_s / max(median_s, harmless_s))
+            period = self.periods.get(rank, 1)
             may_shrink = period > 1 and now_s >= self._changed_s[rank] + HOLD_S
             if ratio > max(THIN_RATIO, TOLERANCE * period):
-                period, self._changed_s[rank] = round(ratio), now_s
+                period = round(ratio)
+                self._changed_s[rank] = now_s
             elif may_shrink and ratio < max(RECOVERED_RATIO, period / TOLERANCE):
-                period, self._changed_s[rank] = max(period // 2, round(ratio) if ratio >= RECOVERED_RATIO else 1), now_s
+                period = max(period // 2, round(ratio) if ratio >= RECOVERED_RATIO else 1)
+                self._changed_s[rank] = now_s
             if period > 1:
                 periods[rank] = period
         self.periods = periods

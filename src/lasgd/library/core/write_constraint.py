@@ -1,7 +1,8 @@
 """Preserves masks and clamps between a rank's last step and the final average, when the script cannot repeat them.
 
-A rank whose loop has ended still receives corrections from the others. Without this, the final model would have small
-values where every rank has a zero, and values just outside the range to which every rank clamps.
+A rank whose loop has ended still receives corrections from the others. Without this, the final
+model would have small values where every rank has a zero, and values just outside the range to
+which every rank clamps.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ class WriteConstraint:
     """The zeros and the bounds of some rows of a parameter that the script writes in every step."""
 
     def __init__(self, parameter: Tensor, rows: Tensor):
-        """Reads the bounds from the whole `parameter`, and the zeros from a copy of its `rows`. Synchronizes."""
+        """Reads the bounds from the whole `parameter`, and the zeros from a copy of its `rows`.
+
+        Synchronizes.
+        """
         self._is_zero = rows == 0
         self._lower = _shared_value(parameter, parameter.amin(), default=-math.inf)
         self._upper = _shared_value(parameter, parameter.amax(), default=math.inf)

@@ -1,11 +1,12 @@
 """Detects external writes: changes of the model's tensors that no optimizer step has made.
 
-Loading weights, masking, clamping and rolling back are such writes. The detector takes a fingerprint of every tensor,
-at the end of each optimizer step, and compares it at the start of the next. A small tensor is compared whole. A large
-one is represented by its sum, which reveals a write to a few elements, and by evenly spaced elements, which reveal one
-that keeps the sum, such as a permutation. Weights that were swapped out and restored in between do not count. All of
-this stays on the model's device, so the training thread does not synchronize with it. The communicator reads the
-result.
+Loading weights, masking, clamping and rolling back are such writes. The detector takes a
+fingerprint of every tensor, at the end of each optimizer step, and compares it at the start of the
+next. A small tensor is compared whole. A large one is represented by its sum, which reveals a write
+to a few elements, and by evenly spaced elements, which reveal one that keeps the sum, such as a
+permutation. Weights that were swapped out and restored in between do not count. All of this stays
+on the model's device, so the training thread does not synchronize with it. The communicator reads
+the result.
 """
 
 from __future__ import annotations
@@ -20,63 +21,93 @@ from torch import Tensor
 from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory
 
 RELATIVE_TOLERANCE = 1e-6
-"""Smaller changes of a fingerprint, relative to the norm, are rounding errors, as from undoing a perturbation."""
+"""Smaller changes of a fingerprint, relative to the norm, are rounding errors, as from undoing a
+perturbation."""
 
 MAX_MEASURED_ELEMENTS = 2**24
-"""Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large embedding table."""
+"""Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large
+embedding table."""
 
-MAX_COPIED_ELEMENTS, MAX_SAMPLED_ELEMENTS = 512, 128
-"""A tensor of up to the first size is its own fingerprint. Of a larger one, up to the second number is sampled."""
+MAX_COPIED_ELEMENTS = 512
+MAX_SAMPLED_ELEMENTS = 128
+"""A tensor of up to the first size is its own fingerprint. Of a larger one, up to the second number
+is sampled."""
 
-LARGE_WRITE_FACTOR, RECENT_DECAY = 10.0, 0.9
-"""If a parameter is written repeatedly, only a write this many times as large as the recent ones is reported."""
+LARGE_WRITE_FACTOR = 10.0
+RECENT_DECAY = 0.9
+"""If a parameter is written repeatedly, only a write this many times as large as the recent ones is
+reported."""
 
 MAX_STEPS_BETWEEN_NORMS = 64
 
 CALIBRATION_STEPS = 2
-"""Buffers that keep changing during this many first steps are running statistics or counters, and never reported."""
+"""Buffers that keep changing during this many first steps are running statistics or counters, and
+never reported."""
 
 
 class WriteDetector:
     """Counts the external writes to each tensor of a layout.
 
-    The training thread calls `check`, `accept` and `publish`. `publish` and all access to `reported` need the replica's
-    lock.
+    The training thread calls `check`, `accept` and `publish`. `publish` and all access to
+    `reported` need the replica's lock.
     """
 
     @torch.inference_mode(False)
     def __init__(self, layout: FlatLayout):
-        """Accepts the model's current values. Parameters that no optimizer trains, such as an EMA, are ignored."""
+        """Accepts the model's current values.
+
+        Parameters that no optimizer trains, such as an EMA, are ignored.
+        """
         self.layout = layout
         self.slots = [slot for slot in layout.slots if slot.is_optimized]
         has_double = any(slot.dtype == torch.float64 for slot in self.slots)
         self._dtype = torch.float64 if has_double else torch.float32
         zeros = torch.zeros(len(self.slots), dtype=self._dtype, device=layout.device)
         self.reported = zeros.clone()
-        """The number of writes to each tensor that are in the handed-over copies and not yet in the mean, (T,)."""
+        """The number of writes to each tensor that are in the handed-over copies and not yet in the
+        mean, (T,)."""
         self.repeated: frozenset[str] = frozenset()
-        """The tensors that are treated as written repeatedly. The communicator replaces it by larger sets."""
-        self._unreported, self._recent = zeros.clone(), zeros.clone()
-        self._factors = zeros.clone()  # a write counts if it exceeds this multiple of the recent ones
+        """The tensors that are treated as written repeatedly. The communicator replaces it by
+        larger sets."""
+        self._unreported = zeros.clone()
+        self._recent = zeros.clone()
+        # a write counts if it exceeds this multiple of the recent ones
+        self._factors = zeros.clone()
         self._applied_repeated = self.repeated
-        self._is_buffer = self._mask([slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER])
+        self._is_buffer = self._mask(
+            [slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER]
+        )
         self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
-        are_small = [slot.is_contiguous and slot.shape.numel() <= MAX_COPIED_ELEMENTS for slot in self.slots]
+        are_small = [
+            slot.is_contiguous and slot.shape.numel() <= MAX_COPIED_ELEMENTS for slot in self.slots
+        ]
         self._small = [index for index, is_small in enumerate(are_small) if is_small]
         self._large = [index for index, is_small in enumerate(are_small) if not is_small]
         self._sums_begin = sum(self.slots[index].shape.numel() for index in self._small)
         self._owners, self._weights = self._describe_fingerprints()
-        self._accepted, self._current = torch.empty_like(self._weights), torch.empty_like(self._weights)
+        self._accepted, self._current = (
+            torch.empty_like(self._weights),
+            torch.empty_like(self._weights),
+        )
         self._tolerances = torch.empty_like(self._weights)
         # Intermediate results, which a step boundary must not allocate.
-        self._differences, self._limits = torch.empty_like(self._weights), torch.empty_like(self._weights)
-        self._change, self._threshold = zeros.clone(), zeros.clone()
-        self._has_changed, self._is_counted = torch.empty_like(self._is_buffer), torch.empty_like(self._is_buffer)
+        self._differences, self._limits = (
+            torch.empty_like(self._weights),
+            torch.empty_like(self._weights),
+        )
+        self._change = zeros.clone()
+        self._threshold = zeros.clone()
+        self._has_changed, self._is_counted = (
+            torch.empty_like(self._is_buffer),
+            torch.empty_like(self._is_buffer),
+        )
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
         self._copied: list[Tensor] = []
         self._sampled: list[Tensor] = []
-        self._steps, self._has_checked, self._has_changed_buffers = 0, False, False
+        self._steps = 0
+        self._has_checked = False
+        self._has_changed_buffers = False
         self.accept()
         self._measure_norms()
 
@@ -122,7 +153,10 @@ class WriteDetector:
         self._has_changed_buffers = True
 
     def publish(self) -> None:
-        """Reports the writes counted so far. Call it together with handing over copies of the model."""
+        """Reports the writes counted so far.
+
+        Call it together with handing over copies of the model.
+        """
         self.reported.add_(self._unreported)
         self.reported.masked_fill_(self._is_running, 0.0)
         self._unreported.zero_()
@@ -137,13 +171,19 @@ class WriteDetector:
         self._unreported.add_(self._mask(names))
 
     def wait_changed(self) -> list[FlatTensorEntry]:
-        """Returns the tensors that have changed since the latest `accept`, without counting that. Synchronizes."""
+        """Returns the tensors that have changed since the latest `accept`, without counting that.
+
+        Synchronizes.
+        """
         self._fingerprint(self._current)
         has_changed = self._compare()[1].tolist()
         return [slot for slot, changed in zip(self.slots, has_changed, strict=True) if changed]
 
     def wait_pending(self) -> list[str]:
-        """Returns the names of the tensors with writes that are not in the mean yet. Synchronizes."""
+        """Returns the names of the tensors with writes that are not in the mean yet.
+
+        Synchronizes.
+        """
         counts = ((self.reported + self._unreported) * ~self._is_running).tolist()
         return [slot.name for slot, count in zip(self.slots, counts, strict=True) if count > 0]
 
@@ -151,7 +191,11 @@ class WriteDetector:
         """Returns by how much more than a rounding error each fingerprint has changed, and whether it has, (T,)."""
         # NaN and Inf count as zero, so that a rollback from them is a change.
         accepted = torch.nan_to_num(self._accepted, 0.0, 0.0, 0.0, out=self._differences)
-        limits = torch.abs(accepted, out=self._limits).mul_(RELATIVE_TOLERANCE).clamp_(min=self._tolerances)
+        limits = (
+            torch.abs(accepted, out=self._limits)
+            .mul_(RELATIVE_TOLERANCE)
+            .clamp_(min=self._tolerances)
+        )
         # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
         differences = accepted.sub_(self._current).abs_().nan_to_num_(0.0, 0.0)
         excess = differences.sub_(limits)
@@ -161,7 +205,8 @@ class WriteDetector:
     def _describe_fingerprints(self) -> tuple[Tensor, Tensor]:
         """Returns the tensor and the factor of each number: the small tensors, then the sums, then the samples.
 
-        A sampled element stands for several, and its factor makes its change comparable to that of the sum.
+        A sampled element stands for several, and its factor makes its change comparable to that of
+        the sum.
         """
         owners = [index for index in self._small for _ in range(self.slots[index].shape.numel())]
         owners += self._large
@@ -171,15 +216,19 @@ class WriteDetector:
             owners += [index] * len(positions)
             weights += [math.sqrt(positions.step)] * len(positions)
         device = self.layout.device
-        return torch.tensor(owners, device=device), torch.tensor(weights, dtype=self._dtype, device=device)
+        return torch.tensor(owners, device=device), torch.tensor(
+            weights, dtype=self._dtype, device=device
+        )
 
     @torch.no_grad()
     def _fingerprint(self, out: Tensor) -> None:
         addresses = [slot.tensor().data_ptr() for slot in self.slots]
-        if addresses != self._addresses:  # the script has assigned other tensors, or this is the first call
+        # the script has assigned other tensors, or this is the first call
+        if addresses != self._addresses:
             self._create_views()
             self._addresses = addresses
-        # Small tensors are by far the most numerous, and one call copies all of them quickly if they are contiguous.
+        # Small tensors are by far the most numerous, and one call copies all of them quickly if
+        # they are contiguous.
         if self._small:
             torch.cat(self._copied, out=out[: self._sums_begin])
         if not self._large:
@@ -204,7 +253,9 @@ class WriteDetector:
             self._sampled.append(_flat_view(values[index])[positions.start :: positions.step])
 
     def _measure_norms(self) -> None:
-        norms = torch.stack(torch._foreach_norm(self._measured, 2, self._dtype), out=self._threshold)
+        norms = torch.stack(
+            torch._foreach_norm(self._measured, 2, self._dtype), out=self._threshold
+        )
         torch.index_select(norms.nan_to_num_(0.0, 0.0), 0, self._owners, out=self._tolerances)
         self._tolerances.mul_(RELATIVE_TOLERANCE)
 
@@ -224,7 +275,9 @@ class WriteDetector:
         slots = list(compress(self.slots, self._is_running.tolist()))
         are_masks = [_is_mask(slot.values()) for slot in slots]
         if slots:
-            self.layout.excluded.update(slot.name for slot in compress(slots, torch.stack(are_masks).tolist()))
+            self.layout.excluded.update(
+                slot.name for slot in compress(slots, torch.stack(are_masks).tolist())
+            )
 
     def _mask(self, names: Collection[str]) -> Tensor:
         return torch.tensor([slot.name in names for slot in self.slots], device=self.layout.device)
@@ -243,7 +296,8 @@ def _measured_rows(tensor: Tensor) -> Tensor:
 def sampling_stride(size: int, samples: int) -> int:
     """Returns a stride that spreads `samples` positions over a flat tensor of `size` elements.
 
-    It has no divisor in common with the size, or it could hit the same position of every row or kernel.
+    It has no divisor in common with the size, or it could hit the same position of every row or
+    kernel.
     """
     stride = math.ceil(size / samples)
     while math.gcd(stride, size) > 1:
@@ -253,11 +307,15 @@ def sampling_stride(size: int, samples: int) -> int:
 
 def _sampled_positions(size: int) -> range:
     step = sampling_stride(size, MAX_SAMPLED_ELEMENTS)
-    return range(step // 2, size, step)  # from 0 on, they could all lie on the diagonal of a square matrix
+    # from 0 on, they could all lie on the diagonal of a square matrix
+    return range(step // 2, size, step)
 
 
 def _flat_view(tensor: Tensor) -> Tensor:
-    """Returns a one-dimensional view in the order of memory. If the tensor has gaps, it repeats a single element."""
+    """Returns a one-dimensional view in the order of memory.
+
+    If the tensor has gaps, it repeats a single element.
+    """
     ordered = tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
     if ordered.is_contiguous():
         return ordered.view(-1)

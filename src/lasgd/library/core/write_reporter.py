@@ -12,26 +12,34 @@ from lasgd.library.core.tensor_survey import TensorReport
 from lasgd.library.core.write_detector import WriteDetector
 
 REPEAT_STEPS = 10
-"""A tensor is written repeatedly if a write follows within this many steps after the previous one was averaged."""
+"""A tensor is written repeatedly if a write follows within this many steps after the previous one
+was averaged."""
 
 REPEAT_COUNT = 3
 """A tensor is also written repeatedly if this many writes to it are pending."""
 
 MAX_WAITED_STEPS = 50
-"""The other ranks wait for a rank to make the same write until it has taken this many local steps without it."""
+"""The other ranks wait for a rank to make the same write until it has taken this many local steps
+without it."""
 
 
 class WriteReporter:
-    """Tracks a rank's external writes until the ranks have averaged them. Call its methods under the replica's lock."""
+    """Tracks a rank's external writes until the ranks have averaged them.
+
+    Call its methods under the replica's lock.
+    """
 
     def __init__(self) -> None:
         self.first_seen: dict[str, int] = {}
-        """The tensors with pending writes, each with the local step at which the communicator has learned of that."""
-        self._frequent: list[FlatTensorEntry] = []  # those with at least REPEAT_COUNT pending writes
+        """The tensors with pending writes, each with the local step at which the communicator has
+        learned of that."""
+        # those with at least REPEAT_COUNT pending writes
+        self._frequent: list[FlatTensorEntry] = []
         self._initialized: list[str] = []
         self._digest = 0
         self._averaged_steps: dict[str, int] = {}
-        self._in_survey: tuple[WriteDetector, Tensor] | None = None  # the counts of the writes that are being averaged
+        # the counts of the writes that are being averaged
+        self._in_survey: tuple[WriteDetector, Tensor] | None = None
 
     @property
     def has_writes(self) -> bool:
@@ -49,9 +57,16 @@ class WriteReporter:
         counts = detector.reported.tolist()
         names = [slot.name for slot, count in zip(detector.slots, counts, strict=True) if count > 0]
         self.first_seen = {name: self.first_seen.get(name, step) for name in names}
-        self._frequent = [slot for slot, count in zip(detector.slots, counts, strict=True) if count >= REPEAT_COUNT]
-        # Buffers are never amplified, so a rank can stop reporting them without the agreement of the others.
-        detector.repeated |= {slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER}
+        self._frequent = [
+            slot
+            for slot, count in zip(detector.slots, counts, strict=True)
+            if count >= REPEAT_COUNT
+        ]
+        # Buffers are never amplified, so a rank can stop reporting them without the agreement of
+        # the others.
+        detector.repeated |= {
+            slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER
+        }
 
     def begin_survey(self, detector: WriteDetector) -> TensorReport:
         """Returns the report of the pending writes. They stay pending until `finish_survey`."""
@@ -65,9 +80,15 @@ class WriteReporter:
         return TensorReport(set(self.first_seen), repeated, set(self._initialized), self._digest)
 
     def finish_survey(self, averaged: Collection[str], step: int) -> None:
-        """Records that the writes in the latest report are now in the mean. Later ones stay pending."""
+        """Records that the writes in the latest report are now in the mean.
+
+        Later ones stay pending.
+        """
         if self._in_survey is not None:
             detector, counts = self._in_survey
             detector.reported.sub_(counts).clamp_min_(0)
         self._averaged_steps.update(dict.fromkeys(averaged, step))
-        self.first_seen, self._initialized, self._digest, self._in_survey = {}, [], 0, None
+        self.first_seen = {}
+        self._initialized = []
+        self._digest = 0
+        self._in_survey = None

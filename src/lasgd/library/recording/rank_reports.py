@@ -30,7 +30,8 @@ from lasgd.library.run_folder.records import (
 class WarningLog:
     """Collects the non-fatal problems of one rank for run.json. Any thread may add to it."""
 
-    emit: Callable[[str], None] | None = None  # called with each new message, for example to print it
+    # called with each new message, for example to print it
+    emit: Callable[[str], None] | None = None
     messages: list[str] = field(default_factory=list)
     skipped_images: dict[str, None] = field(default_factory=dict)  # an ordered set
 
@@ -64,7 +65,9 @@ class RankReport(BaseModel):
     def from_bytes(cls, payload: bytes, sender: str) -> RankReport:
         """Returns the report that `sender` has serialized as JSON. Raises MalformedMessageError."""
         try:
-            report = cls.model_validate(decode(payload, sender, "its report", schema=dict[str, Any]))
+            report = cls.model_validate(
+                decode(payload, sender, "its report", schema=dict[str, Any])
+            )
         except ValidationError as error:
             raise malformed(sender, "its report", " ".join(str(error).split())) from None
         times_s = report.record.compute_s, report.record.waited_s
@@ -72,7 +75,9 @@ class RankReport(BaseModel):
         return report
 
 
-def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int) -> RankSummary:
+def rank_record(
+    rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int
+) -> RankSummary:
     """Returns one rank's statistics for run.json, such as its steps, samples, waiting time and bytes sent."""
     return RankSummary(
         rank=rank,
@@ -90,7 +95,9 @@ def rank_record(rank: int, counters: RankCounters, rounds: int, compute_s: float
     )
 
 
-def build_record(reports: Sequence[RankReport], run_state: SharedRunState | None, **fields: Any) -> RunRecord:
+def build_record(
+    reports: Sequence[RankReport], run_state: SharedRunState | None, **fields: Any
+) -> RunRecord:
     """Returns the contents of run.json, given the reports of all ranks and the remaining `fields` of `RunRecord`.
 
     `run_state` is None for a run that was trained by another library.
@@ -103,7 +110,9 @@ def build_record(reports: Sequence[RankReport], run_state: SharedRunState | None
         ranks=[report.record for report in reports],
         samples=sum(report.record.samples for report in reports),
         padding_overrun=sum(report.overruns for report in reports) / max(1, padded_steps),
-        skipped_images=list(dict.fromkeys(name for report in reports for name in report.skipped_images)),
+        skipped_images=list(
+            dict.fromkeys(name for report in reports for name in report.skipped_images)
+        ),
         notes=[f"rank {report.record.rank}: {note}" for report in reports for note in report.notes],
         **fields,
     )
@@ -118,7 +127,9 @@ def build_record(reports: Sequence[RankReport], run_state: SharedRunState | None
 def health_events(run_state: SharedRunState) -> list[HealthEvent]:
     """Returns an event for each time that a rank diverged or had non-finite parameters."""
     return [
-        HealthEvent.model_validate({"rank": event.rank, "round": event.round, "found": event.health.name.lower()})
+        HealthEvent.model_validate(
+            {"rank": event.rank, "round": event.round, "found": event.health.name.lower()}
+        )
         for event in run_state.health_incidents
         if not event.health.is_joining
     ]
@@ -126,12 +137,15 @@ def health_events(run_state: SharedRunState) -> list[HealthEvent]:
 
 def member_events(run_state: SharedRunState) -> list[MemberEvent]:
     """Returns an event for each time that a rank joined, left or returned to the run."""
-    events, lost = [], set()
+    events = []
+    lost = set()
     for change in run_state.changes:
         lost |= set(change.lost)
         events += [MemberEvent(rank=rank, round=change.round, what="gone") for rank in change.lost]
         events += [
-            MemberEvent(rank=rank, round=change.round, what="returned" if rank in lost else "joined")
+            MemberEvent(
+                rank=rank, round=change.round, what="returned" if rank in lost else "joined"
+            )
             for rank in change.joined
         ]
     return events

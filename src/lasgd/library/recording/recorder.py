@@ -1,4 +1,7 @@
-"""`lasgd.Recorder`, which writes the run folder. See docs/design/0020-one-recorder.md for the design."""
+"""`lasgd.Recorder`, which writes the run folder.
+
+See docs/design/0020-one-recorder.md for the design.
+"""
 
 from __future__ import annotations
 
@@ -40,27 +43,36 @@ from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.monitoring.metrics_logger import LogEntry
 
 MAX_TIMELINE_INTERVALS = 200_000
-"""Limit on the timeline intervals of all ranks together. They take about 1 MB, which every rank downloads."""
+"""Limit on the timeline intervals of all ranks together. They take about 1 MB, which every rank
+downloads."""
 REPORT_TIMEOUT_S = 700.0
-"""Timeout for gathering the final reports. It is long because a rank may still be writing its last checkpoint."""
+"""Timeout for gathering the final reports. It is long because a rank may still be writing its last
+checkpoint."""
 REPORT_INTERVAL_S = 2.0
-"""Interval at which each rank saves its report in the run folder, so that the report survives a crash."""
+"""Interval at which each rank saves its report in the run folder, so that the report survives a
+crash."""
 
 
 class Recorder(RuntimeComponent):
-    """Records a run in a folder that `lasgd watch` and `lasgd report` can read. Needs the `record` extra.
+    """Records a run in a folder that `lasgd watch` and `lasgd report` can read.
 
-    `lasgd.attach(run="runs/a")` is short for `lasgd.attach(run=lasgd.Recorder("runs/a"))`. Every rank has a recorder,
-    but only the leader, the lowest live rank that shares the folder, writes the progress, the evaluations, the final
-    model, the timeline and run.json. A file that cannot be written causes a warning and does not stop training.
+    Needs the `record` extra.
+
+    `lasgd.attach(run="runs/a")` is short for `lasgd.attach(run=lasgd.Recorder("runs/a"))`. Every
+    rank has a recorder, but only the leader, the lowest live rank that shares the folder, writes
+    the progress, the evaluations, the final model, the timeline and run.json. A file that cannot be
+    written causes a warning and does not stop training.
 
     Args:
-        folder: The run folder. It must be new, empty, or contain an unfinished run of the same kind.
+        folder: The run folder. It must be new, empty, or contain an unfinished run of the same
+            kind.
         title: The heading in `lasgd watch`. Defaults to the names of the algorithm and the model.
-        settings: The settings to store in run.json, including "algorithm". Defaults to the arguments of `attach`.
+        settings: The settings to store in run.json, including "algorithm". Defaults to the
+            arguments of `attach`.
         group: The ranks to gather reports from. Defaults to the ranks that this rank averages with.
-        managed: If True, the caller validates and locks the folder, and writes the final results itself, for example
-            after an evaluation. It calls `wait_results`, writes if `wait_leadership` returns True, and calls `release`.
+        managed: If True, the caller validates and locks the folder, and writes the final results
+            itself, for example after an evaluation. It calls `wait_results`, writes if
+            `wait_leadership` returns True, and calls `release`.
     """
 
     def __init__(
@@ -74,41 +86,64 @@ class Recorder(RuntimeComponent):
     ):
         if not isinstance(folder, str | os.PathLike) or not str(folder):
             raise ConfigurationError(f"run should be the path of a folder, got {folder!r}")
-        self.folder, self.settings = Path(folder), dict(settings or {})
-        self.warnings = WarningLog(lambda text: logging.getLogger("lasgd").warning(f"rank {self._group.rank}: {text}"))
+        self.folder = Path(folder)
+        self.settings = dict(settings or {})
+        self.warnings = WarningLog(
+            lambda text: logging.getLogger("lasgd").warning(f"rank {self._group.rank}: {text}")
+        )
         """This rank's non-fatal problems, which are listed under `notes` in run.json."""
         self.report_hook: Callable[[RankReport], None] = lambda report: None
-        """Called with this rank's report before it is saved or sent. It may modify the report in place."""
+        """Called with this rank's report before it is saved or sent. It may modify the report in
+        place."""
         self.progress_hook: Callable[[Sequence[Mapping[str, Any]]], None] = lambda lines: None
-        """Called once a second on a background thread of the leader, with the lines of progress.jsonl."""
-        self._title, self._report_group, self._managed = title, group, managed
-        self._created_s, self._started_at = time.monotonic(), time.time()
+        """Called once a second on a background thread of the leader, with the lines of
+        progress.jsonl."""
+        self._title = title
+        self._report_group = group
+        self._managed = managed
+        self._created_s = time.monotonic()
+        self._started_at = time.time()
         self._compute_s = self._reported_s = 0.0
         self._progress: ProgressWriter | None = None
         self._record: RunRecord | None = None  # the run.json that this rank has written
         self._is_complete = False
-        self._write_lock = threading.Lock()  # the logging thread and the training thread both write to the folder
+        # the logging thread and the training thread both write to the folder
+        self._write_lock = threading.Lock()
 
     def extend(self, samples: int | None, seconds: float | None) -> None:
-        """Reopens a finished run in the folder if this budget exceeds its own. `attach` calls it before `open`."""
-        if has_smaller_budget(self.folder, samples, seconds) and (subfolder := reopen_finished(self.folder)):
+        """Reopens a finished run in the folder if this budget exceeds its own.
+
+        `attach` calls it before `open`.
+        """
+        if has_smaller_budget(self.folder, samples, seconds) and (
+            subfolder := reopen_finished(self.folder)
+        ):
             logging.getLogger("lasgd").warning(
-                f"{self.folder}: extending the finished run to the larger budget. Its model is kept in {subfolder}"
+                f"{self.folder}: extending the finished run to the larger budget. Its model is "
+                f"kept in {subfolder}"
             )
 
     def open(self, group: RankGroup, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Registers this rank in the run folder. `attach` calls it before the ranks synchronize their models.
+        """Registers this rank in the run folder.
 
-        Raises ConfigurationError if the folder is used by another run or contains files that must not be overwritten.
+        `attach` calls it before the ranks synchronize their models.
+
+        Raises ConfigurationError if the folder is used by another run or contains files that must
+        not be overwritten.
         """
         self._group, self.settings = self._report_group or group, self.settings or dict(settings)
         self._registration = RankFolderLock(self.folder, rank, run_id, validate=not self._managed)
 
     def bind(self, averaging: Averaging, model: nn.Module) -> None:
-        """Subscribes to the metrics, warnings and timeline events of `averaging`. `attach` calls it."""
-        self._averaging, self._model = averaging, model
+        """Subscribes to the metrics, warnings and timeline events of `averaging`.
+
+        `attach` calls it.
+        """
+        self._averaging = averaging
+        self._model = model
         self._timeline = Timeline(averaging.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
-        self._must_truncate = self.is_leader()  # a later leader continues the files of this run instead
+        # a later leader continues the files of this run instead
+        self._must_truncate = self.is_leader()
         averaging.leadership.has_other_saver = True
         if not self._managed:
             averaging.collective_guard.model_file = self.folder / "model.safetensors"
@@ -118,15 +153,21 @@ class Recorder(RuntimeComponent):
 
     def is_leader(self) -> bool:
         """Returns whether this rank comes first in the order of leaders, among those that share the run folder."""
-        return not any(map(self._registration.shares_folder_with, self._averaging.leadership.lower_ranks()))
+        return not any(
+            map(self._registration.shares_folder_with, self._averaging.leadership.lower_ranks())
+        )
 
     def can_lead(self) -> bool:
         """Returns whether this rank is the leader of the run folder or would take over from a lost leader."""
-        is_member = self._averaging.rank == self._averaging.group.rank  # unlike the followers of a multi-GPU node
+        # unlike the followers of a multi-GPU node
+        is_member = self._averaging.rank == self._averaging.group.rank
         return is_member and (self._group.policy.survives_lost_rank or self.is_leader())
 
     def add(self, entry: LogEntry) -> None:
-        """Writes the latest metrics to metrics.jsonl and progress.jsonl on the leader rank. Raises LasgdError."""
+        """Writes the latest metrics to metrics.jsonl and progress.jsonl on the leader rank.
+
+        Raises LasgdError.
+        """
         if time.monotonic() - self._reported_s >= REPORT_INTERVAL_S:
             self._save_report()
         if self._record is None and not self.is_leader():
@@ -136,24 +177,33 @@ class Recorder(RuntimeComponent):
                 self._open_files()
                 scores = {"top1": evaluation.top1, "loss": evaluation.val_loss}
                 path = self.folder / "metrics.jsonl"
-                append_metrics(path, wall_s=evaluation.elapsed_s, samples=evaluation.samples, **scores)
-                if self._record is not None and evaluation.samples >= self._averaging.run_state.samples:
+                append_metrics(
+                    path, wall_s=evaluation.elapsed_s, samples=evaluation.samples, **scores
+                )
+                if (
+                    self._record is not None
+                    and evaluation.samples >= self._averaging.run_state.samples
+                ):
                     self._record.final = EvalResult(top5=None, **scores)
                     write_run(self.folder, self._record)
-            if self._averaging.counters.local_steps:  # before the first step, a checkpoint may still be loaded
+            # before the first step, a checkpoint may still be loaded
+            if self._averaging.counters.local_steps:
                 title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
                 header = {"title": title, "started_at": self._started_at, "logged": entry.logged}
-                progress, line = self._open_files(), progress_line(asdict(entry.stats)) | header
+                progress = self._open_files()
+                line = progress_line(asdict(entry.stats)) | header
                 self.progress_hook([*progress.history, line])
                 progress.write(line)
 
     def wait_results(self) -> tuple[RunRecord, list[Timeline]]:
         """Gathers the reports of all ranks, and returns the contents of run.json and the ranks' timelines.
 
-        Call it on every rank, after `Averaging.wait_end` and before `close`. If a rank is lost meanwhile, the results
-        contain what has arrived until then, and a warning.
+        Call it on every rank, after `Averaging.wait_end` and before `close`. If a rank is lost
+        meanwhile, the results contain what has arrived until then, and a warning.
         """
-        averaging, group, timeout_s = self._averaging, self._group, self._averaging.config.start_timeout_s
+        averaging = self._averaging
+        group = self._group
+        timeout_s = self._averaging.config.start_timeout_s
         was_stopped = averaging.run_state.end is EndReason.STOP
         layout = averaging.replica.layout if self._report_group is None else FlatLayout(self._model)
         self._timeline.start_s = averaging.first_step_s
@@ -165,9 +215,13 @@ class Recorder(RuntimeComponent):
         def gather() -> None:
             nonlocal reports, identical
             report = self._report().model_dump_json().encode()
-            payloads = group.wait_exchange("report", report, REPORT_TIMEOUT_S + averaging.stall_timeout_s)
+            payloads = group.wait_exchange(
+                "report", report, REPORT_TIMEOUT_S + averaging.stall_timeout_s
+            )
             reports = list(map(RankReport.from_bytes, payloads, senders()))
-            digests = group.wait_exchange("final digest", layout.content_digest().encode(), timeout_s)
+            digests = group.wait_exchange(
+                "final digest", layout.content_digest().encode(), timeout_s
+            )
             identical = None if was_stopped else len(set(digests)) == 1
 
         with self._warn_on_error("could not gather the reports of all ranks: "):
@@ -182,7 +236,8 @@ class Recorder(RuntimeComponent):
     def wait_leadership(self) -> bool:
         """Returns whether this rank must write the final results of the run.
 
-        A rank that can take over from the leader blocks until run.json is written or all lower ranks have exited.
+        A rank that can take over from the leader blocks until run.json is written or all lower
+        ranks have exited.
         """
         return self.can_lead() and self._registration.wait_turn(self._group.members)
 
@@ -191,7 +246,10 @@ class Recorder(RuntimeComponent):
         self._registration.close()
 
     def wait_finalized(self) -> None:
-        """Gathers and writes the final results, unless the recorder is managed. `Averaging.wait_end` calls it."""
+        """Gathers and writes the final results, unless the recorder is managed.
+
+        `Averaging.wait_end` calls it.
+        """
         if self._managed:
             return
         record, timelines = self.wait_results()
@@ -201,8 +259,12 @@ class Recorder(RuntimeComponent):
         self.release()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Records why an incomplete run has ended, and releases the run folder. `Averaging.close` calls it."""
-        averaging, reason = self._averaging, self._averaging.close_reason
+        """Records why an incomplete run has ended, and releases the run folder.
+
+        `Averaging.close` calls it.
+        """
+        averaging = self._averaging
+        reason = self._averaging.close_reason
         if self._managed or self._is_complete:
             return
         if averaging.run_state.end is EndReason.DEPARTED:
@@ -211,15 +273,23 @@ class Recorder(RuntimeComponent):
             reason = "closed before the final average"
         self._save_report(None if reason == DEPARTED_MESSAGE else reason)
         self.release()
-        # If the other ranks continue without this one, only the last rank to leave the folder ends the record.
-        if reason and (self._registration.is_last() if self._group.policy.survives_lost_rank else self.is_leader()):
+        # If the other ranks continue without this one, only the last rank to leave the folder ends
+        # the record.
+        if reason and (
+            self._registration.is_last()
+            if self._group.policy.survives_lost_rank
+            else self.is_leader()
+        ):
             was_interrupted = reason.startswith(("KeyboardInterrupt", DEPARTED_MESSAGE))
             record = self._build_record("interrupted" if was_interrupted else "failed", [])
             record.error = reason
             self._write_results(record, [self._timeline])
 
     def _open_files(self) -> ProgressWriter:
-        """Returns the progress writer. The first call discards what an earlier attempt logged after its checkpoint."""
+        """Returns the progress writer.
+
+        The first call discards what an earlier attempt logged after its checkpoint.
+        """
         if self._progress is None:
             run_state = self._averaging.run_state
             starts_run = self._must_truncate and not self._averaging.has_joined
@@ -238,7 +308,9 @@ class Recorder(RuntimeComponent):
         averaging = self._averaging
         rounds = averaging.counters.exchanges if averaging.uses_p2p else averaging.run_state.round
         report = RankReport(
-            record=rank_record(averaging.rank, averaging.counters, rounds, self._compute_s, averaging.bytes_sent),
+            record=rank_record(
+                averaging.rank, averaging.counters, rounds, self._compute_s, averaging.bytes_sent
+            ),
             skipped_images=list(self.warnings.skipped_images),
             notes=list(self.warnings.messages),
         )
@@ -252,7 +324,8 @@ class Recorder(RuntimeComponent):
 
     def _complete_reports(self, gathered: Sequence[RankReport]) -> list[RankReport]:
         """Adds reports for the ranks that sent none, from their files in the run folder or from the latest round."""
-        averaging, run_state = self._averaging, self._averaging.run_state
+        averaging = self._averaging
+        run_state = self._averaging.run_state
         reports = {report.record.rank: report for report in [*gathered, self._report()]}
         for rank in run_state.samples_by_rank.keys() - reports.keys():
             with contextlib.suppress(OSError, ValueError):
@@ -267,14 +340,18 @@ class Recorder(RuntimeComponent):
                     compute_s=max(0.0, run_state.elapsed_s - row.waited_s),
                     waited_s=row.waited_s,
                     staleness_steps=StalenessSummary(mean=row.staleness_steps, max=None),
-                    bytes_sent=averaging.bytes_sent,  # all ranks send the same amount in an all-reduce
+                    # all ranks send the same amount in an all-reduce
+                    bytes_sent=averaging.bytes_sent,
                 )
                 reports.setdefault(row.rank, RankReport(record=record)).record = record
         return [reports[rank] for rank in sorted(reports)]
 
     def _build_record(self, status: Status, gathered: Sequence[RankReport]) -> RunRecord:
-        averaging, run_state, now_s = self._averaging, self._averaging.run_state, time.monotonic()
-        first_step_s, end_s = averaging.first_step_s or now_s, averaging.end_agreed_s or now_s
+        averaging = self._averaging
+        run_state = self._averaging.run_state
+        now_s = time.monotonic()
+        first_step_s = averaging.first_step_s or now_s
+        end_s = averaging.end_agreed_s or now_s
         return build_record(
             self._complete_reports(gathered),
             run_state,
@@ -285,7 +362,9 @@ class Recorder(RuntimeComponent):
             wall_s=run_state.elapsed_s if averaging.has_joined else end_s - first_step_s,
             finish_s=now_s - end_s,
             fragments=len(averaging.replica.fragments),
-            resumed_from_samples=None if averaging.has_joined else run_state.resumed_samples or None,
+            resumed_from_samples=None
+            if averaging.has_joined
+            else run_state.resumed_samples or None,
         )
 
     def _write_results(self, record: RunRecord, timelines: Sequence[Timeline]) -> None:

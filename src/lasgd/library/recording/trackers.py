@@ -16,10 +16,16 @@ from lasgd.library.runtime.monitoring.metrics_logger import LogEntry
 
 @runtime_checkable
 class Tracker(Protocol):
-    """The interface of an experiment tracker. Its methods run on a background thread and never block training."""
+    """The interface of an experiment tracker.
+
+    Its methods run on a background thread and never block training.
+    """
 
     def log(self, metrics: Mapping[str, float], samples: int, /) -> None:
-        """Logs named metrics, about once a second. `samples` is the number processed by all ranks together."""
+        """Logs named metrics, about once a second.
+
+        `samples` is the number processed by all ranks together.
+        """
 
     def close(self) -> None:
         """Flushes and closes the tracker when this rank stops logging."""
@@ -38,7 +44,9 @@ class TensorBoardTracker:
         from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
 
         values = [{"tag": name, "simple_value": value} for name, value in metrics.items()]
-        self._writer.add_event(Event(wall_time=time.time(), step=samples, summary={"value": values}))
+        self._writer.add_event(
+            Event(wall_time=time.time(), step=samples, summary={"value": values})
+        )
         self._writer.flush()
 
     def close(self) -> None:
@@ -49,7 +57,8 @@ class TensorBoardTracker:
 class WandbTracker:
     """Logs to Weights & Biases, or to files in `folder`/wandb if WANDB_MODE=offline.
 
-    If the script has already called `wandb.init`, the metrics go to that run, which stays open at the end.
+    If the script has already called `wandb.init`, the metrics go to that run, which stays open at
+    the end.
     """
 
     def __init__(self, folder: Path, settings: Mapping[str, Any]):
@@ -59,8 +68,11 @@ class WandbTracker:
         self._owns_run = self._run is None
         if self._owns_run:
             project = os.environ.get("WANDB_PROJECT", "lasgd")
-            folder.mkdir(parents=True, exist_ok=True)  # otherwise wandb warns and uses another folder
-            self._run = wandb.init(dir=folder, project=project, name=folder.name, config=dict(settings))
+            # otherwise wandb warns and uses another folder
+            folder.mkdir(parents=True, exist_ok=True)
+            self._run = wandb.init(
+                dir=folder, project=project, name=folder.name, config=dict(settings)
+            )
         self._run.define_metric("*", step_metric="samples")
 
     def log(self, metrics: Mapping[str, float], samples: int) -> None:
@@ -80,7 +92,9 @@ BUILTIN_TRACKERS = {"tensorboard": TensorBoardTracker, "wandb": WandbTracker}
 def check_trackers(trackers: Sequence[str | Tracker]) -> None:
     """Raises ConfigurationError if a tracker is unknown, is not installed, or lacks `log` or `close`."""
     if isinstance(trackers, str) or not isinstance(trackers, Sequence):
-        raise ConfigurationError(f"trackers should be a list, such as ['tensorboard'], got {trackers!r}")
+        raise ConfigurationError(
+            f"trackers should be a list, such as ['tensorboard'], got {trackers!r}"
+        )
     for tracker in trackers:
         if isinstance(tracker, str):
             if tracker not in BUILTIN_TRACKERS:
@@ -88,20 +102,31 @@ def check_trackers(trackers: Sequence[str | Tracker]) -> None:
             require(tracker, f"the tracker {tracker!r}")
         elif not isinstance(tracker, Tracker):
             raise ConfigurationError(
-                f"a tracker is one of {', '.join(BUILTIN_TRACKERS)}, or an object with log(metrics, samples) and "
-                f"close(); got {tracker!r}"
+                f"a tracker is one of {', '.join(BUILTIN_TRACKERS)}, or an object with "
+                f"log(metrics, samples) and close(); got {tracker!r}"
             )
 
 
 class TrackerSink:
     """Forwards logged metrics to an experiment tracker while this rank is the leader of the run.
 
-    That rank opens the tracker immediately, so that a broken tracker raises ConfigurationError before training.
+    That rank opens the tracker immediately, so that a broken tracker raises ConfigurationError
+    before training.
     """
 
-    def __init__(self, spec: str | Tracker, averaging: Averaging, folder: Path | None, settings: Mapping[str, Any]):
-        self._spec, self._averaging, self._settings = spec, averaging, settings
-        self._folder = folder or Path("runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}")
+    def __init__(
+        self,
+        spec: str | Tracker,
+        averaging: Averaging,
+        folder: Path | None,
+        settings: Mapping[str, Any],
+    ):
+        self._spec = spec
+        self._averaging = averaging
+        self._settings = settings
+        self._folder = folder or Path(
+            "runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}"
+        )
         self._is_closed = False
         self._tracker = None if averaging.leadership.lower_ranks() else self._open()
 
@@ -112,7 +137,9 @@ class TrackerSink:
         elif not self._is_closed:
             if self._tracker is None:
                 self._tracker = self._open()
-            _call_tracker(self._tracker, "log", {**entry.stats.flat(), **entry.logged}, entry.stats.samples)
+            _call_tracker(
+                self._tracker, "log", {**entry.stats.flat(), **entry.logged}, entry.stats.samples
+            )
 
     def close(self) -> None:
         """Closes the experiment tracker. Metrics that are logged later are ignored."""
@@ -125,10 +152,13 @@ class TrackerSink:
         try:
             return BUILTIN_TRACKERS[self._spec](self._folder, self._settings)
         except Exception as error:  # each library has its own exception types
-            raise ConfigurationError(f"the tracker {self._spec!r} cannot be opened: {error}") from error
+            raise ConfigurationError(
+                f"the tracker {self._spec!r} cannot be opened: {error}"
+            ) from error
 
     def _close_tracker(self) -> None:
-        tracker, self._tracker = self._tracker, None
+        tracker = self._tracker
+        self._tracker = None
         if tracker is not None:
             _call_tracker(tracker, "close")
 

@@ -18,26 +18,35 @@ class DiskSpaceMonitor:
     """A metrics sink that warns about low disk space, at most once before and once during the run."""
 
     def __init__(self, out: Path, planned: Mapping[str, int], warn: Callable[[str], None]):
-        """`planned` maps each kind of output to its maximum size in bytes. The first entry is the final model."""
-        self._out, self._warn = out, warn
+        """`planned` maps each kind of output to its maximum size in bytes.
+
+        The first entry is the final model.
+        """
+        self._out = out
+        self._warn = warn
         self._result_bytes = next(iter(planned.values())) + RESERVED_BYTES
         free = self._free_bytes()
         if free is not None and free < sum(planned.values()) + RESERVED_BYTES:
-            sizes = ", ".join(f"{_format_mb(size)} for {purpose}" for purpose, size in planned.items() if size)
+            sizes = ", ".join(
+                f"{_format_mb(size)} for {purpose}" for purpose, size in planned.items() if size
+            )
             warn(
-                f"the disk of {out} has {_format_mb(free)} left, and this run may need {sizes}. Free space, use "
-                "another --out, or reduce --checkpoints and --evaluations"
+                f"the disk of {out} has {_format_mb(free)} left, and this run may need {sizes}. "
+                "Free space, use another --out, or reduce --checkpoints and --evaluations"
             )
         self._has_warned = False
 
     def add(self, entry: object) -> None:
-        """Checks whether the final results still fit on the disk. The metrics logger calls it once a second."""
+        """Checks whether the final results still fit on the disk.
+
+        The metrics logger calls it once a second.
+        """
         free = self._free_bytes()
         if free is not None and free < self._result_bytes and not self._has_warned:
             self._has_warned = True
             self._warn(
-                f"the disk of {self._out} is nearly full: {_format_mb(free)} left, and the results need "
-                f"{_format_mb(self._result_bytes)}. Free space before the run ends"
+                f"the disk of {self._out} is nearly full: {_format_mb(free)} left, and the results "
+                f"need {_format_mb(self._result_bytes)}. Free space before the run ends"
             )
 
     def close(self) -> None:
@@ -53,17 +62,23 @@ class FullDiskFallbackWriter:
     """Writes results to the run folder, and switches to the home or temporary directory if that fails."""
 
     def __init__(self, out: Path, warn: Callable[[str], None]):
-        self._folders, self._warn = [out], warn
+        self._folders = [out]
+        self._warn = warn
 
     def write(self, write: Callable[[Path], None]) -> None:
-        """Calls `write(folder)` on the current folder, then on fallback folders. Raises LasgdError if all fail."""
+        """Calls `write(folder)` on the current folder, then on fallback folders.
+
+        Raises LasgdError if all fail.
+        """
         try:
             write(self._folders[-1])
         except LasgdError as error:
             for get_parent in (Path.home, tempfile.gettempdir):  # both functions can raise
                 with suppress(LasgdError, OSError, RuntimeError):
                     folder = Path(
-                        tempfile.mkdtemp(prefix=f"lasgd-{self._folders[0].resolve().name}-", dir=get_parent())
+                        tempfile.mkdtemp(
+                            prefix=f"lasgd-{self._folders[0].resolve().name}-", dir=get_parent()
+                        )
                     )
                     try:
                         write(folder)
@@ -71,12 +86,18 @@ class FullDiskFallbackWriter:
                         shutil.rmtree(folder, ignore_errors=True)
                         raise
                     self._folders.append(folder)
-                    self._warn(f"{error} It is in {folder} instead, and so are all results written after it")
+                    self._warn(
+                        f"{error} It is in {folder} instead, and so are all results written after "
+                        "it"
+                    )
                     return
             raise
 
     def write_last(self, write: Callable[[Path], None]) -> None:
-        """Writes a small final file such as run.json. After a fallback, also tries to write it to the run folder."""
+        """Writes a small final file such as run.json.
+
+        After a fallback, also tries to write it to the run folder.
+        """
         self.write(write)
         if len(self._folders) > 1:
             with suppress(LasgdError):

@@ -14,11 +14,13 @@ from lasgd.library.run_folder.records import has_checkpoint, read_run
 
 
 def reopen_finished(out: Path) -> Path | None:
-    """Makes a finished run resumable. Returns the subfolder with its model and results, or None if it is unfinished.
+    """Makes a finished run resumable.
 
-    The subfolder is a run folder of its own for `lasgd predict`. The model also stays in `out`, until the longer run
-    replaces it. Several ranks may call this at once: each adds the files that are missing, and moves run.json last.
-    Raises LasgdError.
+    Returns the subfolder with its model and results, or None if it is unfinished.
+
+    The subfolder is a run folder of its own for `lasgd predict`. The model also stays in `out`,
+    until the longer run replaces it. Several ranks may call this at once: each adds the files that
+    are missing, and moves run.json last. Raises LasgdError.
     """
     try:
         record = read_run(out)
@@ -36,13 +38,16 @@ def reopen_finished(out: Path) -> Path | None:
             (out / "run.json").replace(target / "run.json")
             drop_current_state(out)
     except OSError as error:
-        raise ConfigurationError(f"{out}: the finished model cannot be kept in {target}: {error.strerror}.") from error
+        raise ConfigurationError(
+            f"{out}: the finished model cannot be kept in {target}: {error.strerror}."
+        ) from error
     return target
 
 
 def has_smaller_budget(out: Path, samples: int | None, seconds: float | None) -> bool:
     """Returns whether `out` holds the checkpoints of a run of `attach` whose budget was less than the given one."""
-    if (out / "settings.json").exists() or not has_checkpoint(out):  # `lasgd train` writes that file
+    # `lasgd train` writes that file
+    if (out / "settings.json").exists() or not has_checkpoint(out):
         return False
     try:
         settings = read_run(out).settings

@@ -1,4 +1,7 @@
-"""Atomic and background file writes, and searches in shared folders. Imports neither torch nor pydantic."""
+"""Atomic and background file writes, and searches in shared folders.
+
+Imports neither torch nor pydantic.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +20,9 @@ from lasgd.library.common.errors import LasgdError
 def atomic_write(path: Path) -> Iterator[Path]:
     """Yields a temporary path next to `path`, and renames that file to `path` if the block succeeds.
 
-    The file is synced before the rename, so `path` is always complete, even after a crash. On error, the temporary file
-    is removed, and an OSError is re-raised as a LasgdError that names `path`.
+    The file is synced before the rename, so `path` is always complete, even after a crash. On
+    error, the temporary file is removed, and an OSError is re-raised as a LasgdError that names
+    `path`.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
@@ -31,8 +35,12 @@ def atomic_write(path: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             temporary.unlink(missing_ok=True)
         if isinstance(error, OSError):
-            outcome = "the earlier file is untouched" if path.exists() else "no file was left behind"
-            raise LasgdError(f"{path} could not be written: {error.strerror or error}; {outcome}.") from error
+            outcome = (
+                "the earlier file is untouched" if path.exists() else "no file was left behind"
+            )
+            raise LasgdError(
+                f"{path} could not be written: {error.strerror or error}; {outcome}."
+            ) from error
         raise
 
 
@@ -41,7 +49,8 @@ def _sync_folder(path: Path) -> None:
     try:
         os.fsync(folder)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # unsupported on shared folders of virtual machines
+        # unsupported on shared folders of virtual machines
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
     finally:
         os.close(folder)
@@ -50,7 +59,8 @@ def _sync_folder(path: Path) -> None:
 def find_paths(folder: Path, pattern: str, attempts: int = 100) -> list[Path]:
     """Returns the sorted matches of `pattern` in `folder`, while other ranks may delete its subfolders.
 
-    In Python 3.11, `Path.glob` raises if a subfolder disappears during the search, so the search is repeated.
+    In Python 3.11, `Path.glob` raises if a subfolder disappears during the search, so the search is
+    repeated.
     """
     for _ in range(attempts - 1):
         with contextlib.suppress(FileNotFoundError):
@@ -76,11 +86,17 @@ class BackgroundWriter:
         return self._jobs.full()
 
     def submit(self, job: Callable[[], None]) -> bool:
-        """Queues a write job without blocking. Returns False and drops the job if the queue is full."""
+        """Queues a write job without blocking.
+
+        Returns False and drops the job if the queue is full.
+        """
         return self.wait_submit(job, 0.0)
 
     def wait_submit(self, job: Callable[[], None], timeout_s: float) -> bool:
-        """Queues a write job. Returns False and drops the job if the queue is still full after `timeout_s`."""
+        """Queues a write job.
+
+        Returns False and drops the job if the queue is still full after `timeout_s`.
+        """
         try:
             self._jobs.put(job, block=timeout_s > 0, timeout=timeout_s or None)
         except queue.Full:
@@ -103,5 +119,6 @@ class BackgroundWriter:
                 job()
             except LasgdError as error:
                 self._warn(str(error))
-            except Exception as error:  # a full disk raises many exception types, and none may stop training
+            except Exception as error:
+                # a full disk raises many exception types, and none may stop training
                 self._warn(f"{type(error).__name__}: {error}")

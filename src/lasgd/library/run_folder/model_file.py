@@ -16,7 +16,8 @@ def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetenso
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
     with atomic_write(out / name) as temporary:
         temporary.touch()
-        mode = temporary.stat().st_mode  # save_file ignores the umask and makes the file readable only by its owner
+        # save_file ignores the umask and makes the file readable only by its owner
+        mode = temporary.stat().st_mode
         try:
             safetensors.torch.save_file(_untie(state), temporary, metadata={"format": "pt"})
         except safetensors.SafetensorError as error:

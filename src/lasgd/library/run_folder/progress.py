@@ -1,7 +1,8 @@
 """Reads and writes progress.jsonl, the live statistics of a run, for `lasgd watch` and `lasgd report`.
 
-Each line is a JSON object. The last line is the current state and is overwritten by every update; only it contains the
-per-rank statistics. The lines before it are a subsampled history of at most a few thousand lines.
+Each line is a JSON object. The last line is the current state and is overwritten by every update;
+only it contains the per-rank statistics. The lines before it are a subsampled history of at most a
+few thousand lines.
 """
 
 from __future__ import annotations
@@ -22,11 +23,15 @@ PROGRESS_FILE = "progress.jsonl"
 
 MIN_INTERVAL_S = 1.0
 MIN_INTERVAL_FRACTION = 1 / 400
-"""Minimum spacing of history lines as a fraction of the elapsed time T, which gives 400 (1 + ln(T / 400 s)) lines."""
+"""Minimum spacing of history lines as a fraction of the elapsed time T, which gives 400 (1 + ln(T /
+400 s)) lines."""
 
 
 class ProgressWriter:
-    """Writes progress.jsonl in the folder `out`, keeping existing lines up to `resumed_samples`. Not thread-safe."""
+    """Writes progress.jsonl in the folder `out`, keeping existing lines up to `resumed_samples`.
+
+    Not thread-safe.
+    """
 
     def __init__(self, out: Path, resumed_samples: int = 0):
         self.path = out / PROGRESS_FILE
@@ -39,7 +44,10 @@ class ProgressWriter:
         self._file_size: int | None = None  # after this writer's latest update
 
     def write(self, line: Mapping[str, Any]) -> None:
-        """Replaces the current state with `line`, which must contain `samples` and `elapsed_s`. Raises LasgdError."""
+        """Replaces the current state with `line`, which must contain `samples` and `elapsed_s`.
+
+        Raises LasgdError.
+        """
         if not self.path.exists():
             self._written_lines = self._written_bytes = 0
         elif self._file_size not in (None, self.path.stat().st_size):
@@ -55,8 +63,13 @@ class ProgressWriter:
                 file.truncate()  # after writing, so that readers always find a complete line
                 self._file_size = file.tell()
         except OSError as error:
-            raise LasgdError(f"{self.path} could not be written: {error.strerror or error}") from error
-        self._written_lines, self._written_bytes = len(self.history), self._written_bytes + len(pending)
+            raise LasgdError(
+                f"{self.path} could not be written: {error.strerror or error}"
+            ) from error
+        self._written_lines, self._written_bytes = (
+            len(self.history),
+            self._written_bytes + len(pending),
+        )
 
 
 def progress_line(stats: Mapping[str, Any]) -> dict[str, Any]:
@@ -79,21 +92,31 @@ def read_progress(out: Path) -> list[dict[str, Any]]:
         for text in (out / PROGRESS_FILE).read_bytes().splitlines():
             with contextlib.suppress(ValueError):
                 lines.append(json.loads(text))
-    return [line for line in lines if isinstance(line, dict) and {"samples", "elapsed_s"} <= line.keys()]
+    return [
+        line for line in lines if isinstance(line, dict) and {"samples", "elapsed_s"} <= line.keys()
+    ]
 
 
 def drop_current_state(out: Path) -> None:
-    """Reduces progress.jsonl to its history, so that a run that is extended is not shown as done. Raises OSError."""
+    """Reduces progress.jsonl to its history, so that a run that is extended is not shown as done.
+
+    Raises OSError.
+    """
     if lines := read_progress(out):
         (out / PROGRESS_FILE).write_bytes(b"".join(_encode(_history_line(line)) for line in lines))
 
 
 def _history_line(line: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: line[name] for name in line if name not in ("ranks", "lost", "title", "started_at", "at", "host")}
+    return {
+        name: line[name]
+        for name in line
+        if name not in ("ranks", "lost", "title", "started_at", "at", "host")
+    }
 
 
 def _round(value: Any) -> Any:
-    return float(f"{value:.6g}") if isinstance(value, float) else value  # takes a third of the bytes
+    # takes a third of the bytes
+    return float(f"{value:.6g}") if isinstance(value, float) else value
 
 
 def _encode(line: Mapping[str, Any]) -> bytes:

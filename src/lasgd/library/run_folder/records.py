@@ -1,4 +1,6 @@
-"""The schemas of run.json and metrics.jsonl, and functions to read and write them. A run folder contains:
+"""The schemas of run.json and metrics.jsonl, and functions to read and write them.
+
+A run folder contains:
 
 run.json           the settings, status and results of the run (`RunRecord`)
 metrics.jsonl      one line per evaluation (`append_metrics`)
@@ -36,7 +38,8 @@ Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]
 
 DEPARTED_MESSAGE = "the ranks of this machine have left the run before its end"
-"""The `error` in run.json when all ranks that share the folder have left while other hosts continue."""
+"""The `error` in run.json when all ranks that share the folder have left while other hosts
+continue."""
 
 
 def _finite_or_none(value: Any) -> Any:
@@ -69,10 +72,12 @@ class StalenessSummary(_JsonRecord):
 
 
 class RankSummary(_JsonRecord):
-    """The step, sample, time and traffic totals of one rank in run.json. `waited_s` is included in the run's `wall_s`.
+    """The step, sample, time and traffic totals of one rank in run.json.
 
-    The ranks' `samples` add up to slightly more than the run's, because each rank also counts the local steps that it
-    completed during the last round.
+    `waited_s` is included in the run's `wall_s`.
+
+    The ranks' `samples` add up to slightly more than the run's, because each rank also counts the
+    local steps that it completed during the last round.
     """
 
     rank: int
@@ -116,7 +121,10 @@ class FaultRecord(_JsonRecord):
 
 
 class RunRecord(_JsonRecord):
-    """The contents of run.json. `wall_s` is the time from the first local step to the end of training."""
+    """The contents of run.json.
+
+    `wall_s` is the time from the first local step to the end of training.
+    """
 
     status: Status
     algorithm: str
@@ -127,7 +135,8 @@ class RunRecord(_JsonRecord):
     samples: int = 0
     wall_s: float = 0.0
     virtual_s: float | None = None
-    """The training time of a simulated run in virtual seconds, in which its ranks' times are measured as well."""
+    """The training time of a simulated run in virtual seconds, in which its ranks' times are
+    measured as well."""
     start_s: float = 0.0
     """Seconds from the start of the leader to the first local step."""
     finish_s: float = 0.0
@@ -149,17 +158,20 @@ class RunRecord(_JsonRecord):
     error: str | None = None
     health: list[HealthEvent] = []
     counted: dict[int, int] = {}
-    """The samples of each rank, as of the latest round in which it took part; they add up to `samples`."""
+    """The samples of each rank, as of the latest round in which it took part; they add up to
+    `samples`."""
     members: list[MemberEvent] = []
     """The membership changes of an elastic run."""
     faults: list[FaultRecord] = []
     """The faults requested with `--faults`, in the given order."""
     augmentation: str | None = None
-    """The random transformations of the training images, in the words that `lasgd train` has printed."""
+    """The random transformations of the training images, in the words that `lasgd train` has
+    printed."""
     skipped_images: list[str] = []
     """The images that could not be decoded, each named once."""
     notes: list[str] = []
-    """Warnings about non-fatal problems, such as a skipped checkpoint, each prefixed with its rank."""
+    """Warnings about non-fatal problems, such as a skipped checkpoint, each prefixed with its rank.
+    """
     resumed_from_samples: int | None = None
     """The number of samples at which this run continued from a checkpoint."""
 
@@ -189,7 +201,10 @@ def _is_lasgd_settings(path: Path) -> bool:
 
 
 def write_json_atomically(path: Path, obj: Any) -> None:
-    """Atomically writes `obj` to a JSON file, with NaN and infinities as null. Raises LasgdError."""
+    """Atomically writes `obj` to a JSON file, with NaN and infinities as null.
+
+    Raises LasgdError.
+    """
     text = json.dumps(as_json(obj), indent=2, allow_nan=False, ensure_ascii=False) + "\n"
     with atomic_write(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
@@ -209,9 +224,12 @@ def write_unfinished(
     error: str,
     faults: Sequence[FaultRecord] = (),
 ) -> None:
-    """Writes the run.json of a run that failed or was interrupted before it had results. Raises LasgdError.
+    """Writes the run.json of a run that failed or was interrupted before it had results.
 
-    If the run was being resumed, the previous attempt's totals are kept. A finished run is left unchanged.
+    Raises LasgdError.
+
+    If the run was being resumed, the previous attempt's totals are kept. A finished run is left
+    unchanged.
     """
     if is_finished(out):
         return
@@ -241,7 +259,10 @@ def is_finished(out: Path) -> bool:
 
 
 def read_run(out: Path) -> RunRecord:
-    """Reads run.json in the run folder `out`. Raises ConfigurationError if it is missing or has another format."""
+    """Reads run.json in the run folder `out`.
+
+    Raises ConfigurationError if it is missing or has another format.
+    """
     return read_record(out / "run.json", RunRecord)
 
 
@@ -262,7 +283,9 @@ def read_json(path: Path) -> Any:
     try:
         return json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError as error:
-        raise ConfigurationError(f"{path} does not exist: {path.parent} is not a run folder.") from error
+        raise ConfigurationError(
+            f"{path} does not exist: {path.parent} is not a run folder."
+        ) from error
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror or error}.") from error
     except json.JSONDecodeError as error:
@@ -270,7 +293,9 @@ def read_json(path: Path) -> Any:
     except UnicodeDecodeError as error:
         raise ConfigurationError(f"{path} is not a text file.") from error
     except (RecursionError, ValueError) as error:
-        raise ConfigurationError(f"{path} has JSON that is nested too deeply, or a number that is too long.") from error
+        raise ConfigurationError(
+            f"{path} has JSON that is nested too deeply, or a number that is too long."
+        ) from error
 
 
 def append_metrics(
@@ -283,9 +308,12 @@ def append_metrics(
     virtual_s: float | None = None,
     consensus: float | None = None,
 ) -> None:
-    """Appends the line of one evaluation to metrics.jsonl. If that fails, the file stays as it was. Raises LasgdError.
+    """Appends the line of one evaluation to metrics.jsonl.
 
-    Only simulated runs have `virtual_s`; `consensus`, the distance between the replicas, may not have been measured.
+    If that fails, the file stays as it was. Raises LasgdError.
+
+    Only simulated runs have `virtual_s`; `consensus`, the distance between the replicas, may not
+    have been measured.
     """
     line = {"wall_s": wall_s, "samples": samples, "top1": top1, "loss": loss}
     optional = {"virtual_s": virtual_s, "consensus": consensus}
@@ -309,7 +337,10 @@ def append_metrics(
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """Returns the lines of metrics.jsonl, or an empty list without the file. Raises ConfigurationError if malformed."""
+    """Returns the lines of metrics.jsonl, or an empty list without the file.
+
+    Raises ConfigurationError if malformed.
+    """
     if not path.exists():
         return []
     lines = []
@@ -356,7 +387,10 @@ def _version(package: str) -> str | None:
 
 
 def _cpu_name() -> str:
-    with contextlib.suppress(OSError), open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
+    with (
+        contextlib.suppress(OSError),
+        open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines,
+    ):
         for line in lines:
             key, _, value = line.partition(":")
             if key.strip() == "model name":

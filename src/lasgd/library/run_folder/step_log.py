@@ -1,7 +1,7 @@
 """A binary log of every local step of a rank, which remains complete if the rank is killed.
 
-Only runs with injected faults write these logs, to logs/steps-RANK.bin. An entry has 32 bytes and is written without
-buffering, which takes some tens of microseconds.
+Only runs with injected faults write these logs, to logs/steps-RANK.bin. An entry has 32 bytes and
+is written without buffering, which takes some tens of microseconds.
 """
 
 from __future__ import annotations
@@ -30,28 +30,41 @@ class StepRecord(NamedTuple):
     round: int
     """Number of averaging rounds completed so far."""
     cpu_wait_s: float = 0.0
-    """Total seconds that the rank's Python threads, which share the GIL, have waited for a CPU. 0 except on Linux."""
+    """Total seconds that the rank's Python threads, which share the GIL, have waited for a CPU. 0
+    except on Linux."""
 
 
 class StepLog:
     """Appends a record of each local step to the step log of one rank. Not thread-safe."""
 
     def __init__(self, out: Path, rank: int):
-        self._file = os.open(out / "logs" / f"steps-{rank}.bin", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        self._file = os.open(
+            out / "logs" / f"steps-{rank}.bin", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644
+        )
         weakref.finalize(self, os.close, self._file)
         self._schedstats: dict[int, int] = {}
         self._cpu_wait_ns: dict[int, int] = {}  # cumulative, by thread id
 
     def add(self, samples: int, round_: int) -> None:
-        """Logs the local step that has just ended. I/O errors are ignored and leave a gap in the log."""
+        """Logs the local step that has just ended.
+
+        I/O errors are ignored and leave a gap in the log.
+        """
         with contextlib.suppress(OSError):
             os.write(self._file, _ENTRY.pack(time.time(), samples, round_, self._cpu_wait_s()))
 
     def _cpu_wait_s(self) -> float:
-        # After a fork, `native_id` still refers to the parent's thread, so query the current thread's id.
-        for thread_id in {threading.get_native_id(), *(thread.native_id or 0 for thread in threading.enumerate())}:
-            with contextlib.suppress(OSError, IndexError, ValueError):  # the thread has exited, or this is not Linux
-                self._cpu_wait_ns[thread_id] = int(os.pread(self._schedstat(thread_id), 100, 0).split()[1])
+        # After a fork, `native_id` still refers to the parent's thread, so query the current
+        # thread's id.
+        for thread_id in {
+            threading.get_native_id(),
+            *(thread.native_id or 0 for thread in threading.enumerate()),
+        }:
+            # the thread has exited, or this is not Linux
+            with contextlib.suppress(OSError, IndexError, ValueError):
+                self._cpu_wait_ns[thread_id] = int(
+                    os.pread(self._schedstat(thread_id), 100, 0).split()[1]
+                )
         return sum(self._cpu_wait_ns.values()) / 1e9
 
     def _schedstat(self, thread: int) -> int:
@@ -66,7 +79,8 @@ def read_steps(out: Path) -> dict[int, list[StepRecord]]:
     """Returns the logged local steps in the run folder `out`, by rank."""
     steps = {}
     for path in (out / "logs").glob("steps-*.bin"):
-        name, data = _NAME.fullmatch(path.name), path.read_bytes()
+        name = _NAME.fullmatch(path.name)
+        data = path.read_bytes()
         size = len(data) // _ENTRY.size * _ENTRY.size
         if name is not None and size:
             steps[int(name[1])] = [StepRecord(*entry) for entry in _ENTRY.iter_unpack(data[:size])]

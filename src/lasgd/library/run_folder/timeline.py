@@ -1,7 +1,7 @@
 """Records when each rank computes and communicates, as a trace for Perfetto or chrome://tracing.
 
-At the end of a run the leader gathers the `Timeline` of every rank and writes timeline.json.gz, which has one process
-per rank and one row per thread.
+At the end of a run the leader gathers the `Timeline` of every rank and writes timeline.json.gz,
+which has one process per rank and one row per thread.
 """
 
 from __future__ import annotations
@@ -39,17 +39,20 @@ class _SerializedTimeline(TypedDict):
 
 
 class Timeline:
-    """The compute and communication intervals of one rank. Intervals beyond `capacity` are counted but not stored.
+    """The compute and communication intervals of one rank.
 
-    Two threads add intervals without a lock. This is safe because appending to a list is atomic and each kind of
-    interval is added by only one thread. The list may exceed `capacity` by one.
+    Intervals beyond `capacity` are counted but not stored.
+
+    Two threads add intervals without a lock. This is safe because appending to a list is atomic and
+    each kind of interval is added by only one thread. The list may exceed `capacity` by one.
     """
 
     def __init__(self, rank: int, capacity: int = 100_000) -> None:
         self.rank = rank
         self.capacity = capacity
         self.start_s: float | None = None
-        """The common start of all ranks, on this rank's clock; None if all ranks read the same clock."""
+        """The common start of all ranks, on this rank's clock; None if all ranks read the same
+        clock."""
         self._intervals: list[tuple[str, float, float]] = []
         self._dropped: dict[str, int] = {}
 
@@ -71,7 +74,10 @@ class Timeline:
         return sum(self._dropped.copy().values())
 
     def to_bytes(self) -> bytes:
-        """Serializes the timeline to about 5 bytes per recorded time span. Times are rounded to microseconds."""
+        """Serializes the timeline to about 5 bytes per recorded time span.
+
+        Times are rounded to microseconds.
+        """
         intervals = self.intervals
         begins_us = [round(begin_s * 1e6) for _, begin_s, _ in intervals]
         fields = {
@@ -88,24 +94,48 @@ class Timeline:
 
     @classmethod
     def from_bytes(cls, data: bytes, sender: str = "a rank") -> Timeline:
-        """Deserializes a timeline that `sender` has produced with `to_bytes`. Raises MalformedMessageError."""
-        fields = decode(decompress(data, sender, "its timeline"), sender, "its timeline", schema=_SerializedTimeline)
-        kinds, steps_us, durations_us = fields["kinds"], fields["steps_us"], fields["durations_us"]
-        require(len(kinds) == len(steps_us) == len(durations_us), sender, "its timeline", "an interval is incomplete")
+        """Deserializes a timeline that `sender` has produced with `to_bytes`.
+
+        Raises MalformedMessageError.
+        """
+        fields = decode(
+            decompress(data, sender, "its timeline"),
+            sender,
+            "its timeline",
+            schema=_SerializedTimeline,
+        )
+        kinds = fields["kinds"]
+        steps_us = fields["steps_us"]
+        durations_us = fields["durations_us"]
+        require(
+            len(kinds) == len(steps_us) == len(durations_us),
+            sender,
+            "its timeline",
+            "an interval is incomplete",
+        )
         timeline = cls(fields["rank"], fields["capacity"])
         timeline.start_s, timeline._dropped = fields["start_s"], fields["dropped"]
-        for kind, begin_us, duration_us in zip(kinds, accumulate(steps_us), durations_us, strict=True):
+        for kind, begin_us, duration_us in zip(
+            kinds, accumulate(steps_us), durations_us, strict=True
+        ):
             timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
         return timeline
 
 
 def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
-    """Writes timeline.json.gz, with times in microseconds since the common start. Raises LasgdError."""
+    """Writes timeline.json.gz, with times in microseconds since the common start.
+
+    Raises LasgdError.
+    """
     timelines = list(timelines)
-    earliest_s = min((begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0)
+    earliest_s = min(
+        (begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0
+    )
     events: list[dict] = []
     for timeline in sorted(timelines, key=lambda t: t.rank):
-        events += _trace_events(timeline, earliest_s if timeline.start_s is None else timeline.start_s)
+        events += _trace_events(
+            timeline, earliest_s if timeline.start_s is None else timeline.start_s
+        )
     trace = {
         "traceEvents": events,
         "displayTimeUnit": "ms",
@@ -117,14 +147,21 @@ def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
 
 
 def read_chrome_trace(path: Path) -> list[dict[str, Any]]:
-    """Returns the trace events of a timeline.json.gz. Raises DataError if the file is missing or malformed."""
+    """Returns the trace events of a timeline.json.gz.
+
+    Raises DataError if the file is missing or malformed.
+    """
     try:
         events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
         for event in events:
             if type(event["pid"]) is not int or event["pid"] < 0:
                 raise ValueError("a pid is not a rank")
-            if event["ph"] == "X" and not all(isinstance(event[key], int | float) for key in ("ts", "dur")):
-                raise ValueError(f"rank {event['pid']} has a `{event['name']}` interval without a duration")
+            if event["ph"] == "X" and not all(
+                isinstance(event[key], int | float) for key in ("ts", "dur")
+            ):
+                raise ValueError(
+                    f"rank {event['pid']} has a `{event['name']}` interval without a duration"
+                )
     except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError) as error:
         reason = f"no {error}" if isinstance(error, KeyError) else error
         raise DataError(f"{path} is not a timeline that a run has written: {reason}.") from error
@@ -141,8 +178,18 @@ def _trace_events(timeline: Timeline, start_s: float) -> list[dict]:
         {"ph": "M", "pid": rank, "name": "process_sort_index", "args": {"sort_index": rank}},
     ]
     for tid, thread in enumerate(_THREADS):
-        events.append({"ph": "M", "pid": rank, "tid": tid, "name": "thread_name", "args": {"name": thread}})
-        events.append({"ph": "M", "pid": rank, "tid": tid, "name": "thread_sort_index", "args": {"sort_index": tid}})
+        events.append(
+            {"ph": "M", "pid": rank, "tid": tid, "name": "thread_name", "args": {"name": thread}}
+        )
+        events.append(
+            {
+                "ph": "M",
+                "pid": rank,
+                "tid": tid,
+                "name": "thread_sort_index",
+                "args": {"sort_index": tid},
+            }
+        )
     for kind, begin_s, end_s in timeline.intervals:
         events.append(
             {

@@ -1,6 +1,7 @@
 """Validates the shards of a checkpoint, and converts them for a different number of ranks.
 
-A shard is a dict of one rank's state dicts: `model`, `averaging`, usually `optimizer`, and possibly others.
+A shard is a dict of one rank's state dicts: `model`, `averaging`, usually `optimizer`, and possibly
+others.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from lasgd.library.core.ranges import union
 from lasgd.library.runtime.data.local_loader import estimate_states
 
 MAX_ROUNDS_APART = 20
-"""Shards of one checkpoint are saved at most this many rounds apart, or three steps of the slowest rank if longer."""
+"""Shards of one checkpoint are saved at most this many rounds apart, or three steps of the slowest
+rank if longer."""
 
 MAX_RELATIVE_DISTANCE = 100.0
-"""A saved replica is treated as corrupt if |replica - latest mean| / |latest mean| exceeds this value."""
+"""A saved replica is treated as corrupt if |replica - latest mean| / |latest mean| exceeds this
+value."""
 
 RUN_COUNTERS = ("agreed_samples", "elapsed_s", "round", "checkpoint", "evaluation", "epochs_done")
 """Entries of the averaging state for which all ranks resume with the maximum over the shards."""
@@ -29,20 +32,26 @@ RUN_COUNTERS = ("agreed_samples", "elapsed_s", "round", "checkpoint", "evaluatio
 def check_saved_together(states: Sequence[Mapping[str, Any]]) -> None:
     """Raises ConfigurationError if the ranks' averaging states were saved at different points of the run."""
     if not _were_saved_together(states):
-        moments = ", ".join(f"rank {state['rank']} after {state['agreed_samples']:,}" for state in states)
+        moments = ", ".join(
+            f"rank {state['rank']} after {state['agreed_samples']:,}" for state in states
+        )
         raise ConfigurationError(
-            f"the ranks' shards of this checkpoint were saved at different moments: {moments} samples of all ranks. "
-            "Load shards that belong together. Save them after each of averaging.epochs(...), or when "
-            "averaging.checkpoint_due has changed, and put its number into the file's name"
+            f"the ranks' shards of this checkpoint were saved at different moments: {moments} "
+            "samples of all ranks. Load shards that belong together. Save them after each of "
+            "averaging.epochs(...), or when averaging.checkpoint_due has changed, and put its "
+            "number into the file's name"
         )
 
 
 def _were_saved_together(states: Sequence[Mapping[str, Any]]) -> bool:
     """Returns whether all shards were saved after the same epoch, for the same checkpoint, or within a few rounds."""
-    epochs, checkpoints = ({state[key] for state in states} for key in ("epochs_done", "checkpoint"))
+    epochs, checkpoints = (
+        {state[key] for state in states} for key in ("epochs_done", "checkpoint")
+    )
     rounds = [state["round"] for state in states]
     is_one_checkpoint = any(checkpoints) and len(checkpoints) == 1
-    if is_one_checkpoint and len(set(rounds)) == 1:  # at the end of a run, a slow rank may be an epoch behind
+    # at the end of a run, a slow rank may be an epoch behind
+    if is_one_checkpoint and len(set(rounds)) == 1:
         return True
     if any(epochs) and not any(state["is_within_epoch"] for state in states):
         return len(epochs) == 1
@@ -55,20 +64,28 @@ def _were_saved_together(states: Sequence[Mapping[str, Any]]) -> bool:
 def merge_positions(positions: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Returns the position in a shared dataset at which all samples that any rank has trained on are done."""
     known = [position for position in positions if "trained" in position]
-    return {**known[0], "trained": union(each for position in known for each in position["trained"])} if known else {}
+    return (
+        {**known[0], "trained": union(each for position in known for each in position["trained"])}
+        if known
+        else {}
+    )
 
 
 def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None) -> bool:
     """Returns whether a checkpoint shard is free of NaN and Inf, and its rank was not recovering from divergence.
 
-    If given, only the model tensors named in `averaged` count, because a constant mask may contain Inf.
-    This reads every tensor, so do not call it on the training thread.
+    If given, only the model tensors named in `averaged` count, because a constant mask may contain
+    Inf. This reads every tensor, so do not call it on the training thread.
     """
     averaging = dict(shard.get("averaging") or {})
     averaging.pop("loaders", None)
     if not _has_mean(averaging.get("latest_mean")):
         averaging.pop("latest_mean", None)
-    model = [value for name, value in shard.get("model", {}).items() if averaged is None or name in averaged]
+    model = [
+        value
+        for name, value in shard.get("model", {}).items()
+        if averaged is None or name in averaged
+    ]
     training_state = (model, shard.get("optimizer"), averaging)
     return not averaging.get("is_recovering") and all(map(_is_finite, training_state))
 
@@ -76,17 +93,23 @@ def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None)
 def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: FlatLayout) -> bool:
     """Returns whether the flat weights `replica` (D,) are so far from the latest mean (D,) that they must be corrupt.
 
-    In normal training, the distance is a small fraction of the mean's norm. Returns False if there is no mean yet.
+    In normal training, the distance is a small fraction of the mean's norm. Returns False if there
+    is no mean yet.
     """
     if latest_mean is None or not _has_mean(latest_mean):
         return False
-    end = next((slot.begin for slot in layout.slots if slot.section is TensorCategory.BUFFER), layout.size)
+    end = next(
+        (slot.begin for slot in layout.slots if slot.section is TensorCategory.BUFFER), layout.size
+    )
     mean = latest_mean[:end].cpu()  # the latest mean is undefined for buffers
     return bool((replica[:end] - mean).norm() > MAX_RELATIVE_DISTANCE * mean.norm() > 0)
 
 
 def _has_mean(latest_mean: Tensor | None) -> bool:
-    """Returns whether a saved latest mean is valid. It is all NaN until the whole model has been averaged once."""
+    """Returns whether a saved latest mean is valid.
+
+    It is all NaN until the whole model has been averaged once.
+    """
     return latest_mean is not None and not bool(latest_mean.isnan().all())
 
 
@@ -105,7 +128,11 @@ def _is_finite(state: Any) -> bool:
 
 @torch.no_grad()
 def reshard(
-    saved: Iterable[Mapping[str, Any]], rank: int, world_size: int, model: nn.Module, layout: FlatLayout
+    saved: Iterable[Mapping[str, Any]],
+    rank: int,
+    world_size: int,
+    model: nn.Module,
+    layout: FlatLayout,
 ) -> dict[str, Any]:
     """Returns the checkpoint shard for `rank` of `world_size`, given the shards of n ranks in rank order.
 
@@ -117,26 +144,39 @@ def reshard(
                      equal `rank` modulo `world_size`, so that the totals are preserved
         all others   those of the saved rank `rank % n`, or of another rank if that one was unhealthy
 
-    Holds two shards in memory at a time and modifies none. Raises ConfigurationError if shards are missing, come from
-    different checkpoints, do not fit the model, or are all unhealthy.
+    Holds two shards in memory at a time and modifies none. Raises ConfigurationError if shards are
+    missing, come from different checkpoints, do not fit the model, or are all unhealthy.
     """
     counters: list[Mapping[str, Any]] = []
     template: Mapping[str, Any] | None = None
-    mean, latest, num_healthy = torch.zeros((), dtype=layout.dtype), None, 0
+    mean = torch.zeros((), dtype=layout.dtype)
+    latest = None
+    num_healthy = 0
     for number, shard in enumerate(saved):
         averaging = _validate_shard(shard, number, layout)
         if averaging["world_size"] == world_size:
             if number == rank:
                 return dict(shard)
             continue
-        counters.append({name: value for name, value in averaging.items() if not isinstance(value, Tensor)})
-        if averaging["world_size"] == 1 and is_healthy(shard, layout.names(model)):  # there is nothing to average
-            return {**shard, "averaging": {**averaging, **_reshard_counters(counters, rank, world_size)}}
-        replica = _flatten(shard["model"], model, layout).add_(averaging.get("residual", torch.zeros(())).cpu())
-        if not is_healthy(shard, layout.names(model)) or is_outlier(replica, averaging.get("latest_mean"), layout):
+        counters.append(
+            {name: value for name, value in averaging.items() if not isinstance(value, Tensor)}
+        )
+        # there is nothing to average
+        if averaging["world_size"] == 1 and is_healthy(shard, layout.names(model)):
+            return {
+                **shard,
+                "averaging": {**averaging, **_reshard_counters(counters, rank, world_size)},
+            }
+        replica = _flatten(shard["model"], model, layout).add_(
+            averaging.get("residual", torch.zeros(())).cpu()
+        )
+        if not is_healthy(shard, layout.names(model)) or is_outlier(
+            replica, averaging.get("latest_mean"), layout
+        ):
             continue
         num_healthy += 1
-        mean = replica.sub_(mean).div_(num_healthy).add_(mean)  # a running mean is exact if all replicas are equal
+        # a running mean is exact if all replicas are equal
+        mean = replica.sub_(mean).div_(num_healthy).add_(mean)
         if template is None or number == rank % averaging["world_size"]:
             template = shard
         shard_mean = averaging.get("latest_mean")
@@ -146,29 +186,40 @@ def reshard(
     if not counters or len(counters) != saved_world_size:
         raise ConfigurationError(
             f"got the shards of {format_count(len(counters), 'rank')}, and the run had "
-            f"{saved_world_size or 'a different number'}. Give those of all ranks, in the order of their ranks"
+            f"{saved_world_size or 'a different number'}. Give those of all ranks, in the order of "
+            "their ranks"
         )
     check_saved_together(counters)
     if template is None:
-        raise ConfigurationError("every rank held NaN or Inf when these shards were saved. Use an older checkpoint")
+        raise ConfigurationError(
+            "every rank held NaN or Inf when these shards were saved. Use an older checkpoint"
+        )
     values = _unflatten(mean, template["model"], model, layout)
     averaging = {
         **template["averaging"],
         **_reshard_counters(counters, rank, world_size),
         "is_recovering": False,
-        "residual": mean - _flatten(values, model, layout),  # the rounding error of low-precision weights
+        # the rounding error of low-precision weights
+        "residual": mean - _flatten(values, model, layout),
         "latest_mean": mean if latest is None else latest[1],
     }
     return {**template, "model": values, "averaging": averaging}
 
 
-def _reshard_counters(saved: Sequence[Mapping[str, Any]], rank: int, world_size: int) -> dict[str, Any]:
+def _reshard_counters(
+    saved: Sequence[Mapping[str, Any]], rank: int, world_size: int
+) -> dict[str, Any]:
     """Returns the progress and the data position of `rank`, given the averaging states of all saved ranks."""
     return {
         **{name: max(state[name] for state in saved) for name in RUN_COUNTERS},
-        **{name: sum(state[name] for state in saved[rank::world_size]) for name in ("samples", "local_steps")},
+        **{
+            name: sum(state[name] for state in saved[rank::world_size])
+            for name in ("samples", "local_steps")
+        },
         "position": merge_positions([state["position"] for state in saved]),
-        "loaders": estimate_states([state["loaders"] for state in saved], saved[0]["loader_ranks"] / world_size),
+        "loaders": estimate_states(
+            [state["loaders"] for state in saved], saved[0]["loader_ranks"] / world_size
+        ),
         "rank": rank,
         "world_size": world_size,
     }
@@ -178,12 +229,13 @@ def _validate_shard(shard: Mapping[str, Any], number: int, layout: FlatLayout) -
     averaging = shard.get("averaging")
     if not isinstance(averaging, Mapping) or not isinstance(shard.get("model"), Mapping):
         raise ConfigurationError(
-            "a shard should be a dict in which 'model' and 'averaging' are the state dicts of the model and of what "
-            "lasgd.attach returned"
+            "a shard should be a dict in which 'model' and 'averaging' are the state dicts of the "
+            "model and of what lasgd.attach returned"
         )
     if averaging["rank"] != number:
         raise ConfigurationError(
-            f"shard {number} is that of rank {averaging['rank']}. Give those of all ranks, in the order of their ranks"
+            f"shard {number} is that of rank {averaging['rank']}. Give those of all ranks, in the "
+            "order of their ranks"
         )
     if averaging["layout"] != layout.digest():
         raise ConfigurationError(f"the shard of rank {number} belongs to another model")
@@ -198,7 +250,9 @@ def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: FlatLayout) 
     return vector
 
 
-def _averaged_slots(state: Mapping[str, Any], model: nn.Module, layout: FlatLayout) -> dict[str, FlatTensorEntry]:
+def _averaged_slots(
+    state: Mapping[str, Any], model: nn.Module, layout: FlatLayout
+) -> dict[str, FlatTensorEntry]:
     """Returns the places of a saved model's averaged tensors, without the buffers that training has resized."""
     return {
         name: slot
@@ -207,7 +261,9 @@ def _averaged_slots(state: Mapping[str, Any], model: nn.Module, layout: FlatLayo
     }
 
 
-def _unflatten(vector: Tensor, template: Mapping[str, Any], model: nn.Module, layout: FlatLayout) -> dict[str, Any]:
+def _unflatten(
+    vector: Tensor, template: Mapping[str, Any], model: nn.Module, layout: FlatLayout
+) -> dict[str, Any]:
     """Returns a copy of the state dict `template` whose averaged tensors come from the flat `vector` (D,)."""
     state = dict(template)
     for name, slot in _averaged_slots(template, model, layout).items():

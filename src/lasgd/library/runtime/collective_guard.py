@@ -1,9 +1,10 @@
 """Turns a script's own torch.distributed collectives into an error if ranks do not call them equally often.
 
-Ranks take different numbers of steps, so a collective inside the training loop eventually hangs or is paired with a
-different one. During a run, every collective therefore starts with a handshake in its process group's store, and
-reaches the backend only if all ranks have arrived at the same call. The first rank to write the verdict decides it, so
-either all ranks enter the collective or none does. See docs/design/0024-collective-guard.md.
+Ranks take different numbers of steps, so a collective inside the training loop eventually hangs or
+is paired with a different one. During a run, every collective therefore starts with a handshake in
+its process group's store, and reaches the backend only if all ranks have arrived at the same call.
+The first rank to write the verdict decides it, so either all ranks enter the collective or none
+does. See docs/design/0024-collective-guard.md.
 """
 
 from __future__ import annotations
@@ -32,14 +33,26 @@ from lasgd.library.runtime.rank_runtime import RankRuntime
 
 T = TypeVar("T")
 
-COLLECTIVES = ("all", "_allgather", "barrier", "broadcast", "gather", "reduce", "_reduce_scatter", "scatter")
-"""The name prefixes of the ProcessGroup methods to which all collective functions of torch.distributed lead."""
+COLLECTIVES = (
+    "all",
+    "_allgather",
+    "barrier",
+    "broadcast",
+    "gather",
+    "reduce",
+    "_reduce_scatter",
+    "scatter",
+)
+"""The name prefixes of the ProcessGroup methods to which all collective functions of
+torch.distributed lead."""
 WAIT_FRACTION = 0.8
-"""The fraction of `timeout_s` for which a call in the loop waits for other ranks. The rest is for ending the run."""
+"""The fraction of `timeout_s` for which a call in the loop waits for other ranks. The rest is for
+ending the run."""
 ADVICE = (
-    "Ranks take different numbers of steps, so they cannot call collectives inside the training loop. For a scalar, "
-    "use averaging.all_reduce(name, value), or averaging.log, which do not block. Move other collectives after the "
-    "loop over the batches, set sync_on_compute=False in torchmetrics, and replace SyncBatchNorm with BatchNorm"
+    "Ranks take different numbers of steps, so they cannot call collectives inside the training "
+    "loop. For a scalar, use averaging.all_reduce(name, value), or averaging.log, which do not "
+    "block. Move other collectives after the loop over the batches, set sync_on_compute=False in "
+    "torchmetrics, and replace SyncBatchNorm with BatchNorm"
 )
 
 _guards: list[CollectiveGuard] = []
@@ -53,23 +66,40 @@ class CollectiveGuard:
     def __init__(self, runtime: RankRuntime, model: nn.Module, end_run: Callable[[], None]):
         """`end_run` waits for the end of the run and calls `wait_finalized`."""
         self.model_file: Path | None = None
-        """Where a recorder writes the final model. Without one, the model is saved before an error is raised."""
+        """Where a recorder writes the final model. Without one, the model is saved before an error
+        is raised."""
         self.has_seen_end = False
-        """Whether `Averaging.finished` has returned True, which ends a loop that does not use `batches`."""
-        self._runtime, self._context, self._model, self._end_run = runtime, runtime.context, model, end_run
+        """Whether `Averaging.finished` has returned True, which ends a loop that does not use
+        `batches`."""
+        self._runtime = runtime
+        self._context = runtime.context
+        self._model = model
+        self._end_run = end_run
         self._in_batches: bool | None = None  # None until `batches` is used
-        self._thread, self._calls = threading.get_ident(), Counter[Any]()
+        self._thread = threading.get_ident()
+        self._calls = Counter[Any]()
         self._problem = ""
         self._has_warned = False
-        if dist.is_initialized() and dist.get_world_size() > 1 and self._context.algorithm.supports_uneven_steps:
+        if (
+            dist.is_initialized()
+            and dist.get_world_size() > 1
+            and self._context.algorithm.supports_uneven_steps
+        ):
             self._prefix = f"lasgd/collectives/{next(_run_numbers)}"
-            for name in [] if _guards else [name for name in vars(dist.ProcessGroup) if name.startswith(COLLECTIVES)]:
+            for name in (
+                []
+                if _guards
+                else [name for name in vars(dist.ProcessGroup) if name.startswith(COLLECTIVES)]
+            ):
                 _originals[name] = vars(dist.ProcessGroup)[name]
                 setattr(dist.ProcessGroup, name, _guarded(name))
             _guards.append(self)
 
     def watch(self, batches: Iterator[T]) -> Iterator[T]:
-        """Yields from `batches`. Until it ends, collectives count as being inside the training loop."""
+        """Yields from `batches`.
+
+        Until it ends, collectives count as being inside the training loop.
+        """
         self._in_batches = True
         try:
             yield from batches
@@ -77,20 +107,33 @@ class CollectiveGuard:
             self._in_batches = False
 
     def wait_matched(self, group: dist.ProcessGroup, operation: str) -> None:
-        """Returns when the collective may start. Otherwise ends the run and raises ConfigurationError."""
-        if self._context.lifecycle.raised_failure is not None:  # the script has caught it, and goes on without the run
+        """Returns when the collective may start.
+
+        Otherwise ends the run and raises ConfigurationError.
+        """
+        # the script has caught it, and goes on without the run
+        if self._context.lifecycle.raised_failure is not None:
             return self.close()
-        node, world = self._runtime.node_sync, dist.distributed_c10d._world
+        node = self._runtime.node_sync
+        world = dist.distributed_c10d._world
         if threading.get_ident() != self._thread or group not in world.pg_map or group.size() == 1:
             return
         if node is not None and set(dist.get_process_group_ranks(group)) <= set(node.node.ranks):
             return
-        in_own_loop = self._in_batches is None and self._runtime.communicator.has_begun and not self.has_seen_end
-        in_loop, frames = self._in_batches or in_own_loop, user_frames(sys._getframe())
+        in_own_loop = (
+            self._in_batches is None
+            and self._runtime.communicator.has_begun
+            and not self.has_seen_end
+        )
+        in_loop = self._in_batches or in_own_loop
+        frames = user_frames(sys._getframe())
         # Outside the loop, and for barriers, it is usual that ranks call from different branches.
         lines = [frame.lineno for frame in frames] if in_loop and operation != "barrier" else []
         verdict = self._wait_verdict(group, f"{operation} {in_loop} {lines}", in_loop)
-        call = f"torch.distributed ({operation}) {'inside' if in_loop else 'outside'} the training loop at "
+        call = (
+            f"torch.distributed ({operation}) {'inside' if in_loop else 'outside'} the training "
+            "loop at "
+        )
         call += f"{frames[-1].filename}, line {frames[-1].lineno}: {frames[-1].line}"
         if verdict != "matched":
             if in_loop or verdict == "different":
@@ -116,29 +159,41 @@ class CollectiveGuard:
         begin_s = expected_s = time.monotonic()
         while not store.check([key + "verdict"]):
             context.lifecycle.raise_failure()
-            now_s, has_left = time.monotonic(), context.peer_stats.latest[:, RankStatusField.LEFT].any()
+            now_s = time.monotonic()
+            has_left = context.peer_stats.latest[:, RankStatusField.LEFT].any()
             if not (self._in_batches or (in_loop and (has_left or context.run_state.end))):
                 expected_s = now_s  # another rank may be evaluating for a long time
-            if now_s - expected_s > WAIT_FRACTION * context.timeout_s or (self._runtime.loop_state.end and not in_loop):
+            if now_s - expected_s > WAIT_FRACTION * context.timeout_s or (
+                self._runtime.loop_state.end and not in_loop
+            ):
                 break  # the other ranks may be waiting for this one to finish the run
             if now_s - begin_s > store.timeout.total_seconds():
-                raise PeerError(f"{context.lifecycle.where}: a collective has exceeded its process group's timeout")
+                raise PeerError(
+                    f"{context.lifecycle.where}: a collective has exceeded its process group's "
+                    "timeout"
+                )
             time.sleep(min(0.02, 1e-4 + (now_s - begin_s) / 10))
         return store.compare_set(key + "verdict", "", "late").decode()
 
     def wait_finalized(self) -> None:
-        """Stops checking, and raises ConfigurationError if any rank's collective was not matched. Collective."""
+        """Stops checking, and raises ConfigurationError if any rank's collective was not matched.
+
+        Collective.
+        """
         if self not in _guards:
             return
         self.close()
-        context, problems = self._context, self._wait_gathered("unmatched collectives", self._problem)
+        context = self._context
+        problems = self._wait_gathered("unmatched collectives", self._problem)
         if not problems and not context.run_state.is_aborted:
             return
-        path, rank = self.model_file, context.group.rank
+        path = self.model_file
+        rank = context.group.rank
         is_writer = context.group.policy.survives_lost_rank or rank == context.group.members[0]
         if path is None and is_writer and not context.is_follower:
             path = save_fallback_model(self._model, rank)
-        # Waiting for the file also keeps the launcher from ending its writer when another rank exits.
+        # Waiting for the file also keeps the launcher from ending its writer when another rank
+        # exits.
         saved = self._wait_gathered("saved model", f" and in {path} on rank {rank}" if path else "")
         raise ConfigurationError(
             f"{context.lifecycle.where}: the ranks' collectives do not match:\n  "
@@ -149,7 +204,8 @@ class CollectiveGuard:
 
     def _wait_gathered(self, topic: str, text: str) -> list[str]:
         """Returns the nonempty texts of all ranks, or only this rank's if others may not take part."""
-        context, texts = self._context, [text.encode()]
+        context = self._context
+        texts = [text.encode()]
         if not context.group.policy.survives_lost_rank:
             with contextlib.suppress(PeerError):
                 timeout_s = context.timeout_s + context.peer_stats.stall_detector.limit_s
@@ -157,7 +213,10 @@ class CollectiveGuard:
         return [decode_text(each) for each in texts if each]
 
     def close(self) -> None:
-        """Stops checking. The last guard of the process restores the methods of ProcessGroup. Idempotent."""
+        """Stops checking.
+
+        The last guard of the process restores the methods of ProcessGroup. Idempotent.
+        """
         if self in _guards:
             _guards.remove(self)
         while _originals and not _guards:

@@ -16,17 +16,27 @@ from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.membership.min_ranks import MinRanksGuard
 
 STARTUP_STEPS = 3
-"""A program that fails within its first steps would fail again, so the launcher does not restart it."""
+"""A program that fails within its first steps would fail again, so the launcher does not restart
+it."""
 
 
 class LauncherLink(RuntimeComponent):
     """Writes the rank's state to `state_file`, and handles the stop signals for which the script has no handler."""
 
-    def __init__(self, averaging: Averaging, min_ranks: MinRanksGuard, saver: FallbackSaver, state_file: Path):
+    def __init__(
+        self, averaging: Averaging, min_ranks: MinRanksGuard, saver: FallbackSaver, state_file: Path
+    ):
         self._saver = saver
-        self._averaging, self._state_file, self._state, self._signal = averaging, state_file, "", 0
-        self._min_ranks, self._handlers, self._pid = min_ranks, contextlib.ExitStack(), os.getpid()
-        self._handlers.enter_context(signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL))
+        self._averaging = averaging
+        self._state_file = state_file
+        self._state = ""
+        self._signal = 0
+        self._min_ranks = min_ranks
+        self._handlers = contextlib.ExitStack()
+        self._pid = os.getpid()
+        self._handlers.enter_context(
+            signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL)
+        )
         averaging.on_iteration(self._after_iteration)
 
     def on_idle(self) -> None:
@@ -63,7 +73,8 @@ class LauncherLink(RuntimeComponent):
             self._averaging.leave()
         if self._signal and self._averaging.counters.is_leaving and self._averaging.finished:
             self._averaging.wait_end()
-            if self._state != "finished":  # the rest of the script would take this replica for the trained model
+            # the rest of the script would take this replica for the trained model
+            if self._state != "finished":
                 self._averaging.close()
                 if self._signal == signal.SIGINT:
                     raise SystemExit(INTERRUPTED)

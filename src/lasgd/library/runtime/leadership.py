@@ -1,4 +1,7 @@
-"""Decides which rank is the leader, which acts for the whole run. See docs/design/0039-leader-and-exit-codes.md."""
+"""Decides which rank is the leader, which acts for the whole run.
+
+See docs/design/0039-leader-and-exit-codes.md.
+"""
 
 from __future__ import annotations
 
@@ -9,26 +12,34 @@ from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 
 LEADER_TIMEOUT_S = 300.0
-"""How long others wait after training for the leader's script to end. torchrun's exit barrier has the same limit."""
+"""How long others wait after training for the leader's script to end. torchrun's exit barrier has
+the same limit."""
 
 
 class Leadership:
-    """The leader is the lowest member of the run. Any thread may call the methods, which never block.
+    """The leader is the lowest member of the run.
 
-    All members have the same list of members, so no election is needed. Only a rank that has lost contact or has left
-    can have an outdated list, and the lighthouse decides for it.
+    Any thread may call the methods, which never block.
+
+    All members have the same list of members, so no election is needed. Only a rank that has lost
+    contact or has left can have an outdated list, and the lighthouse decides for it.
     """
 
     def __init__(self, group: RankGroup, run_state: SharedRunState, node: MultiGpuNode | None):
-        self._group, self._run_state, self._node = group, run_state, node
+        self._group = group
+        self._run_state = run_state
+        self._node = node
         self.was_asked_at_end = False
-        """Whether the script has read `Averaging.is_leader` after training, and so does not depend on rank 0."""
+        """Whether the script has read `Averaging.is_leader` after training, and so does not depend
+        on rank 0."""
         self.has_other_saver = False
-        """Whether a recorder or an unchanged program saves the final model, even if the leader is lost."""
+        """Whether a recorder or an unchanged program saves the final model, even if the leader is
+        lost."""
 
     def is_leader(self) -> bool:
         """Returns whether this rank is the leader of the run."""
-        group, rendezvous = self._group, self._group.rendezvous
+        group = self._group
+        rendezvous = self._group.rendezvous
         if self._node is not None and self._node.local_rank > 0:
             return False
         is_lowest = not self.lower_ranks()
@@ -42,10 +53,12 @@ class Leadership:
     def lower_ranks(self) -> Sequence[int]:
         """Returns the live ranks that precede this one as the leader.
 
-        Checkpoints, records and trackers follow this order alone, so that they continue on a rank that is cut off.
-        A joining rank, or one that averages only with a subgroup, lacks the full member list and assumes all are alive.
+        Checkpoints, records and trackers follow this order alone, so that they continue on a rank
+        that is cut off. A joining rank, or one that averages only with a subgroup, lacks the full
+        member list and assumes all are alive.
         """
-        group, node = self._group, self._node
+        group = self._group
+        node = self._node
         if node is not None and node.is_follower:
             return [group.rank]
         is_waiting_to_join = group.is_joining and not group.rendezvous.has_model

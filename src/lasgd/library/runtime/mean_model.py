@@ -17,27 +17,36 @@ from lasgd.library.runtime.rank_runtime import RankRuntime
 
 
 class MeanModelProvider:
-    """Builds state dicts and a model copy that hold the averaged weights. Used by the training thread.
+    """Builds state dicts and a model copy that hold the averaged weights.
 
-    Its methods disable `torch.inference_mode`, because later rounds must be able to update the tensors in place.
+    Used by the training thread.
+
+    Its methods disable `torch.inference_mode`, because later rounds must be able to update the
+    tensors in place.
     """
 
     def __init__(self, runtime: RankRuntime, model: nn.Module):
-        self._runtime, self._context, self._model = runtime, runtime.context, model
+        self._runtime = runtime
+        self._context = runtime.context
+        self._model = model
         self._final_average: dict[str, Tensor] | None = None
         self._final_vector: Tensor | None = None  # while the model holds other weights
         self._copy: nn.Module | None = None
 
     @torch.inference_mode(False)
     def weights(self) -> dict[str, Tensor]:
-        """Returns a state dict of the averaged model. All tensors are copies, including frozen parameters."""
+        """Returns a state dict of the averaged model.
+
+        All tensors are copies, including frozen parameters.
+        """
         return self._state_of(self._model, self._wait_vector(), copies_frozen=True)
 
     @torch.inference_mode(False)
     def model(self) -> nn.Module:
         """Returns a cached copy of the model, in eval mode, updated with the latest averaged weights."""
         vector = self._wait_vector()
-        plain = getattr(self._model, "_orig_mod", self._model)  # a copy of a compiled model would recompile
+        # a copy of a compiled model would recompile
+        plain = getattr(self._model, "_orig_mod", self._model)
         if self._copy is None:
             self._copy = _deepcopy(plain).eval().requires_grad_(False)
         load(self._copy, self._state_of(plain, vector))
@@ -55,19 +64,28 @@ class MeanModelProvider:
             self._final_average = self._final_vector = None
 
     @torch.no_grad()
-    def _state_of(self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False) -> dict[str, Tensor]:
+    def _state_of(
+        self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
+    ) -> dict[str, Tensor]:
         state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
         if self._runtime.node_sync is not None:
             self._runtime.node_sync.complete(model, state, vector)
         return state
 
     def _wait_if_finished(self) -> bool:
-        """Waits for the final average if the run has finished. Returns whether the model holds it."""
-        runtime, without_average = self._runtime, (EndReason.STOP, EndReason.DEPARTED)
+        """Waits for the final average if the run has finished.
+
+        Returns whether the model holds it.
+        """
+        runtime = self._runtime
+        without_average = (EndReason.STOP, EndReason.DEPARTED)
         is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
         if runtime.loop_state.end is not None and not runtime.has_finished and is_open:
-            # The script may have swapped in other weights, which must neither be averaged nor overwritten yet.
-            is_swapped = runtime.node_sync is None and bool(runtime.write_monitor.changed_parameters())
+            # The script may have swapped in other weights, which must neither be averaged nor
+            # overwritten yet.
+            is_swapped = runtime.node_sync is None and bool(
+                runtime.write_monitor.changed_parameters()
+            )
             swapped = self._state_of(self._model, None) if is_swapped else None
             runtime.wait_finished(reads_model=not is_swapped)
             if self._context.run_state.end not in without_average:
@@ -79,14 +97,19 @@ class MeanModelProvider:
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model equals the mean, as before the first step."""
-        context, communicator, name = self._context, self._runtime.communicator, self._context.algorithm.name
+        context = self._context
+        communicator = self._runtime.communicator
+        name = self._context.algorithm.name
         if self._wait_if_finished():
             return self._final_vector
         if not communicator.has_begun or context.is_follower:
             return None
         if context.algorithm.uses_p2p or not context.algorithm.shares_run_state:
-            raise ConfigurationError(f"{name} has no mean of all replicas during training; evaluate this rank's model")
-        begin_s, averages_in_step = time.monotonic(), context.algorithm.communicate is None
+            raise ConfigurationError(
+                f"{name} has no mean of all replicas during training; evaluate this rank's model"
+            )
+        begin_s = time.monotonic()
+        averages_in_step = context.algorithm.communicate is None
 
         def is_over() -> bool:  # after external writes, rounds wait for this thread to take a step
             return communicator.ended.is_set() or context.run_state.awaits_writes
@@ -98,17 +121,20 @@ class MeanModelProvider:
         context.lifecycle.raise_failure()
         if self._wait_if_finished():
             return self._final_vector
-        where, advice = context.lifecycle.where, "Pass AveragingConfig(keep_mean=True) to attach"
+        where = context.lifecycle.where
+        advice = "Pass AveragingConfig(keep_mean=True) to attach"
         if communicator.ended.is_set():
-            raise ConfigurationError(f"{where}: the run has ended early, and no mean was kept. {advice}")
+            raise ConfigurationError(
+                f"{where}: the run has ended early, and no mean was kept. {advice}"
+            )
         if averages_in_step:
             raise ConfigurationError(
-                f"{where}: {name} averages only inside optimizer.step(), so no mean is available yet. {advice}, and "
-                "request the mean after the first round"
+                f"{where}: {name} averages only inside optimizer.step(), so no mean is available "
+                f"yet. {advice}, and request the mean after the first round"
             )
         raise PeerError(
-            f"{where}: no fragment of a mean has arrived for {context.timeout_s:g} s. Rounds begin when every rank has "
-            "its first gradient"
+            f"{where}: no fragment of a mean has arrived for {context.timeout_s:g} s. Rounds begin "
+            "when every rank has its first gradient"
         )
 
 
@@ -127,6 +153,6 @@ def _deepcopy(model: nn.Module) -> nn.Module:
         return copy.deepcopy(model)
     except (RuntimeError, TypeError, AssertionError) as error:  # fully_shard raises AssertionError
         raise ConfigurationError(
-            f"the model cannot be copied ({error}). Load averaging.mean_weights() into a model that you have made in "
-            "the same way, and evaluate that"
+            f"the model cannot be copied ({error}). Load averaging.mean_weights() into a model "
+            "that you have made in the same way, and evaluate that"
         ) from error

@@ -20,7 +20,8 @@ _common_seeds: BaseSeeds
 def seed_per_rank(rank: int, run: object) -> None:
     """Reseeds torch, `random` and NumPy on every rank except 0, reproducibly, from the script's seeds and the rank.
 
-    Otherwise the usual `torch.manual_seed(0)` would give all ranks the same batches and the same dropout masks.
+    Otherwise the usual `torch.manual_seed(0)` would give all ranks the same batches and the same
+    dropout masks.
     """
     global _common_seeds
     seeds = _peek_seeds()
@@ -41,7 +42,9 @@ def reseed_after_resume(samples: int, unchanged: torch.Tensor) -> None:
 
 
 def restore_common_seed(run: object) -> None:
-    """Reseeds the generators identically on all ranks once the last active run has ended. Idempotent.
+    """Reseeds the generators identically on all ranks once the last active run has ended.
+
+    Idempotent.
 
     Random operations after training, such as a new train/validation split, then agree across ranks.
     """

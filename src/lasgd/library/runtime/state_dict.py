@@ -11,7 +11,11 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import Count, Seconds, require
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.ranges import count
-from lasgd.library.runtime.checkpoint_resharding import check_saved_together, is_outlier, merge_positions
+from lasgd.library.runtime.checkpoint_resharding import (
+    check_saved_together,
+    is_outlier,
+    merge_positions,
+)
 from lasgd.library.runtime.data.batch_iterator import BatchIterator
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
@@ -21,7 +25,10 @@ VERSION = 2
 
 
 class _Scalars(TypedDict, total=False):
-    """The numbers in a rank's checkpoint that the other ranks need. They are left out after a mismatch."""
+    """The numbers in a rank's checkpoint that the other ranks need.
+
+    They are left out after a mismatch.
+    """
 
     rank: Count
     local_steps: Count
@@ -45,19 +52,29 @@ class _Position(TypedDict, total=False):
 
 
 class AveragingStateSaver:
-    """Saves and restores one rank's averaging state for checkpoints. Only the training thread may use it."""
+    """Saves and restores one rank's averaging state for checkpoints.
+
+    Only the training thread may use it.
+    """
 
     def __init__(self, context: RankContext, loop: BatchIterator, averager: Averager):
-        self._context, self._replica, self._run_state = context, context.replica, context.run_state
-        self._loop, self._averager = loop, averager
+        self._context = context
+        self._replica = context.replica
+        self._run_state = context.run_state
+        self._loop = loop
+        self._averager = averager
 
     def state_dict(self, buffers: bool) -> dict[str, Any]:
         """Returns this rank's step and sample counts, the run's progress, and copies of the averaging tensors.
 
-        These `buffers` are the residual (averaging corrections not yet applied) and the latest mean of all ranks.
+        These `buffers` are the residual (averaging corrections not yet applied) and the latest mean
+        of all ranks.
         """
-        counters, run_state, rank = self._replica.counters, self._run_state, self._context.group.rank
-        # Ranks have gaps after membership changes, so save the index. The leader adds the samples of departed ranks.
+        counters = self._replica.counters
+        run_state = self._run_state
+        rank = self._context.group.rank
+        # Ranks have gaps after membership changes, so save the index. The leader adds the samples
+        # of departed ranks.
         members = run_state.members
         index = members.index(rank) if rank in members else rank
         tensors = self._tensor_state() if buffers else self._averager.state(copies=False)
@@ -84,30 +101,46 @@ class AveragingStateSaver:
     def _tensor_state(self) -> dict[str, Any]:
         """Returns the averaging tensors in the initial layout, which a resumed run and all other ranks have too."""
         state = self._replica.wait_state(self._context.timeout_s) | self._averager.state()
-        initial, layout = self._replica.initial_layout, self._replica.layout
+        initial = self._replica.initial_layout
+        layout = self._replica.layout
         for name, value in state.items():
             if isinstance(value, Tensor) and value.numel() != initial.size:
-                state[name] = initial.convert(value, layout.of(value), value.new_empty(initial.size))
+                state[name] = initial.convert(
+                    value, layout.of(value), value.new_empty(initial.size)
+                )
         return state
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
-        """Restores this rank's averaging state and agrees with the other ranks on the run's progress. Collective."""
+        """Restores this rank's averaging state and agrees with the other ranks on the run's progress.
+
+        Collective.
+        """
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
         timeout_s = self._context.config.start_timeout_s
-        if "residual" not in state:  # saved without buffers: the first rank's weights may stand in for the latest mean
+        # saved without buffers: the first rank's weights may stand in for the latest mean
+        if "residual" not in state:
             initial = self._replica.initial_layout
-            latest = state["latest_mean"].to("cpu", copy=True) if "latest_mean" in state else self._replica.parameters()
+            latest = (
+                state["latest_mean"].to("cpu", copy=True)
+                if "latest_mean" in state
+                else self._replica.parameters()
+            )
             wait_broadcast(self._context.group, [latest], timeout_s)
-            state = state | {"residual": latest.new_zeros(()).expand(initial.size), "latest_mean": latest}
+            state = state | {
+                "residual": latest.new_zeros(()).expand(initial.size),
+                "latest_mean": latest,
+            }
         elif "latest_mean" in state:
             state = state | {"latest_mean": state["latest_mean"].clone()}
             wait_broadcast(self._context.group, [state["latest_mean"]], timeout_s)
             if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
                 state = state | {"is_recovering": True}  # the rank adopts the mean of the others
         elif stand_in := self._averager.state():  # saved in fp32, and resumed with compression
-            wait_broadcast(self._context.group, [self._replica.parameters(stand_in["latest_mean"])], timeout_s)
+            wait_broadcast(
+                self._context.group, [self._replica.parameters(stand_in["latest_mean"])], timeout_s
+            )
             self._averager.load_state(stand_in)
         self._averager.load_state(state)
         self._replica.load_state(state)
@@ -116,20 +149,28 @@ class AveragingStateSaver:
             writes.mark(state.get("written", ()))
         self._loop.load_state(state | agreed)
         self._replica.resumed_additions = state.get("added", {})
-        elapsed_s, checkpoint = agreed["elapsed_s"], agreed["checkpoint"]
+        elapsed_s = agreed["elapsed_s"]
+        checkpoint = agreed["checkpoint"]
         self._replica.counters.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)
         samples = sum(scalars["samples"] for scalars in all_scalars)
         samples = self._load_position(position, samples)
-        self._run_state.resume(agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s)
+        self._run_state.resume(
+            agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s
+        )
 
     def _load_position(self, position: Mapping[str, Any], samples: int) -> int:
-        """Restores the position in a shared dataset. Returns the samples that it has, or else `samples`."""
+        """Restores the position in a shared dataset.
+
+        Returns the samples that it has, or else `samples`.
+        """
         if self._loop.shared is None or "trained" not in position:
             return samples
         self._loop.shared.load_state(position)
         return count(position["trained"])
 
-    def _wait_gather_scalars(self, state: dict[str, Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    def _wait_gather_scalars(
+        self, state: dict[str, Any]
+    ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
         """Returns the scalars in every rank's checkpoint, and the position in the shared dataset of all together.
 
         Raises ConfigurationError on all ranks on a mismatch.
@@ -137,7 +178,9 @@ class AveragingStateSaver:
         mismatch = self._describe_mismatch(state)
         scalars = {} if mismatch else {key: state[key] for key in _Scalars.__annotations__}
         timeout_s = self._context.config.start_timeout_s
-        return wait_loaded_states(self._context.group, mismatch, scalars, state.get("position", {}), timeout_s)
+        return wait_loaded_states(
+            self._context.group, mismatch, scalars, state.get("position", {}), timeout_s
+        )
 
     def _describe_mismatch(self, state: dict[str, Any]) -> str:
         group = self._context.group
@@ -148,20 +191,33 @@ class AveragingStateSaver:
             ("layout", self._replica.layout.digest()),
         ):
             if state.get(key) != expected:
-                remedy = ". Use averaging.reshard_checkpoint(...)" if key in ("world_size", "rank") else ""
+                remedy = (
+                    ". Use averaging.reshard_checkpoint(...)"
+                    if key in ("world_size", "rank")
+                    else ""
+                )
                 return (
-                    f"rank {group.rank}: this state cannot be resumed: its {key} is {state.get(key)!r}, "
-                    f"here it is {expected!r}{remedy}"
+                    f"rank {group.rank}: this state cannot be resumed: its {key} is "
+                    f"{state.get(key)!r}, here it is {expected!r}{remedy}"
                 )
         return ""
 
 
 def wait_loaded_states(
-    group: RankGroup, mismatch: str, scalars: Mapping[str, Any], position: Mapping[str, Any], timeout_s: float
+    group: RankGroup,
+    mismatch: str,
+    scalars: Mapping[str, Any],
+    position: Mapping[str, Any],
+    timeout_s: float,
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Returns the `scalars` of all ranks and their merged `position`. Raises ConfigurationError for any `mismatch`."""
+    """Returns the `scalars` of all ranks and their merged `position`.
+
+    Raises ConfigurationError for any `mismatch`.
+    """
     report = [mismatch, scalars, position]
-    reports = group.wait_gather("loaded state", report, timeout_s, schema=tuple[str, _Scalars, _Position])
+    reports = group.wait_gather(
+        "loaded state", report, timeout_s, schema=tuple[str, _Scalars, _Position]
+    )
     mismatches, all_scalars, positions = zip(*reports, strict=True)
     if any(mismatches):
         raise ConfigurationError("; ".join(filter(None, mismatches)))

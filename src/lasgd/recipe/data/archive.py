@@ -1,8 +1,11 @@
 """Unpacks a tar archive of images into a cache folder exactly once, even if several ranks request it concurrently.
 
-1. The folder name includes a digest of the archive's path, size and mtime, so a modified archive is unpacked again.
-2. The lock holder unpacks into a temporary folder and then renames it, so a folder with the final name is complete.
-3. The temporary folder is removed after an error. If the process is killed, the next lock holder removes it.
+1. The folder name includes a digest of the archive's path, size and mtime, so a modified archive is
+   unpacked again.
+2. The lock holder unpacks into a temporary folder and then renames it, so a folder with the final
+   name is complete.
+3. The temporary folder is removed after an error. If the process is killed, the next lock holder
+   removes it.
 """
 
 from __future__ import annotations
@@ -23,8 +26,10 @@ from pathlib import Path
 from lasgd.library.common.errors import ConfigurationError, DataError
 
 LOCK_TIMEOUT_S = 600.0
-MAX_GROWTH, MIN_SIZE_LIMIT_BYTES = 50, 100 * 10**6
-"""Guard against decompression bombs: an archive may expand by this factor or to this many bytes, whichever is more."""
+MAX_GROWTH = 50
+MIN_SIZE_LIMIT_BYTES = 100 * 10**6
+"""Guard against decompression bombs: an archive may expand by this factor or to this many bytes,
+whichever is more."""
 
 
 def default_cache() -> Path:
@@ -48,8 +53,9 @@ def unpack_cached(
 ) -> Path:
     """Returns the cache folder with the contents of `archive`, unpacking it first if necessary.
 
-    `check` validates a newly unpacked folder; if it raises, nothing is cached. Raises DataError if the archive is
-    damaged or unsafe, if the cache is not writable, or if another process holds the lock for more than `timeout_s`.
+    `check` validates a newly unpacked folder; if it raises, nothing is cached. Raises DataError if
+    the archive is damaged or unsafe, if the cache is not writable, or if another process holds the
+    lock for more than `timeout_s`.
     """
     stat = archive.stat()
     identity = f"{archive.resolve()}\0{stat.st_size}\0{stat.st_mtime_ns}"
@@ -65,15 +71,17 @@ def unpack_cached(
                 _unpack(archive, target, check)
     except OSError as error:
         raise DataError(
-            f"{archive}: cannot be unpacked into {cache}: {error}. Free space or make it writable, or choose another "
-            "cache folder with the environment variable XDG_CACHE_HOME."
+            f"{archive}: cannot be unpacked into {cache}: {error}. Free space or make it writable, "
+            "or choose another cache folder with the environment variable XDG_CACHE_HOME."
         ) from error
     return target
 
 
 def _unpack(archive: Path, target: Path, check: Callable[[Path], object]) -> None:
     if not hasattr(tarfile, "data_filter"):
-        raise ConfigurationError("unpacking an archive safely needs Python 3.11.4 or newer; unpack it manually")
+        raise ConfigurationError(
+            "unpacking an archive safely needs Python 3.11.4 or newer; unpack it manually"
+        )
     prefix = f".{target.name}-"
     for stale in target.parent.glob(f"{prefix}*"):
         shutil.rmtree(stale, ignore_errors=True)
@@ -91,19 +99,23 @@ def _extract(archive: Path, folder: Path) -> None:
     try:
         with tarfile.open(archive, tarinfo=StrictTarInfo) as tar:
             tar.extractall(folder, filter=_member_filter(archive))
-            while tar.fileobj and tar.fileobj.read(2**20):  # decompressors verify their checksum at the end
+            # decompressors verify their checksum at the end
+            while tar.fileobj and tar.fileobj.read(2**20):
                 pass
     except tarfile.FilterError as error:
         raise DataError(f"{archive}: refused, because a member is unsafe: {error}") from error
     except (tarfile.TarError, EOFError, lzma.LZMAError, zlib.error) as error:
         raise DataError(
-            f"{archive}: is not a tar archive, or is damaged or truncated ({_first_line(error)}). Expected .tar, "
-            ".tar.gz, .tar.bz2 or .tar.xz. If it is one of these, download it again."
+            f"{archive}: is not a tar archive, or is damaged or truncated ({_first_line(error)}). "
+            "Expected .tar, .tar.gz, .tar.bz2 or .tar.xz. If it is one of these, download it again."
         ) from error
     except OSError as error:
-        # Decompressors report damage as an OSError without errno, unlike a full disk or a permission error.
+        # Decompressors report damage as an OSError without errno, unlike a full disk or a
+        # permission error.
         if error.errno is None:
-            raise DataError(f"{archive}: is damaged ({_first_line(error)}); download it again.") from error
+            raise DataError(
+                f"{archive}: is damaged ({_first_line(error)}); download it again."
+            ) from error
         raise
 
 
@@ -115,8 +127,9 @@ def _member_filter(archive: Path) -> Callable[[tarfile.TarInfo, str], tarfile.Ta
     def check_member(member: tarfile.TarInfo, path: str) -> tarfile.TarInfo | None:
         if member.offset_data + member.size > max_bytes:
             raise DataError(
-                f"{archive}: refused, because its {archive_bytes / 1e6:,.1f} MB would become more than "
-                f"{max_bytes / 1e6:,.0f} MB, with {member.name!r}. If that is expected, unpack it manually."
+                f"{archive}: refused, because its {archive_bytes / 1e6:,.1f} MB would become more "
+                f"than {max_bytes / 1e6:,.0f} MB, with {member.name!r}. If that is expected, "
+                "unpack it manually."
             )
         return tarfile.data_filter(member, path)
 
@@ -139,7 +152,10 @@ class StrictTarInfo(tarfile.TarInfo):
 
 @contextmanager
 def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
-    """Holds an exclusive inter-process file lock within the block. Raises DataError after waiting for `timeout_s`."""
+    """Holds an exclusive inter-process file lock within the block.
+
+    Raises DataError after waiting for `timeout_s`.
+    """
 
     deadline_s = time.monotonic() + timeout_s
     while True:
@@ -152,8 +168,8 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
                 return
         if time.monotonic() > deadline_s:
             raise DataError(
-                f"{path}: another process has been unpacking for {timeout_s:.0f} s. Stop it if it is stuck, or unpack "
-                "the archive manually and pass the folder instead."
+                f"{path}: another process has been unpacking for {timeout_s:.0f} s. Stop it if it "
+                "is stuck, or unpack the archive manually and pass the folder instead."
             )
         time.sleep(0.05)
 
@@ -161,7 +177,8 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
 def _try_lock(file: int, path: Path) -> bool:
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        return os.path.samestat(os.fstat(file), path.stat())  # the previous holder may have removed the locked file
+        # the previous holder may have removed the locked file
+        return os.path.samestat(os.fstat(file), path.stat())
     except (BlockingIOError, FileNotFoundError):
         return False
 

@@ -7,9 +7,10 @@
 
 All but the last may be followed by a random horizontal flip, which mirrors the image.
 
-Shifts use kornia on whole batches (about 1.4 ms for 32 images of 32x32). Resized crops work on single images, which
-differ in shape, and use torch, which resizes uint8 much faster than kornia resizes floats. All transforms use torch's
-global generator, which `seeded_rng` seeds for each batch.
+Shifts use kornia on whole batches (about 1.4 ms for 32 images of 32x32). Resized crops work on
+single images, which differ in shape, and use torch, which resizes uint8 much faster than kornia
+resizes floats. All transforms use torch's global generator, which `seeded_rng` seeds for each
+batch.
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ class Augmentation:
 
 
 @lru_cache
-def build_transform(augmentation: Augmentation, size: int, interpolation: str = "bilinear") -> Transform:
+def build_transform(
+    augmentation: Augmentation, size: int, interpolation: str = "bilinear"
+) -> Transform:
     """Returns a function that augments uint8 images (H, W, C) and stacks them into a batch (B, C, size, size).
 
     Importing kornia is slow, so call this once before forking workers.
@@ -56,18 +59,25 @@ def build_transform(augmentation: Augmentation, size: int, interpolation: str = 
         return stack_images
     if augmentation.kind in MIN_AREAS:
         mode = "bicubic" if interpolation in ("bicubic", "lanczos") else "bilinear"
-        return lambda images: torch.cat([_random_resized_crop(image, size, augmentation, mode) for image in images])
+        return lambda images: torch.cat(
+            [_random_resized_crop(image, size, augmentation, mode) for image in images]
+        )
     from kornia import augmentation as kornia
 
     flip = kornia.RandomHorizontalFlip(p=0.5)
     shift = kornia.RandomCrop((size, size), padding=max(1, size // 8))
     transform = (lambda images: flip(shift(images))) if augmentation.mirrors else shift
-    return lambda images: transform(stack_images(images).float()).to(torch.uint8)  # exact: both only move pixels
+    # exact: both only move pixels
+    return lambda images: transform(stack_images(images).float()).to(torch.uint8)
 
 
-def _random_resized_crop(image: np.ndarray, size: int, augmentation: Augmentation, mode: str) -> Tensor:
+def _random_resized_crop(
+    image: np.ndarray, size: int, augmentation: Augmentation, mode: str
+) -> Tensor:
     """Resizes a random crop of a uint8 image (H, W, C) to (1, C, size, size), and may flip it with probability 0.5."""
-    left, top, width, height = _sample_crop_box(image.shape[1], image.shape[0], MIN_AREAS[augmentation.kind])
+    left, top, width, height = _sample_crop_box(
+        image.shape[1], image.shape[0], MIN_AREAS[augmentation.kind]
+    )
     crop = torch.from_numpy(image[top : top + height, left : left + width]).permute(2, 0, 1)[None]
     scaled = functional.interpolate(crop, (size, size), mode=mode, antialias=True)
     return scaled.flip(3) if augmentation.mirrors and torch.rand(()) < 0.5 else scaled
@@ -76,17 +86,25 @@ def _random_resized_crop(image: np.ndarray, size: int, augmentation: Augmentatio
 def _sample_crop_box(width: int, height: int, min_area: float) -> tuple[int, int, int, int]:
     """Samples the left, top, width and height of a crop, like torchvision's RandomResizedCrop.
 
-    The crop covers at least the fraction `min_area` of the image and has an aspect ratio between 3:4 and 4:3. After ten
-    failed attempts it falls back to a center crop. Source: C. Szegedy et al. (2014), arXiv 1409.4842.
+    The crop covers at least the fraction `min_area` of the image and has an aspect ratio between
+    3:4 and 4:3. After ten failed attempts it falls back to a center crop. Source: C. Szegedy et al.
+    (2014), arXiv 1409.4842.
     """
     areas, ratios, x_offsets, y_offsets = torch.rand(4, 10, dtype=torch.float64).tolist()
     for area, ratio, x, y in zip(areas, ratios, x_offsets, y_offsets, strict=True):
         pixels = width * height * (min_area + (1 - min_area) * area)
         aspect = math.exp((2 * ratio - 1) * math.log(4 / 3))
-        crop_width, crop_height = round(math.sqrt(pixels * aspect)), round(math.sqrt(pixels / aspect))
+        crop_width = round(math.sqrt(pixels * aspect))
+        crop_height = round(math.sqrt(pixels / aspect))
         if 0 < crop_width <= width and 0 < crop_height <= height:
-            return int(x * (width - crop_width + 1)), int(y * (height - crop_height + 1)), crop_width, crop_height
-    crop_width, crop_height = min(width, round(height * 4 / 3)), min(height, round(width * 4 / 3))
+            return (
+                int(x * (width - crop_width + 1)),
+                int(y * (height - crop_height + 1)),
+                crop_width,
+                crop_height,
+            )
+    crop_width = min(width, round(height * 4 / 3))
+    crop_height = min(height, round(width * 4 / 3))
     return (width - crop_width) // 2, (height - crop_height) // 2, crop_width, crop_height
 
 

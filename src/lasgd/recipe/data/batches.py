@@ -1,4 +1,7 @@
-"""Training and validation batches. A training batch depends only on the seed, the epoch and its sample indices."""
+"""Training and validation batches.
+
+A training batch depends only on the seed, the epoch and its sample indices.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,10 @@ BatchKey = tuple[int, Sequence[int]]
 
 @dataclass(frozen=True)
 class Batch:
-    """A batch of uint8 images and labels. Conversion to float happens on the training device, to copy fewer bytes."""
+    """A batch of uint8 images and labels.
+
+    Conversion to float happens on the training device, to copy fewer bytes.
+    """
 
     pixels: Tensor  # (B, C, H, W) uint8
     labels: Tensor  # (B,) int64
@@ -49,7 +55,10 @@ class Batch:
         return self.preprocessing.normalize(pixels), self.labels.to(device, non_blocking=True)
 
     def pin_memory(self) -> Batch:
-        """Returns a copy of the batch in pinned memory. Called by the DataLoader's pinning thread."""
+        """Returns a copy of the batch in pinned memory.
+
+        Called by the DataLoader's pinning thread.
+        """
         return replace(self, pixels=self.pixels.pin_memory(), labels=self.labels.pin_memory())
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -58,23 +67,32 @@ class Batch:
         if self.pixels.nbytes <= MAX_PIPED_BYTES:
             return _rebuild_batch, (self.pixels.numpy(), None, *fields)
         with suppress(OSError, RuntimeError):  # other workers compete for the space
-            if sys.platform != "linux" or shutil.disk_usage("/dev/shm").free > 4 * self.pixels.nbytes:
+            if (
+                sys.platform != "linux"
+                or shutil.disk_usage("/dev/shm").free > 4 * self.pixels.nbytes
+            ):
                 return _rebuild_batch, (self.pixels.share_memory_(), None, *fields)
         return _rebuild_batch, (self.pixels.numpy(), self.pixels.stride(), *fields)
 
 
-def _rebuild_batch(array: Any, stride: tuple[int, ...] | None, labels: np.ndarray, *fields: Any) -> Batch:
+def _rebuild_batch(
+    array: Any, stride: tuple[int, ...] | None, labels: np.ndarray, *fields: Any
+) -> Batch:
     pixels = torch.as_tensor(array)
-    if stride is not None:  # the memory format selects the convolution kernels, so it must not depend on free space
+    # the memory format selects the convolution kernels, so it must not depend on free space
+    if stride is not None:
         pixels = pixels.new_empty_strided(pixels.shape, stride).copy_(pixels)
     return Batch(pixels, torch.from_numpy(labels), *fields)
 
 
 class TrainingLoader(DataLoader[Any]):
-    """A DataLoader of training batches with an ElasticSampler, for `Averaging.batches`. Close it after use.
+    """A DataLoader of training batches with an ElasticSampler, for `Averaging.batches`.
 
-    Its workers persist between epochs, and `note` receives a message when one is restarted. An unreadable image is
-    replaced by the next readable one and listed in `Batch.skipped`. Raises DataError after 100 in a row.
+    Close it after use.
+
+    Its workers persist between epochs, and `note` receives a message when one is restarted. An
+    unreadable image is replaced by the next readable one and listed in `Batch.skipped`. Raises
+    DataError after 100 in a row.
     """
 
     def __init__(
@@ -89,7 +107,9 @@ class TrainingLoader(DataLoader[Any]):
         self._images = images = _TrainingImages(data.train)
         super().__init__(images, batch_size, sampler=ElasticSampler(images, seed=seed))
         prefetch = _prefetch_factor(data, batch_size)
-        self.pool = _WorkerPool(TrainingBatchDataset(data, seed), workers, prefetch, pin_memory, note)
+        self.pool = _WorkerPool(
+            TrainingBatchDataset(data, seed), workers, prefetch, pin_memory, note
+        )
 
     def __iter__(self) -> Any:
         return self.pool.load((self._images.epoch, indices) for indices in self.batch_sampler or ())
@@ -122,7 +142,10 @@ class _TrainingImages(Dataset[tuple[Pixels, Label]]):
 
 @dataclass
 class TrainingBatchDataset(Dataset[Any]):
-    """Maps a BatchKey to its augmented batch, or to a DataError. The key None, for idle workers, maps to None."""
+    """Maps a BatchKey to its augmented batch, or to a DataError.
+
+    The key None, for idle workers, maps to None.
+    """
 
     data: ImageSplits
     seed: int
@@ -140,10 +163,14 @@ class TrainingBatchDataset(Dataset[Any]):
             return None
         (epoch, indices), skipped = index, []
         try:
-            examples = [_next_readable(self.data.train, image_index, skipped) for image_index in indices]
+            examples = [
+                _next_readable(self.data.train, image_index, skipped) for image_index in indices
+            ]
         except DataError as error:
             return error
-        with augment.seeded_rng(sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, epoch, indices[0])):
+        with augment.seeded_rng(
+            sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, epoch, indices[0])
+        ):
             return _collate(self.data, examples, self._transform(), indices, skipped)
 
 
@@ -152,13 +179,18 @@ class _WorkerPool:
 
     def __init__(self, dataset: TrainingBatchDataset, *options: Any):
         self._keys: Iterator[BatchKey] = iter(())
-        self._is_wanted: deque[bool] = deque()  # for each key that the loader has taken and not answered
+        # for each key that the loader has taken and not answered
+        self._is_wanted: deque[bool] = deque()
         self._has_keys = False
         self.loader = RestartingDataLoader(dataset, (self._next_key() for _ in count()), *options)
 
     def load(self, keys: Iterator[BatchKey]) -> Iterator[Batch]:
         """Yields the batches of `keys`, and discards those that were prefetched for an earlier call."""
-        self._keys, self._has_keys, self._is_wanted = keys, True, deque([False] * len(self._is_wanted))
+        self._keys, self._has_keys, self._is_wanted = (
+            keys,
+            True,
+            deque([False] * len(self._is_wanted)),
+        )
         while self._has_keys or any(self._is_wanted):
             batch = next(self.loader)
             if self._is_wanted.popleft():
@@ -175,26 +207,38 @@ class ShardBatchDataset(Dataset[Any]):
     """Maps (shard, step) to the batch that `Averaging.batches` gives to a rank with a fixed shard."""
 
     def __init__(self, data: ImageSplits, seed: int, batch_size: int, shards: int):
-        self._order, self._shards = SharedLoader(TrainingLoader(data, seed, batch_size), seed), shards
+        self._order = SharedLoader(TrainingLoader(data, seed, batch_size), seed)
+        self._shards = shards
         self._batches = TrainingBatchDataset(data, seed)
 
     def __getitem__(self, index: tuple[int, int] | None) -> Any:
-        return None if index is None else self._batches[self._order.shard_batch((index[0], self._shards), index[1])]
+        return (
+            None
+            if index is None
+            else self._batches[self._order.shard_batch((index[0], self._shards), index[1])]
+        )
 
 
 def training_batches(
     data: ImageSplits, *, seed: int, batch_size: int, workers: int, rank: int = 0, ranks: int = 1
 ) -> RestartingDataLoader[Batch]:
-    """Returns an endless iterator over the fixed shard of `rank`, for loops without averaging. Close it after use."""
-    dataset, indices = ShardBatchDataset(data, seed, batch_size, ranks), ((rank, step) for step in count())
+    """Returns an endless iterator over the fixed shard of `rank`, for loops without averaging.
+
+    Close it after use.
+    """
+    dataset = ShardBatchDataset(data, seed, batch_size, ranks)
+    indices = ((rank, step) for step in count())
     return RestartingDataLoader(dataset, indices, workers, _prefetch_factor(data, batch_size))
 
 
 class MultiRankBatchLoader:
-    """Loads the training batches of all simulated ranks with one shared pool of workers. Not thread-safe.
+    """Loads the training batches of all simulated ranks with one shared pool of workers.
 
-    With `fixed_shards`, each rank gets the same batches as in a real run. Otherwise whichever rank asks gets the next
-    batch of the epoch's permutation, which real ranks divide by speed. One batch per rank is prefetched.
+    Not thread-safe.
+
+    With `fixed_shards`, each rank gets the same batches as in a real run. Otherwise whichever rank
+    asks gets the next batch of the epoch's permutation, which real ranks divide by speed. One batch
+    per rank is prefetched.
     """
 
     def __init__(
@@ -209,14 +253,19 @@ class MultiRankBatchLoader:
         note: Callable[[str], None] = lambda message: None,
     ):
         shards = ranks if fixed_shards else 1
-        self._steps, self._ahead = [0] * shards, ranks // shards
-        self._requests = deque((shard, step) for shard in range(shards) for step in range(self._ahead))
+        self._steps = [0] * shards
+        self._ahead = ranks // shards
+        self._requests = deque(
+            (shard, step) for shard in range(shards) for step in range(self._ahead)
+        )
         self._sent: deque[tuple[int, int] | None] = deque()
         self._loaded: dict[tuple[int, int] | None, Batch] = {}
         workers = min(workers, ranks)
         prefetch = min(_prefetch_factor(data, batch_size), ranks // max(1, workers))
         dataset = ShardBatchDataset(data, seed, batch_size, shards)
-        self._loader = RestartingDataLoader(dataset, (self._send() for _ in count()), workers, prefetch, note=note)
+        self._loader = RestartingDataLoader(
+            dataset, (self._send() for _ in count()), workers, prefetch, note=note
+        )
 
     def take(self, rank: int) -> Batch:
         """Returns the next batch of `rank`. Raises DataError if the images cannot be read."""
@@ -244,11 +293,17 @@ class ValidationLoader(AbstractContextManager["ValidationLoader"]):
     Unreadable images are omitted and listed in `skipped`. Raises DataError if no image can be read.
     """
 
-    def __init__(self, data: ImageSplits, batch_size: int, workers: int, device: torch.device | str = "cpu") -> None:
+    def __init__(
+        self, data: ImageSplits, batch_size: int, workers: int, device: torch.device | str = "cpu"
+    ) -> None:
         self.skipped: tuple[str, ...] = ()
-        self._device, self._num_images = device, len(data.val)
-        dataset, indices = _ValidationBatchDataset(data, batch_size), range(0, len(data.val), batch_size)
-        self._loader = RestartingDataLoader(dataset, indices, workers, _prefetch_factor(data, batch_size))
+        self._device = device
+        self._num_images = len(data.val)
+        dataset = _ValidationBatchDataset(data, batch_size)
+        indices = range(0, len(data.val), batch_size)
+        self._loader = RestartingDataLoader(
+            dataset, indices, workers, _prefetch_factor(data, batch_size)
+        )
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
         for batch in self._loader:
@@ -268,8 +323,11 @@ class _ValidationBatchDataset(Dataset[Batch]):
     batch_size: int
 
     def __getitem__(self, index: int) -> Batch:
-        examples, skipped = [], []
-        for image_index in (indices := range(index, min(index + self.batch_size, len(self.data.val)))):
+        examples = []
+        skipped = []
+        for image_index in (
+            indices := range(index, min(index + self.batch_size, len(self.data.val)))
+        ):
             try:
                 examples.append(self.data.val[image_index])
             except DataError as error:
@@ -289,10 +347,18 @@ def _collate(
     indices: Sequence[int],
     skipped: list[str],
 ) -> Batch:
-    pixels = transform([image for image, _ in examples]) if examples else torch.empty(0, dtype=torch.uint8)
+    pixels = (
+        transform([image for image, _ in examples])
+        if examples
+        else torch.empty(0, dtype=torch.uint8)
+    )
     labels = torch.tensor([label for _, label in examples], dtype=torch.int64)
-    preprocessing = DIGIT_ARRAYS if isinstance(data.val, InMemoryImageDataset) else data.preprocessing
-    return Batch(pixels, labels, tuple(indices), tuple(map(escape_controls, skipped)), preprocessing)
+    preprocessing = (
+        DIGIT_ARRAYS if isinstance(data.val, InMemoryImageDataset) else data.preprocessing
+    )
+    return Batch(
+        pixels, labels, tuple(indices), tuple(map(escape_controls, skipped)), preprocessing
+    )
 
 
 def _next_readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixels, Label]:
@@ -303,4 +369,7 @@ def _next_readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixe
             return images[(index + offset) % len(images)]
         except DataError as error:
             skipped.append(str(error))
-    raise DataError(f"{attempts} training images in a row cannot be read: {format_names(skipped[-attempts:], 3)}.")
+    raise DataError(
+        f"{attempts} training images in a row cannot be read: "
+        f"{format_names(skipped[-attempts:], 3)}."
+    )

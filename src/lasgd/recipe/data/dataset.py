@@ -41,8 +41,11 @@ NUM_PROBED_FILES = 64  # files that are read to decide size, channels and bit de
 # The standard ImageNet statistics. Grey is the average over the channels.
 RGB: dict[str, Any] = {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
 GREY: dict[str, Any] = {"mean": (0.449,), "std": (0.226,)}
-# The statistics of all 1797 digits. White is 255 in a picture of a digit, and 16 in the dataset's arrays.
-DIGITS, DIGIT_ARRAYS = (Preprocessing(size=8, resize=8, mean=(4.884 / n,), std=(6.017 / n,)) for n in (16, 255))
+# The statistics of all 1797 digits. White is 255 in a picture of a digit, and 16 in the dataset's
+# arrays.
+DIGITS, DIGIT_ARRAYS = (
+    Preprocessing(size=8, resize=8, mean=(4.884 / n,), std=(6.017 / n,)) for n in (16, 255)
+)
 
 
 @dataclass(frozen=True)
@@ -84,18 +87,22 @@ class ImageSplits:
         classes = f"{len(self.classes):,} classes" if len(self.classes) > 1 else "1 class"
         validation = "held out for validation" if self.is_val_held_out else "for validation"
         lines = [
-            f"data: {classes}, {format_count(len(self.train), 'image')} for training and {len(self.val):,} {validation}"
+            f"data: {classes}, {format_count(len(self.train), 'image')} for training and "
+            f"{len(self.val):,} {validation}"
         ]
         if isinstance(self.train, ImageFileDataset) and isinstance(self.val, ImageFileDataset):
             absent = np.setdiff1d(self.train.files.labels, self.val.files.labels)
             if len(absent):
                 names = format_names(self.classes[int(label)] for label in absent)
                 lines.append(
-                    f"there are no validation images of {names}, so the accuracy covers only the other classes"
+                    f"there are no validation images of {names}, so the accuracy covers only the "
+                    "other classes"
                 )
         if (bits := self.preprocessing.bit_depth) < 16:
             lines.append(f"the 16-bit images hold {bits}-bit values, so {2**bits - 1:,} is white")
-        advice = ". If left and right matter, pass --mirror=false" if self.augmentation.mirrors else ""
+        advice = (
+            ". If left and right matter, pass --mirror=false" if self.augmentation.mirrors else ""
+        )
         return "\n".join([*lines, f"augmentation: {self.augmentation}{advice}"])
 
 
@@ -112,29 +119,39 @@ def open_data(
 ) -> ImageSplits:
     """Opens `digits`, a folder or tar archive with class folders (see `find_splits`), or a folder of WebDataset shards.
 
-    By default, square images of one size up to 96 pixels keep their size and are augmented with random shifts. Other
-    images get random crops resized to 224 pixels. A `pretrained` model gets random crops and its own preprocessing.
-    With `mirror`, both include horizontal flips. Unpacked archives and shard indexes are stored in `cache`, which
-    defaults to ~/.cache/lasgd. Raises DataError if the dataset is missing or has another layout.
+    By default, square images of one size up to 96 pixels keep their size and are augmented with
+    random shifts. Other images get random crops resized to 224 pixels. A `pretrained` model gets
+    random crops and its own preprocessing. With `mirror`, both include horizontal flips. Unpacked
+    archives and shard indexes are stored in `cache`, which defaults to ~/.cache/lasgd. Raises
+    DataError if the dataset is missing or has another layout.
     """
     if name_or_path == "digits":
         if needs_rgb:
             raise DataError(
-                "the digits have 8x8 gray pixels, and this model needs pictures. Give them with --data DIR."
+                "the digits have 8x8 gray pixels, and this model needs pictures. Give them with "
+                "--data DIR."
             )
         return _open_digits(image_size, augmentation)
     with _dataset_folder(name_or_path, cache, find_splits) as (folder, name):
         files = list_splits(folder, cache or archive.default_cache())
     native_size, is_grey, bit_depth = _probe(files.train)
     _probe(files.val)  # fails before training if no validation image can be read
-    is_small = native_size is not None and (native_size <= MAX_NATIVE_SIZE or native_size == image_size)
-    crops = augmentation == "crop" or (augmentation == "auto" and (pretrained is not None or not is_small))
+    is_small = native_size is not None and (
+        native_size <= MAX_NATIVE_SIZE or native_size == image_size
+    )
+    crops = augmentation == "crop" or (
+        augmentation == "auto" and (pretrained is not None or not is_small)
+    )
     if pretrained is not None:
         preprocessing = pretrained.scaled(image_size or pretrained.size)
     else:
         size = image_size or (native_size if is_small and native_size else DEFAULT_IMAGE_SIZE)
-        options: dict[str, Any] = (GREY if is_grey and not needs_rgb else RGB) | {"rounds_crop_down": rounds_crop_down}
-        preprocessing = Preprocessing(size=size, resize=round(size * 256 / 224) if crops else size, **options)
+        options: dict[str, Any] = (GREY if is_grey and not needs_rgb else RGB) | {
+            "rounds_crop_down": rounds_crop_down
+        }
+        preprocessing = Preprocessing(
+            size=size, resize=round(size * 256 / 224) if crops else size, **options
+        )
     preprocessing = preprocessing.model_copy(update={"bit_depth": bit_depth})
     chosen = Augmentation("crop" if crops else "shift", mirror)
     if augmentation == "none":
@@ -142,7 +159,9 @@ def open_data(
     return ImageSplits(
         name=name,
         classes=_printable(files.classes),
-        train=ImageFileDataset(files.train, ImageDecoder(preprocessing, keeps_whole=chosen.kind == "crop")),
+        train=ImageFileDataset(
+            files.train, ImageDecoder(preprocessing, keeps_whole=chosen.kind == "crop")
+        ),
         val=ImageFileDataset(files.val, ImageDecoder(preprocessing)),
         augmentation=chosen,
         preprocessing=preprocessing,
@@ -151,35 +170,50 @@ def open_data(
 
 
 def open_validation(
-    name_or_path: str, classes: tuple[str, ...], preprocessing: Preprocessing, *, was_trained_on: bool = False
+    name_or_path: str,
+    classes: tuple[str, ...],
+    preprocessing: Preprocessing,
+    *,
+    was_trained_on: bool = False,
 ) -> ImageSplits:
     """Opens the validation split of a dataset, or a folder of class folders, for a model that knows `classes`.
 
-    If the model `was_trained_on` such a folder, only the images that were held out are used. Classes are matched by
-    name, and some may be absent. Raises DataError for one that the model does not know.
+    If the model `was_trained_on` such a folder, only the images that were held out are used.
+    Classes are matched by name, and some may be absent. Raises DataError for one that the model
+    does not know.
     """
     if name_or_path == "digits":
         if preprocessing != DIGITS:
-            raise DataError("the model was not trained on the digits. Give a folder of images with --data.")
+            raise DataError(
+                "the model was not trained on the digits. Give a folder of images with --data."
+            )
         return _open_digits(None, "auto")
-    with _dataset_folder(name_or_path, None, lambda folder: _find_validation(folder, classes)) as (folder, name):
+    with _dataset_folder(name_or_path, None, lambda folder: _find_validation(folder, classes)) as (
+        folder,
+        name,
+    ):
         split = None if was_trained_on or find_shards(folder) else _find_validation(folder, classes)
         if split is None:
             splits = list_splits(folder, archive.default_cache())
-            files, all_names, is_held_out = splits.val, _printable(splits.classes), splits.is_val_held_out
+            files = splits.val
+            all_names = _printable(splits.classes)
+            is_held_out = splits.is_val_held_out
         else:
             present = list_classes(split)
             files = FolderImageFiles(split, present, needs_all_classes=False)
-            all_names, is_held_out = _printable(present), False
+            all_names = _printable(present)
+            is_held_out = False
     names = {label: all_names[label] for label in np.unique(files.labels).tolist()}
     if unknown := sorted(set(names.values()) - set(classes)):
         raise DataError(
-            f"{name_or_path}: the model was not trained on the classes {format_names(unknown)}. Expected some or all "
-            f"of {format_names(classes)}."
+            f"{name_or_path}: the model was not trained on the classes {format_names(unknown)}. "
+            f"Expected some or all of {format_names(classes)}."
         )
     model_labels = {label: classes.index(name) for label, name in names.items()}
     images = ImageFileDataset(files, ImageDecoder(preprocessing), model_labels)
-    return ImageSplits(name, classes, images, images, Augmentation("none"), preprocessing, is_held_out)
+    return ImageSplits(
+        name, classes, images, images, Augmentation("none"), preprocessing, is_held_out
+    )
 
 
 def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
@@ -187,7 +221,11 @@ def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
 
     Returns None for a dataset that has only train/, from which the validation images are held out.
     """
-    if len(children := list_classes(folder)) == 1 and children[0] not in classes and any(folder.glob("*/*/")):
+    if (
+        len(children := list_classes(folder)) == 1
+        and children[0] not in classes
+        and any(folder.glob("*/*/"))
+    ):
         folder /= children[0]
         if children == ["train"]:
             return None
@@ -204,8 +242,12 @@ def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
 
 
 @contextmanager
-def _dataset_folder(name: str, cache: Path | None, check: Callable[[Path], object]) -> Iterator[tuple[Path, str]]:
-    """Yields the folder and the name of a dataset. An archive is unpacked, and cached if `check` accepts its contents.
+def _dataset_folder(
+    name: str, cache: Path | None, check: Callable[[Path], object]
+) -> Iterator[tuple[Path, str]]:
+    """Yields the folder and the name of a dataset.
+
+    An archive is unpacked, and cached if `check` accepts its contents.
 
     An OSError becomes a DataError.
     """
@@ -227,19 +269,31 @@ def _printable(names: Sequence[str]) -> tuple[str, ...]:
 
 def _not_found_error(name: str, path: Path) -> DataError:
     siblings = os.listdir(path.parent) if path.parent.is_dir() else []
-    candidates = {str(path.parent / sibling) for sibling in siblings[:1000] if not sibling.startswith(".")}
+    candidates = {
+        str(path.parent / sibling) for sibling in siblings[:1000] if not sibling.startswith(".")
+    }
     nearest = difflib.get_close_matches(str(path), sorted(candidates), n=1, cutoff=0.5)
     hint = f" The nearest name there is {nearest[0]!r}." if nearest else ""
     parent = path.parent.resolve()
-    missing = f"no file or folder {path.name!r} in {parent}" if path.parent.is_dir() else f"no folder {str(parent)!r}"
-    return DataError(f"{unknown_name_error('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}")
+    missing = (
+        f"no file or folder {path.name!r} in {parent}"
+        if path.parent.is_dir()
+        else f"no folder {str(parent)!r}"
+    )
+    return DataError(
+        f"{unknown_name_error('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}"
+    )
 
 
 def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
     if augmentation == "crop":
-        raise DataError("--augmentation crop: the digits have 8x8 pixels and are too small to crop.")
+        raise DataError(
+            "--augmentation crop: the digits have 8x8 pixels and are too small to crop."
+        )
     if image_size not in (None, 8):
-        raise DataError(f"the digits always have 8x8 pixels, got image size {image_size}. Omit --image-size.")
+        raise DataError(
+            f"the digits always have 8x8 pixels, got image size {image_size}. Omit --image-size."
+        )
     flat, labels = _load_digits()  # (1797, 64) floats 0 to 16, (1797,)
     pixels = flat.astype(np.uint8).reshape(-1, 8, 8, 1)
     held_out = hold_out(labels)
@@ -255,7 +309,10 @@ def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
 
 @functools.cache
 def _load_digits() -> tuple[np.ndarray, np.ndarray]:
-    """Returns scikit-learn's digits dataset. Reads its file directly if possible, as importing sklearn is slow."""
+    """Returns scikit-learn's digits dataset.
+
+    Reads its file directly if possible, as importing sklearn is slow.
+    """
     package = importlib.util.find_spec("sklearn")
     for location in (package and package.submodule_search_locations) or ():
         file = Path(location) / "datasets" / "data" / "digits.csv.gz"
@@ -273,8 +330,13 @@ def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
 
     That depth holds the values of all 16-bit images among them.
     """
-    sizes, modes, depths, failures = set(), set(), set(), []
-    for index in np.unique(np.linspace(0, len(files) - 1, NUM_PROBED_FILES).round().astype(int)).tolist():
+    sizes = set()
+    modes = set()
+    depths = set()
+    failures = []
+    for index in np.unique(
+        np.linspace(0, len(files) - 1, NUM_PROBED_FILES).round().astype(int)
+    ).tolist():
         try:
             with files.open_file(index) as file, open_image(file) as image:
                 sizes.add(image.size)
@@ -285,7 +347,8 @@ def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
             failures.append(str(error))
     if not sizes:
         raise DataError(
-            f"{files.split}: none of the {len(failures)} images tried can be read: {format_names(failures, 3)}."
+            f"{files.split}: none of the {len(failures)} images tried can be read: "
+            f"{format_names(failures, 3)}."
         )
     width, height = min(sizes)
     side = width if len(sizes) == 1 and width == height else None

@@ -1,7 +1,8 @@
 """Lists the image files of a dataset and decodes them.
 
-File names are stored as one bytes object with an array of offsets. A million Python strings would gradually be copied
-into every forked worker, because updating their reference counts defeats copy-on-write.
+File names are stored as one bytes object with an array of offsets. A million Python strings would
+gradually be copied into every forked worker, because updating their reference counts defeats
+copy-on-write.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from lasgd.recipe.data.preprocessing import Preprocessing
 
 EXTENSIONS = tuple(b".jpg .jpeg .jfif .png .bmp .gif .webp .avif .ppm .pgm .tif .tiff".split())
 LISTED_EXTENSIONS = (*EXTENSIONS, b".heic", b".heif", b".jxl", b".jp2")
-"""Photos in these unsupported formats are listed too, so that they are reported as unreadable instead of ignored."""
+"""Photos in these unsupported formats are listed too, so that they are reported as unreadable
+instead of ignored."""
 
 MAX_BYTES = 2**30  # per file, because files are read whole
 
@@ -52,28 +54,36 @@ class ImageDecoder:
 
     preprocessing: Preprocessing
     keeps_whole: bool = False
-    """If True, images are only downscaled to no less than twice the input size, so that random crops can follow."""
+    """If True, images are only downscaled to no less than twice the input size, so that random
+    crops can follow."""
 
     def decode(self, file: bytes) -> Pixels:
-        """Decodes the contents of an image file into a uint8 array (H, W, C). Propagates Pillow's errors."""
+        """Decodes the contents of an image file into a uint8 array (H, W, C).
+
+        Propagates Pillow's errors.
+        """
         if (array := self._decode_jpeg(file)) is not None:
             return array
-        preprocessing, min_side = self.preprocessing, 2 * self.preprocessing.size
+        preprocessing = self.preprocessing
+        min_side = 2 * self.preprocessing.size
         with open_image(file) as image:
             if not self.keeps_whole:
                 return np.atleast_3d(np.array(preprocessing.crop(preprocessing.load(image))))
-            image.draft(preprocessing.mode, (min_side, min_side))  # decoding a JPEG at a smaller size is quicker
+            # decoding a JPEG at a smaller size is quicker
+            image.draft(preprocessing.mode, (min_side, min_side))
             whole = preprocessing.load(image)
             return np.atleast_3d(np.array(whole.reduce(max(1, min(whole.size) // min_side))))
 
     def _decode_jpeg(self, file: bytes) -> Pixels | None:
         """Decodes a JPEG file that needs no resizing with simplejpeg, which is faster than Pillow and bit-identical.
 
-        Returns None for all other files, including damaged ones, so that only Pillow determines what is readable.
+        Returns None for all other files, including damaged ones, so that only Pillow determines
+        what is readable.
         """
         if not simplejpeg.is_jpeg(file):
             return None
-        size, mode = self.preprocessing.size, self.preprocessing.mode
+        size = self.preprocessing.size
+        mode = self.preprocessing.mode
         target, supported = {"L": ("GRAY", ("Gray",)), "RGB": ("RGB", ("RGB", "YCbCr"))}[mode]
         try:
             height, width, colorspace, _ = simplejpeg.decode_jpeg_header(file)
@@ -81,7 +91,9 @@ class ImageDecoder:
             may_be_rotated = b"Exif\0\0" in file or b"tiff:Orientation" in file
             if colorspace not in supported or not fits or may_be_rotated:
                 return None
-            return simplejpeg.decode_jpeg(file, target, min_height=2 * size, min_width=2 * size, min_factor=2)
+            return simplejpeg.decode_jpeg(
+                file, target, min_height=2 * size, min_width=2 * size, min_factor=2
+            )
         except ValueError:
             return None
 
@@ -90,23 +102,37 @@ class ImageDecoder:
 def open_image(file: bytes | Path) -> Iterator[Image.Image]:
     """Opens an image file, or its contents, with Pillow, without decoding the pixels yet."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `Preprocessing` has a limit of its own
+        # `Preprocessing` has a limit of its own
+        warnings.simplefilter("ignore", Image.DecompressionBombWarning)
         warnings.simplefilter("ignore", UserWarning)  # about damaged metadata
-        image = Image.open(io.BytesIO(file) if isinstance(file, bytes) else file, formats=_formats())
+        image = Image.open(
+            io.BytesIO(file) if isinstance(file, bytes) else file, formats=_formats()
+        )
     with image:
         yield image
 
 
 @functools.cache
 def _formats() -> list[str]:
-    """Returns Pillow's formats for EXTENSIONS. Others are refused, because for EPS it would start Ghostscript."""
-    return sorted({name for suffix, name in Image.registered_extensions().items() if suffix.encode() in EXTENSIONS})
+    """Returns Pillow's formats for EXTENSIONS.
+
+    Others are refused, because for EPS it would start Ghostscript.
+    """
+    return sorted(
+        {
+            name
+            for suffix, name in Image.registered_extensions().items()
+            if suffix.encode() in EXTENSIONS
+        }
+    )
 
 
 class ImageFiles:
     """Base class for the image files of one dataset split, sorted by class and then by name."""
 
-    def __init__(self, split: str, labels: np.ndarray, names: bytes, name_lengths: np.ndarray) -> None:
+    def __init__(
+        self, split: str, labels: np.ndarray, names: bytes, name_lengths: np.ndarray
+    ) -> None:
         """`labels` and `name_lengths` have one entry per file, and `names` is the concatenation of the file names."""
         self.split = split  # "train" or "val"
         self.labels = labels
@@ -139,10 +165,15 @@ class ImageFiles:
 
     @contextmanager
     def open_file(self, index: int) -> Iterator[bytes]:
-        """Yields the contents of image file `index`. Any error in the block becomes a DataError naming the file."""
+        """Yields the contents of image file `index`.
+
+        Any error in the block becomes a DataError naming the file.
+        """
         try:
             if self.size(index) > MAX_BYTES:
-                raise DataError(f"is larger than {MAX_BYTES // 2**30} GiB, which no image should be")
+                raise DataError(
+                    f"is larger than {MAX_BYTES // 2**30} GiB, which no image should be"
+                )
             yield self.read(index)
         except Exception as error:  # decoders raise errors of many types for damaged files
             raise DataError(f"{self.name(index)}: {describe_error(error)}") from error
@@ -153,7 +184,8 @@ class ImageFileSubset(ImageFiles):
 
     def __init__(self, split: str, files: ImageFiles, is_included: np.ndarray) -> None:
         """`is_included` has one boolean for each of `files`."""
-        self._files, self._indices = files, np.flatnonzero(is_included)
+        self._files = files
+        self._indices = np.flatnonzero(is_included)
         lengths = np.diff(files._offsets)
         names = np.frombuffer(files._names, np.uint8)[np.repeat(is_included, lengths)]
         super().__init__(split, files.labels[is_included], names.tobytes(), lengths[is_included])
@@ -174,24 +206,33 @@ class ImageFileSubset(ImageFiles):
 class FolderImageFiles(ImageFiles):
     """The image files in the class folders of train/ or val/."""
 
-    def __init__(self, split: Path, classes: Sequence[str], *, needs_all_classes: bool = True) -> None:
-        """Lists the files without reading them. Raises DataError if there are none, or none of a needed class."""
+    def __init__(
+        self, split: Path, classes: Sequence[str], *, needs_all_classes: bool = True
+    ) -> None:
+        """Lists the files without reading them.
+
+        Raises DataError if there are none, or none of a needed class.
+        """
         self._parent = os.fsencode(split.parent)
         self._folders = [os.fsencode(split / name) for name in classes]
         names: list[bytes] = []
-        counts, lengths = [], []
+        counts = []
+        lengths = []
         endings = ", ".join(os.fsdecode(extension) for extension in EXTENSIONS)
         for folder in self._folders:
             files = list_images(folder) if needs_all_classes or os.path.isdir(folder) else []
             if needs_all_classes and not files:
                 raise DataError(
-                    f"{os.fsdecode(folder)}: this class is empty. Expected at least one file ending in {endings}."
+                    f"{os.fsdecode(folder)}: this class is empty. Expected at least one file "
+                    f"ending in {endings}."
                 )
             counts.append(len(files))
             lengths.append(np.array([len(name) for name in files], np.int64))
             names.append(b"".join(files))
         if not any(counts):
-            raise DataError(f"{split}: all classes are empty. Expected at least one file ending in {endings}.")
+            raise DataError(
+                f"{split}: all classes are empty. Expected at least one file ending in {endings}."
+            )
         labels = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
         super().__init__(split.name, labels, b"".join(names), np.concatenate(lengths))
 
@@ -229,7 +270,9 @@ class ImageFileDataset:
         """Returns a decoded image and its label. Raises DataError if the file cannot be read."""
         with self.files.open_file(index) as file:
             label = int(self.files.labels[index])
-            return self.decoder.decode(file), self.model_labels[label] if self.model_labels else label
+            return self.decoder.decode(file), self.model_labels[
+                label
+            ] if self.model_labels else label
 
 
 Images = InMemoryImageDataset | ImageFileDataset
@@ -247,7 +290,8 @@ def describe_error(error: Exception) -> str:
 def list_images(folder: bytes) -> list[bytes]:
     """Returns the sorted relative paths of the images under a folder.
 
-    Hidden files and folders are skipped. Symbolic links are followed, unless they lead back to an enclosing folder.
+    Hidden files and folders are skipped. Symbolic links are followed, unless they lead back to an
+    enclosing folder.
     """
     paths: list[bytes] = []
     pending: list[tuple[bytes, list[bytes]]] = [(b"", [])]
@@ -268,15 +312,26 @@ def list_images(folder: bytes) -> list[bytes]:
 
 
 def list_classes(split: Path) -> list[str]:
-    """Returns the sorted names of the class folders in train/ or val/. Raises DataError if there are none."""
+    """Returns the sorted names of the class folders in train/ or val/.
+
+    Raises DataError if there are none.
+    """
     with os.scandir(split) as entries:
-        children = [(entry.name, entry.is_dir()) for entry in entries if not entry.name.startswith(".")]
+        children = [
+            (entry.name, entry.is_dir()) for entry in entries if not entry.name.startswith(".")
+        ]
     names = [name for name, is_folder in children if is_folder]
     if not names:
         hint = ""
         if any(name.startswith("ILSVRC2012_val_") for name, _ in children):
-            hint = " ImageNet's validation images come unsorted; docs/how-to/datasets.md shows how to sort them."
-        raise DataError(f"{split}: contains no class folders. Expected {split.name}/<class>/<image files>.{hint}")
+            hint = (
+                " ImageNet's validation images come unsorted; docs/how-to/datasets.md shows how to "
+                "sort them."
+            )
+        raise DataError(
+            f"{split}: contains no class folders. Expected {split.name}/<class>/<image "
+            f"files>.{hint}"
+        )
     return sorted(names, key=os.fsencode)
 
 

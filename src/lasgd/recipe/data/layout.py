@@ -22,10 +22,13 @@ from lasgd.recipe.data.webdataset import WebDatasetFiles, find_shards
 
 VALIDATION_NAMES = ("val", "valid", "validation")
 SPLIT_NAMES = ("train", "training", "test", "testing", *VALIDATION_NAMES)
-"""A folder with two of these holds the splits of a dataset, which must not be mistaken for its classes."""
+"""A folder with two of these holds the splits of a dataset, which must not be mistaken for its
+classes."""
 
-HELD_OUT_SHARE, MAX_HELD_OUT = 0.2, 10_000
-"""The share of each class that is held out for validation. It is smaller if that would be more images in total."""
+HELD_OUT_SHARE = 0.2
+MAX_HELD_OUT = 10_000
+"""The share of each class that is held out for validation. It is smaller if that would be more
+images in total."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +42,10 @@ class SplitFiles:
 
 
 def list_splits(folder: Path, cache: Path) -> SplitFiles:
-    """Lists the WebDataset shards or the class folders in `folder`. Raises DataError for another layout."""
+    """Lists the WebDataset shards or the class folders in `folder`.
+
+    Raises DataError for another layout.
+    """
     val: ImageFiles | None = None
     if shards := find_shards(folder):
         train: ImageFiles = WebDatasetFiles("train", shards["train"], cache)
@@ -59,15 +65,22 @@ def list_splits(folder: Path, cache: Path) -> SplitFiles:
         return SplitFiles(classes, train, val)
     is_held_out = hold_out(train.labels)
     if not is_held_out.any():
-        raise DataError(f"{folder}: has no validation images, and no class has two images, of which one could be used.")
-    subsets = ImageFileSubset("train", train, ~is_held_out), ImageFileSubset("val", train, is_held_out)
+        raise DataError(
+            f"{folder}: has no validation images, and no class has two images, of which one could "
+            "be used."
+        )
+    subsets = (
+        ImageFileSubset("train", train, ~is_held_out),
+        ImageFileSubset("val", train, is_held_out),
+    )
     return SplitFiles(classes, *subsets, is_val_held_out=True)
 
 
 def _check_trained(root: Path, unknown_classes: list[str]) -> None:
     if unknown_classes:
         raise DataError(
-            f"{root}: every class of val needs training images, but train lacks {format_names(unknown_classes)}."
+            f"{root}: every class of val needs training images, but train lacks "
+            f"{format_names(unknown_classes)}."
         )
 
 
@@ -89,13 +102,15 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
 def find_splits(folder: Path) -> tuple[Path, Path | None]:
     """Returns the folder of the training classes, and that of the validation classes if there is one.
 
-    They are train/ and val/ in `folder` or in one of its subfolders. Otherwise `folder`, or its only subfolder, may
-    hold the class folders itself. Raises DataError for any other layout.
+    They are train/ and val/ in `folder` or in one of its subfolders. Otherwise `folder`, or its
+    only subfolder, may hold the class folders itself. Raises DataError for any other layout.
     """
     if splits := _named_splits(folder):
         return splits
     subfolders = _subfolders(folder)
-    candidates = {subfolder.name: splits for subfolder in subfolders if (splits := _named_splits(subfolder))}
+    candidates = {
+        subfolder.name: splits for subfolder in subfolders if (splits := _named_splits(subfolder))
+    }
     if len(candidates) == 1:
         return next(iter(candidates.values()))
     root = subfolders[0] if len(subfolders) == 1 else folder
@@ -103,8 +118,9 @@ def find_splits(folder: Path) -> tuple[Path, Path | None]:
         return root, None
     children = sorted(child.name for child in folder.iterdir() if not child.name.startswith("."))
     raise DataError(
-        f"{folder}: expected train/<class>/<images> and optionally val/<class>/<images>, or <class>/<images> for two "
-        f"or more classes, here or in one folder below; found {format_names(children)}"
+        f"{folder}: expected train/<class>/<images> and optionally val/<class>/<images>, or "
+        "<class>/<images> for two or more classes, here or in one folder below; found "
+        f"{format_names(children)}"
         + (f", of which {format_names(candidates)} each contain a dataset." if candidates else ".")
     )
 
@@ -122,7 +138,10 @@ def _named_splits(folder: Path) -> tuple[Path, Path | None] | None:
 def _holds_classes(folder: Path) -> bool:
     """Returns whether all subfolders directly contain images, unlike splits or the folders of several datasets."""
     subfolders = _subfolders(folder)
-    if len(subfolders) < 2 or sum(subfolder.name.lower() in SPLIT_NAMES for subfolder in subfolders) > 1:
+    if (
+        len(subfolders) < 2
+        or sum(subfolder.name.lower() in SPLIT_NAMES for subfolder in subfolders) > 1
+    ):
         return False
     return all(map(_has_images, subfolders))
 
@@ -134,4 +153,8 @@ def _has_images(folder: Path) -> bool:
 
 def _subfolders(folder: Path) -> list[Path]:
     with os.scandir(folder) as entries:
-        return sorted(folder / entry.name for entry in entries if not entry.name.startswith(".") and entry.is_dir())
+        return sorted(
+            folder / entry.name
+            for entry in entries
+            if not entry.name.startswith(".") and entry.is_dir()
+        )

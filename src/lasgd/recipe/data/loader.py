@@ -36,12 +36,13 @@ POLL_INTERVAL_S = 0.5
 class RestartingDataLoader(Iterator[Item]):
     """An iterator over `dataset[index]` for all `indices`, in order, that restarts failed DataLoader workers.
 
-    Each of the `workers` processes loads `prefetch` items ahead. With 0 workers, items are loaded in the calling
-    process and not pinned. `note` receives a message for each restart. Workers ignore Ctrl-C and torchrun's SIGTERM,
-    because a rank needs batches until it has stopped gracefully. On Linux they die with the main process.
+    Each of the `workers` processes loads `prefetch` items ahead. With 0 workers, items are loaded
+    in the calling process and not pinned. `note` receives a message for each restart. Workers
+    ignore Ctrl-C and torchrun's SIGTERM, because a rank needs batches until it has stopped
+    gracefully. On Linux they die with the main process.
 
-    A LasgdError that the dataset returns as an item is raised; this keeps the worker's traceback out of its message.
-    Raises DataError after three consecutive worker failures.
+    A LasgdError that the dataset returns as an item is raised; this keeps the worker's traceback
+    out of its message. Raises DataError after three consecutive worker failures.
     """
 
     def __init__(
@@ -53,9 +54,16 @@ class RestartingDataLoader(Iterator[Item]):
         pin_memory: bool = False,
         note: Callable[[str], None] = lambda message: None,
     ) -> None:
-        self._dataset, self._indices, self._note = dataset, iter(indices), note
-        self._options: dict[str, Any] = {"num_workers": workers, "prefetch_factor": prefetch, "pin_memory": pin_memory}
-        self._pending: deque[Any] = deque()  # indices sent to workers whose items have not been returned yet
+        self._dataset = dataset
+        self._indices = iter(indices)
+        self._note = note
+        self._options: dict[str, Any] = {
+            "num_workers": workers,
+            "prefetch_factor": prefetch,
+            "pin_memory": pin_memory,
+        }
+        # indices sent to workers whose items have not been returned yet
+        self._pending: deque[Any] = deque()
         self._iterator = self._start_workers() if workers else None
 
     def __next__(self) -> Item:
@@ -89,11 +97,13 @@ class RestartingDataLoader(Iterator[Item]):
             except ChildProcessError as failure:
                 if attempt == MAX_CONSECUTIVE_FAILURES:
                     raise DataError(
-                        f"data loader workers failed {attempt} times in a row; the last one {failure}. The usual "
-                        "causes are too little memory and an unresponsive disk. Try fewer --workers (0 uses none) or a "
-                        "smaller --batch-size."
+                        f"data loader workers failed {attempt} times in a row; the last one "
+                        f"{failure}. The usual causes are too little memory and an unresponsive "
+                        "disk. Try fewer --workers (0 uses none) or a smaller --batch-size."
                     ) from None
-                self._note(f"a data loader worker {failure}; it was restarted and no sample was lost")
+                self._note(
+                    f"a data loader worker {failure}; it was restarted and no sample was lost"
+                )
                 self._iterator = self._start_workers()
             else:
                 self._pending.popleft()
@@ -106,16 +116,19 @@ class RestartingDataLoader(Iterator[Item]):
             yield index
 
     def _start_workers(self) -> _CrashDetectingLoaderIter:
-        # The parent-death signal follows the forking thread, so it is usable only from the main thread.
+        # The parent-death signal follows the forking thread, so it is usable only from the main
+        # thread.
         parent = os.getpid() if threading.current_thread() is threading.main_thread() else None
         with block_sigint(), warnings.catch_warnings():
-            # Forking is safe here because workers use no lock that the averaging threads could hold.
+            # Forking is safe here because workers use no lock that the averaging threads could
+            # hold.
             warnings.filterwarnings("ignore", ".*fork.*|This DataLoader will create")
             loader = DataLoader(
                 self._dataset,
                 batch_size=None,
                 sampler=self._sample_indices(),
-                generator=torch.Generator(),  # otherwise the DataLoader draws a seed from the global generator
+                # otherwise the DataLoader draws a seed from the global generator
+                generator=torch.Generator(),
                 worker_init_fn=partial(_init_worker, parent),
                 multiprocessing_context="fork" if sys.platform == "linux" else None,
                 **self._options,
@@ -125,26 +138,31 @@ class RestartingDataLoader(Iterator[Item]):
 
 def _init_worker(parent: int | None, worker_id: int) -> None:
     if sys.platform == "linux" and parent is not None:
-        die_with_parent(parent)  # an orphan would keep the rank's sockets open, which hides its death from its peers
+        # an orphan would keep the rank's sockets open, which hides its death from its peers
+        die_with_parent(parent)
         with suppress(OSError):
             os.setpgid(0, 0)  # torchrun signals the rank's whole process group
-    warnings.filterwarnings("ignore", module=r"PIL\.")  # warnings about image metadata would repeat in every epoch
+    # warnings about image metadata would repeat in every epoch
+    warnings.filterwarnings("ignore", module=r"PIL\.")
 
 
 class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
     """A DataLoader iterator that reports a dead or stalled worker as a ChildProcessError from `next`.
 
-    The base class raises from a SIGCHLD handler at an arbitrary point of the training step, which is not recoverable.
-    All uses of DataLoader internals are in this class.
+    The base class raises from a SIGCHLD handler at an arbitrary point of the training step, which
+    is not recoverable. All uses of DataLoader internals are in this class.
     """
 
     def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
         signal_handling._remove_worker_pids(id(self))
         self._worker_pids_set = False
-        if self._pin_memory:  # the pinning thread fails when a worker dies, and would print a traceback
+        # the pinning thread fails when a worker dies, and would print a traceback
+        if self._pin_memory:
             self._pin_memory_thread._invoke_excepthook = lambda thread: None  # type: ignore[attr-defined]
         self._sentinels = {worker.sentinel: worker for worker in self._workers}
-        self._watchdog = threading.Thread(target=self._watch_workers, name="lasgd-data-watchdog", daemon=True)
+        self._watchdog = threading.Thread(
+            target=self._watch_workers, name="lasgd-data-watchdog", daemon=True
+        )
         self._watchdog.start()
         super()._reset(loader, first_iter)
 
@@ -172,7 +190,8 @@ class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
 
     def _shutdown_workers(self) -> None:
         if hasattr(self, "_watchdog") and not self._shutdown:
-            if not wait(self._sentinels, 0):  # a graceful shutdown needs locks that a dead worker may still hold
+            # a graceful shutdown needs locks that a dead worker may still hold
+            if not wait(self._sentinels, 0):
                 super()._shutdown_workers()
             self._kill_workers()
 

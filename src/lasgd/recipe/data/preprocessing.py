@@ -16,7 +16,8 @@ from torch import Tensor
 from lasgd.library.common.errors import DataError
 
 MAX_PIXELS = 90 * 10**6
-"""Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while decoding."""
+"""Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while
+decoding."""
 
 
 BIT_DEPTHS = (8, 10, 12, 14, 16)
@@ -25,16 +26,19 @@ BIT_DEPTHS = (8, 10, 12, 14, 16)
 BACKGROUNDS = (255, 0, 128)
 """The gray levels onto which transparent pictures are composited, in the order of preference."""
 
-MIN_CONTRAST, MAX_HIDDEN_SHARE = 48, 0.1
-"""A background hides the pixels that differ from it by fewer levels. It may hide this share of what is visible."""
+MIN_CONTRAST = 48
+MAX_HIDDEN_SHARE = 0.1
+"""A background hides the pixels that differ from it by fewer levels. It may hide this share of what
+is visible."""
 
 
 class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False):
     """A transform from a PIL image to a float32 tensor (C, size, size).
 
-    It applies the EXIF orientation, composites a transparent image onto a background that contrasts with it, and
-    converts the image to RGB, or to grayscale if `mean` has one element. The rest equals torchvision's
-    `Resize(resize, interpolation)`, `CenterCrop(size)`, `ToTensor()` and `Normalize(mean, std)`.
+    It applies the EXIF orientation, composites a transparent image onto a background that contrasts
+    with it, and converts the image to RGB, or to grayscale if `mean` has one element. The rest
+    equals torchvision's `Resize(resize, interpolation)`, `CenterCrop(size)`, `ToTensor()` and
+    `Normalize(mean, std)`.
     """
 
     size: Annotated[int, Field(ge=1, le=16384)]
@@ -45,9 +49,11 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
     keeps_aspect_ratio: bool = True
     """If False, both sides are resized to `resize`, instead of only the shorter one."""
     rounds_crop_down: bool = False
-    """Whether a crop offset of half a pixel is rounded down, as in Transformers, instead of to an even number."""
+    """Whether a crop offset of half a pixel is rounded down, as in Transformers, instead of to an
+    even number."""
     bit_depth: Annotated[int, Field(ge=8, le=16)] = 16
-    """How many bits the values of 16-bit grayscale images use. With 12, the value 4,095 is white."""
+    """How many bits the values of 16-bit grayscale images use. With 12, the value 4,095 is white.
+    """
 
     @model_validator(mode="after")
     def _check(self) -> Preprocessing:
@@ -56,7 +62,10 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
         return self
 
     def __call__(self, image: Image.Image) -> Tensor:
-        """Returns the model's input (C, size, size) for `image`. Propagates Pillow's errors for a damaged file."""
+        """Returns the model's input (C, size, size) for `image`.
+
+        Propagates Pillow's errors for a damaged file.
+        """
         pixels = np.atleast_3d(np.array(self.crop(self.load(image))))
         return self.normalize(torch.from_numpy(pixels).permute(2, 0, 1).contiguous())
 
@@ -67,34 +76,52 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
 
     def scaled(self, size: int) -> Preprocessing:
         """Returns the preprocessing that shows the same part of an image at another resolution."""
-        return self.model_copy(update={"size": size, "resize": round(self.resize * size / self.size)})
+        return self.model_copy(
+            update={"size": size, "resize": round(self.resize * size / self.size)}
+        )
 
     def load(self, image: Image.Image) -> Image.Image:
-        """Decodes an opened image, and returns it upright and in the model's color mode. Raises DataError."""
+        """Decodes an opened image, and returns it upright and in the model's color mode.
+
+        Raises DataError.
+        """
         if image.width * image.height > MAX_PIXELS:
             image.draft(self.mode, (self.resize, self.resize))
         if image.width * image.height > MAX_PIXELS:
             raise DataError(
-                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most {MAX_PIXELS / 1e6:g} million "
-                "are decoded"
+                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most "
+                f"{MAX_PIXELS / 1e6:g} million are decoded"
             )
         if image.mode == "F" or (image.mode, image.format) == ("I", "TIFF"):
-            raise DataError("has signed or 32-bit pixels, whose range is unknown. Convert it to 8 or 16 unsigned bits")
+            raise DataError(
+                "has signed or 32-bit pixels, whose range is unknown. Convert it to 8 or 16 "
+                "unsigned bits"
+            )
         image.load()
-        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # pixels are usable without metadata
+        # pixels are usable without metadata
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
                 ImageOps.exif_transpose(image := image.copy(), in_place=True)
         if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
             image = _to_8_bits(image, self.bit_depth)
-        if image.has_transparency_data:  # `convert` would show the arbitrary colors of transparent pixels
+        # `convert` would show the arbitrary colors of transparent pixels
+        if image.has_transparency_data:
             image = _composite(image.convert("RGBA"))
         return image if image.mode == self.mode else image.convert(self.mode)
 
     def crop(self, image: Image.Image) -> Image.Image:
-        """Resizes `image` and returns its center. Only the center is computed, so 20,000 x 2 pixels stay small."""
-        spans, to_integer = [], int if self.rounds_crop_down else round
+        """Resizes `image` and returns its center.
+
+        Only the center is computed, so 20,000 x 2 pixels stay small.
+        """
+        spans = []
+        to_integer = int if self.rounds_crop_down else round
         for side in image.size:
-            resized = int(self.resize * side / min(image.size)) if self.keeps_aspect_ratio else self.resize
+            resized = (
+                int(self.resize * side / min(image.size))
+                if self.keeps_aspect_ratio
+                else self.resize
+            )
             offset = to_integer((resized - self.size) / 2)
             spans.append((offset * side / resized, (offset + self.size) * side / resized))
         (left, right), (top, bottom) = spans
@@ -126,7 +153,10 @@ def _to_8_bits(image: Image.Image, bit_depth: int) -> Image.Image:
 
 
 def _composite(image: Image.Image) -> Image.Image:
-    """Composites an RGBA image onto white or, if that would hide its content, onto black or gray. Returns RGB."""
+    """Composites an RGBA image onto white or, if that would hide its content, onto black or gray.
+
+    Returns RGB.
+    """
     alpha = image.getchannel("A")
     if alpha.getextrema() == (255, 255):
         return image.convert("RGB")
@@ -134,7 +164,10 @@ def _composite(image: Image.Image) -> Image.Image:
     opacity = np.asarray(alpha)
     is_visible = Image.fromarray(opacity > opacity.max() // 2)
     histogram = image.convert("L").histogram(is_visible)
-    hidden = {level: sum(histogram[max(0, level - MIN_CONTRAST) : level + MIN_CONTRAST]) for level in BACKGROUNDS}
+    hidden = {
+        level: sum(histogram[max(0, level - MIN_CONTRAST) : level + MIN_CONTRAST])
+        for level in BACKGROUNDS
+    }
     tolerated = max(MAX_HIDDEN_SHARE * sum(histogram), min(hidden.values()))
     level = next(level for level in BACKGROUNDS if hidden[level] <= tolerated)
     result = Image.new("RGB", image.size, (level, level, level))
@@ -143,6 +176,13 @@ def _composite(image: Image.Image) -> Image.Image:
 
 
 @functools.lru_cache
-def _statistics_on_device(mean: tuple[float, ...], std: tuple[float, ...], device: torch.device) -> Tensor:
-    """Returns both in pixel values, as a (2, C, 1, 1) tensor. Cached because copying to a GPU synchronizes."""
-    return torch.tensor([[255 * value for value in row] for row in (mean, std)], device=device).view(2, -1, 1, 1)
+def _statistics_on_device(
+    mean: tuple[float, ...], std: tuple[float, ...], device: torch.device
+) -> Tensor:
+    """Returns both in pixel values, as a (2, C, 1, 1) tensor.
+
+    Cached because copying to a GPU synchronizes.
+    """
+    return torch.tensor(
+        [[255 * value for value in row] for row in (mean, std)], device=device
+    ).view(2, -1, 1, 1)

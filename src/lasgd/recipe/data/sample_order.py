@@ -1,14 +1,15 @@
 """Seeds and permutations that are the same on every machine, for augmentation and the validation split.
 
-Permutations are made by sorting the raw output of PCG64, which NumPy guarantees to be stable across releases. NumPy's
-own `permutation` has no such guarantee.
+Permutations are made by sorting the raw output of PCG64, which NumPy guarantees to be stable across
+releases. NumPy's own `permutation` has no such guarantee.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-AUGMENTATION, SPLIT = 2, 3
+AUGMENTATION = 2
+SPLIT = 3
 """Identifiers of independent random streams, used as the first integer of a key."""
 
 

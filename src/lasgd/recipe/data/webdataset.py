@@ -1,7 +1,8 @@
 """Random access to WebDataset shards: tar files in which KEY.jpg is an image and KEY.cls is its class index.
 
-Shards are not unpacked. A cached index of file offsets gives the same sample order as class folders do, and allows
-resuming from any position. The webdataset library reads shards sequentially and supports neither.
+Shards are not unpacked. A cached index of file offsets gives the same sample order as class folders
+do, and allows resuming from any position. The webdataset library reads shards sequentially and
+supports neither.
 """
 
 from __future__ import annotations
@@ -25,28 +26,36 @@ from lasgd.recipe.data.images import EXTENSIONS, LISTED_EXTENSIONS, ImageFiles, 
 SPLITS = ("train", "val")
 INDEX_VERSION = 3  # part of the cache key
 MAX_CLASSES = 100_000
-"""Upper limit on class indices. The model has one output per index, so sparse IDs such as WordNet offsets fail."""
+"""Upper limit on class indices. The model has one output per index, so sparse IDs such as WordNet
+offsets fail."""
 
 
 def find_shards(folder: Path) -> dict[str, list[Path]] | None:
     """Returns the tar files in `folder` and its direct subfolders, grouped by `train` or `val` in their paths.
 
-    Returns None if there are class folders or no tar files. Raises DataError if none is for training.
+    Returns None if there are class folders or no tar files. Raises DataError if none is for
+    training.
     """
     if any(path.is_dir() for layout in ("train/*", "*/train/*") for path in folder.glob(layout)):
         return None
-    paths = sorted(path for path in (*folder.glob("*.tar"), *folder.glob("*/*.tar")) if path.name[0] != ".")
+    paths = sorted(
+        path for path in (*folder.glob("*.tar"), *folder.glob("*/*.tar")) if path.name[0] != "."
+    )
     if not paths:
         return None
     names = [str(path.relative_to(folder)).lower() for path in paths]
     splits = {
-        split: [path for path, name in zip(paths, names, strict=True) if re.search(rf"(?<![a-z]){split}", name)]
+        split: [
+            path
+            for path, name in zip(paths, names, strict=True)
+            if re.search(rf"(?<![a-z]){split}", name)
+        ]
         for split in SPLITS
     }
     if not splits["train"]:
         raise DataError(
-            f"{folder}: expected shards with 'train', and optionally others with 'val', as a word in their names; none "
-            f"has 'train'. Found {format_names(names)}."
+            f"{folder}: expected shards with 'train', and optionally others with 'val', as a word "
+            f"in their names; none has 'train'. Found {format_names(names)}."
         )
     return splits
 
@@ -55,11 +64,15 @@ class WebDatasetFiles(ImageFiles):
     """The image files in the WebDataset shards of one split, sorted by class and then by name."""
 
     def __init__(self, split: str, shards: Sequence[Path], cache: Path) -> None:
-        """Loads the index from `cache`, or builds it from the tar headers. Raises DataError for an invalid shard."""
+        """Loads the index from `cache`, or builds it from the tar headers.
+
+        Raises DataError for an invalid shard.
+        """
         self._shards = [os.fsencode(path) for path in shards]
         stats = [os.stat(path) for path in self._shards]
         identity = repr(
-            [(path, s.st_size, s.st_mtime_ns) for path, s in zip(self._shards, stats, strict=True)] + [INDEX_VERSION]
+            [(path, s.st_size, s.st_mtime_ns) for path, s in zip(self._shards, stats, strict=True)]
+            + [INDEX_VERSION]
         )
         index_path = cache / f"{split}-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.npz"
         arrays = _load_index(index_path)
@@ -73,7 +86,9 @@ class WebDatasetFiles(ImageFiles):
         """Returns the contents of image file `index`, truncated to `max_bytes` if that is given."""
         shard, offset, size = self._locations[index].tolist()
         with open(self._shards[shard], "rb", buffering=0) as file:
-            data = os.pread(file.fileno(), size if max_bytes is None else min(size, max_bytes), offset)
+            data = os.pread(
+                file.fileno(), size if max_bytes is None else min(size, max_bytes), offset
+            )
         if max_bytes is None and len(data) < size:
             raise DataError("is truncated because its shard ends too early")
         return data
@@ -113,7 +128,10 @@ def _scan_shard(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
     images: dict[str, tuple[bytes, int, int]] = {}
     labels: dict[str, int] = {}
     try:
-        with open(path, "rb") as file, tarfile.open(fileobj=file, mode="r:", tarinfo=StrictTarInfo) as tar:
+        with (
+            open(path, "rb") as file,
+            tarfile.open(fileobj=file, mode="r:", tarinfo=StrictTarInfo) as tar,
+        ):
             while (member := tar.next()) is not None:
                 tar.members.clear()  # type: ignore[attr-defined]  # tarfile would keep every header in memory
                 if not member.isreg():
@@ -123,10 +141,14 @@ def _scan_shard(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
                 key = f"{folder}/{key}"
                 if suffix == "cls":
                     labels[key] = _parse_label(
-                        os.pread(file.fileno(), min(member.size, 32), member.offset_data), member.name
+                        os.pread(file.fileno(), min(member.size, 32), member.offset_data),
+                        member.name,
                     )
-                # This excludes files such as KEY.mask.png. An unsupported format never replaces another image.
-                elif os.fsencode(f".{suffix.lower()}") in (EXTENSIONS if key in images else LISTED_EXTENSIONS):
+                # This excludes files such as KEY.mask.png. An unsupported format never replaces
+                # another image.
+                elif os.fsencode(f".{suffix.lower()}") in (
+                    EXTENSIONS if key in images else LISTED_EXTENSIONS
+                ):
                     images[key] = os.fsencode(member.name), member.offset_data, member.size
     except tarfile.TarError as error:
         raise DataError(
@@ -136,13 +158,17 @@ def _scan_shard(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
         raise DataError(f"{path}: {error}") from error
     for key, (name, offset, size) in images.items():
         if key not in labels:
-            raise DataError(f"{path}: {os.fsdecode(name)} has no label: there is no {key.strip('/')}.cls")
+            raise DataError(
+                f"{path}: {os.fsdecode(name)} has no label: there is no {key.strip('/')}.cls"
+            )
         yield name, labels[key], offset, size
 
 
 def _parse_label(text: bytes, name: str) -> int:
     if not text.strip().isdigit() or int(text) >= MAX_CLASSES:
-        raise DataError(f"{name}: expected a class index from 0 to {MAX_CLASSES - 1:,}, found {text[:20]!r}")
+        raise DataError(
+            f"{name}: expected a class index from 0 to {MAX_CLASSES - 1:,}, found {text[:20]!r}"
+        )
     return int(text)
 
 

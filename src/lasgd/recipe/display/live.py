@@ -20,7 +20,11 @@ from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.library.common.errors import format_ranks
 from lasgd.library.core.replica_health import Health
 from lasgd.library.run_folder.status import HEARTBEAT_TIMEOUT_S, RunStatus, read_status
-from lasgd.recipe.display.lr_headroom import MIN_STABILITY_MARGIN, LearningRateHeadroom, run_stability_margin
+from lasgd.recipe.display.lr_headroom import (
+    MIN_STABILITY_MARGIN,
+    LearningRateHeadroom,
+    run_stability_margin,
+)
 from lasgd.recipe.display.progress_view import (
     MAX_WARNINGS,
     ProgressState,
@@ -34,7 +38,8 @@ from lasgd.recipe.display.progress_view import (
 
 POLL_INTERVAL_S = 1.0
 OVERRUN_LIMIT = 0.02
-"""Throughput is unreliable if more than this fraction of local steps exceeds the emulated step time."""
+"""Throughput is unreliable if more than this fraction of local steps exceeds the emulated step
+time."""
 
 MAX_SUMMARY_RANKS = 12
 
@@ -42,10 +47,13 @@ MAX_SUMMARY_RANKS = 12
 class ProgressDisplay:
     """A context manager that shows the progress of a run from a background thread.
 
-    On a terminal it redraws four times a second. Otherwise it prints a plain line every `log_interval_s` seconds.
+    On a terminal it redraws four times a second. Otherwise it prints a plain line every
+    `log_interval_s` seconds.
     """
 
-    def __init__(self, title: str, console: Console | None = None, log_interval_s: float = 10.0) -> None:
+    def __init__(
+        self, title: str, console: Console | None = None, log_interval_s: float = 10.0
+    ) -> None:
         self.title = title
         self._console = console or EscapingConsole()
         self._log_interval_s = log_interval_s
@@ -60,10 +68,14 @@ class ProgressDisplay:
 
     def __enter__(self) -> ProgressDisplay:
         if self._console.is_terminal:
-            self._live = Live(console=self._console, get_renderable=self.render, refresh_per_second=4)
+            self._live = Live(
+                console=self._console, get_renderable=self.render, refresh_per_second=4
+            )
             self._live.start()
         else:
-            self._log_thread = threading.Thread(target=self._print_lines, name="lasgd-display", daemon=True)
+            self._log_thread = threading.Thread(
+                target=self._print_lines, name="lasgd-display", daemon=True
+            )
             self._log_thread.start()
         return self
 
@@ -81,7 +93,8 @@ class ProgressDisplay:
     def status(self, text: str, detail: str = "") -> None:
         """Shows the current phase of the run, such as `evaluating`. An empty `text` means training.
 
-        `detail`, such as `3 of 9`, appears only on terminals. A log gets a line whenever `text` changes.
+        `detail`, such as `3 of 9`, appears only on terminals. A log gets a line whenever `text`
+        changes.
         """
         has_changed = text != self._phase
         self._phase, self._status = text, f"{text} {detail}".rstrip()
@@ -90,11 +103,16 @@ class ProgressDisplay:
             self._console.print(Text(text), soft_wrap=True)
 
     def close(self) -> None:
-        """Shows the final progress and stops the background thread. Calling it twice is harmless."""
-        live, self._live = self._live, None
+        """Shows the final progress and stops the background thread.
+
+        Calling it twice is harmless.
+        """
+        live = self._live
+        self._live = None
         if live is not None:
             live.stop()
-        log_thread, self._log_thread = self._log_thread, None
+        log_thread = self._log_thread
+        self._log_thread = None
         if log_thread is not None:
             self._closing.set()
             log_thread.join()
@@ -111,7 +129,10 @@ class ProgressDisplay:
     def _print_line(self) -> None:
         with self._print_lock:
             progress = self._latest
-            if progress is None or self._printed == (line := format_log_line(progress), progress.notes):
+            if progress is None or self._printed == (
+                line := format_log_line(progress),
+                progress.notes,
+            ):
                 return
             for note in (Counter(progress.notes) - Counter(self._printed[1])).elements():
                 self._console.print(Text(f"! {note}"), soft_wrap=True)
@@ -119,10 +140,13 @@ class ProgressDisplay:
             self._console.print(Text(line), soft_wrap=True)
 
 
-def print_summary(run: Mapping[str, Any], console: Console | None = None, out: str | None = None) -> None:
+def print_summary(
+    run: Mapping[str, Any], console: Console | None = None, out: str | None = None
+) -> None:
     """Prints the results, rank table and warnings of a run, given the contents of its run.json and its folder."""
     console = console or EscapingConsole()
-    final, settings = run.get("final") or {}, run.get("settings") or {}
+    final = run.get("final") or {}
+    settings = run.get("settings") or {}
     virtual_s = run.get("virtual_s")
     clock_s = run["wall_s"] if virtual_s is None else virtual_s
     grid = Table.grid(padding=(0, 2))
@@ -139,17 +163,31 @@ def print_summary(run: Mapping[str, Any], console: Console | None = None, out: s
         rows.append(("top-1 of the moving average", format_number(average.get("top1"), ".2%")))
     rows += [
         ("samples", f"{run['samples']:,}"),
-        *([] if virtual_s is None else [("virtual time", f"{format_duration(virtual_s)} ({virtual_s:,.1f} s)")]),
+        *(
+            []
+            if virtual_s is None
+            else [("virtual time", f"{format_duration(virtual_s)} ({virtual_s:,.1f} s)")]
+        ),
         ("wall time", f"{format_duration(run['wall_s'])} ({run['wall_s']:,.1f} s)"),
         (
             "samples/s" if virtual_s is None else "samples/virtual s",
             format_number(
-                (run["samples"] - (run.get("resumed_from_samples") or 0)) / clock_s if clock_s else None, ",.0f"
+                (run["samples"] - (run.get("resumed_from_samples") or 0)) / clock_s
+                if clock_s
+                else None,
+                ",.0f",
             ),
         ),
-        ("replicas identical", {True: "yes", False: "no", None: "not compared"}[run.get("replicas_identical")]),
+        (
+            "replicas identical",
+            {True: "yes", False: "no", None: "not compared"}[run.get("replicas_identical")],
+        ),
         ("condition", run["condition"]),
-        *((name, str(settings[name])) for name in ("network", "compute") if settings.get(name) is not None),
+        *(
+            (name, str(settings[name]))
+            for name in ("network", "compute")
+            if settings.get(name) is not None
+        ),
         ("link emulation", run["link_emulation"]),
     ]
     if run.get("fragments"):
@@ -167,11 +205,18 @@ def print_summary(run: Mapping[str, Any], console: Console | None = None, out: s
         console.print()
         console.print(widen_table(_rank_table(run["ranks"], clock_s)), crop=False)
         if len(run["ranks"]) > MAX_SUMMARY_RANKS:
-            console.print(Text(f"and {len(run['ranks']) - MAX_SUMMARY_RANKS:,} more ranks, in run.json", style="dim"))
+            console.print(
+                Text(
+                    f"and {len(run['ranks']) - MAX_SUMMARY_RANKS:,} more ranks, in run.json",
+                    style="dim",
+                )
+            )
     for warning in run_warnings(run):
         console.print(Text(f"! {warning}", style="yellow"), soft_wrap=not console.is_terminal)
     if run.get("error"):
-        console.print(Text(f"error: {run['error']}", style="red"), soft_wrap=not console.is_terminal)
+        console.print(
+            Text(f"error: {run['error']}", style="red"), soft_wrap=not console.is_terminal
+        )
     if out is not None:
         console.print(Text(f"results: {out}"), soft_wrap=True)
 
@@ -208,8 +253,9 @@ def run_warnings(run: Mapping[str, Any]) -> list[str]:
     overrun = run.get("padding_overrun") or 0.0
     if overrun > OVERRUN_LIMIT:
         messages.append(
-            f"{overrun:.1%} of the steps took longer than the emulated step time (limit {OVERRUN_LIMIT:.0%}), so the "
-            "throughput of this run is unreliable. Use a longer step=, a smaller model or fewer ranks."
+            f"{overrun:.1%} of the steps took longer than the emulated step time (limit "
+            f"{OVERRUN_LIMIT:.0%}), so the throughput of this run is unreliable. Use a longer "
+            "step=, a smaller model or fewer ranks."
         )
     margin = run_stability_margin(run)
     if margin is not None and min(margin) < MIN_STABILITY_MARGIN:
@@ -241,16 +287,19 @@ def _stability_warning(margin: LearningRateHeadroom, settings: Mapping[str, Any]
         problem = "the replicas can diverge from each other"
         remedies += ["--wire int8"] if settings.get("wire") in (None, "fp32") else []
     return (
-        f"the staleness of this run allows only {fraction} of the learning rate that synchronous SGD can use where "
-        f"the curvature is high; above that, {problem} (docs/explanation/theory.md). "
-        f"Use {' or '.join([*remedies, 'a lower --lr'])}."
+        f"the staleness of this run allows only {fraction} of the learning rate that synchronous "
+        f"SGD can use where the curvature is high; above that, {problem} "
+        f"(docs/explanation/theory.md). Use {' or '.join([*remedies, 'a lower --lr'])}."
     )
 
 
 def _truncate(lines: Sequence[str], key: str) -> list[str]:
     """Returns the first few warnings, followed by a line that counts the others and names their `key` in run.json."""
     num_hidden = len(lines) - MAX_WARNINGS
-    return [*lines[:MAX_WARNINGS], *([f"and {num_hidden:,} more, in run.json under `{key}`"] if num_hidden > 0 else [])]
+    return [
+        *lines[:MAX_WARNINGS],
+        *([f"and {num_hidden:,} more, in run.json under `{key}`"] if num_hidden > 0 else []),
+    ]
 
 
 def _format_bytes(n: float) -> str:
@@ -279,7 +328,9 @@ class RunWatcher:
     """Polls the run folder `out` and shows its progress and `warnings` on a display."""
 
     def __init__(self, out: Path, display: ProgressDisplay, warnings: Sequence[str]):
-        self._out, self._display, self._warnings = out, display, warnings
+        self._out = out
+        self._display = display
+        self._warnings = warnings
         self._polled_s = 0.0
 
     def poll(self) -> None:

@@ -13,8 +13,10 @@ from rich.text import Text
 
 MAX_WARNINGS = 4
 CURVE_LINES = 4
-MAX_ROWS, MIN_ROWS = 32, 4
-"""Upper and lower bound on the row limit of the rank table, which follows the height of the terminal."""
+MAX_ROWS = 32
+MIN_ROWS = 4
+"""Upper and lower bound on the row limit of the rank table, which follows the height of the
+terminal."""
 MIN_FULL_WIDTH = 120
 """In a narrower terminal, the columns about links take the place of three others."""
 
@@ -36,7 +38,8 @@ class ProgressState:
     fragments: int
     notes: Sequence[str] = ()  # warnings, oldest first
     virtual_s: float | None = None
-    """Elapsed virtual time of a simulated run. If set, `samples_per_s` and `waited_s` are in virtual time too."""
+    """Elapsed virtual time of a simulated run. If set, `samples_per_s` and `waited_s` are in
+    virtual time too."""
     ranks: Mapping[str, Sequence[Any]] | None = None
     """Per-rank statistics: a list of the ranks' values for each field of `RankStats`."""
     losses: Sequence[tuple[float, float]] = ()
@@ -92,13 +95,18 @@ class ProgressView:
             grid.add_row(*(f"[dim]{name}[/] {value}" for name, value in row))
         yield grid
         notes = _render_lost(progress.lost) + _render_warnings(progress.notes)
-        # Six lines are taken by the title, the bar, the statistics, and the header and footer of the rank table.
+        # Six lines are taken by the title, the bar, the statistics, and the header and footer of
+        # the rank table.
         free_lines = options.size.height - 6 - len(notes) - bool(self.status)
         if len(progress.losses) > 1 and free_lines >= CURVE_LINES + MIN_ROWS:
             free_lines -= CURVE_LINES
-            yield from render_curve(progress.losses, options.max_width, CURVE_LINES, options.ascii_only)
+            yield from render_curve(
+                progress.losses, options.max_width, CURVE_LINES, options.ascii_only
+            )
         if progress.ranks:
-            yield from _render_ranks(progress, max(MIN_ROWS, min(MAX_ROWS, free_lines)), options.max_width)
+            yield from _render_ranks(
+                progress, max(MIN_ROWS, min(MAX_ROWS, free_lines)), options.max_width
+            )
         yield from notes
         if self.status:
             yield Text(f"{self.status} ...", style="dim")
@@ -106,11 +114,15 @@ class ProgressView:
 
 def format_log_line(progress: ProgressState) -> str:
     """Returns the progress of a run as one line of plain text, for log files."""
-    statistics = ", ".join(f"{name} {value}" for row in _statistics(progress) for name, value in row)
+    statistics = ", ".join(
+        f"{name} {value}" for row in _statistics(progress) for name, value in row
+    )
     if not progress.budget:
         return f"{progress.samples:,} samples, {statistics}"
     samples = f"{progress.samples:,} of {progress.budget:,} samples"
-    return f"{samples} ({_fraction_done(progress):.0%}), {_format_remaining(progress)}, {statistics}"
+    return (
+        f"{samples} ({_fraction_done(progress):.0%}), {_format_remaining(progress)}, {statistics}"
+    )
 
 
 def render_curve(
@@ -121,7 +133,8 @@ def render_curve(
     labels = [f"{value:.4g}" for value in (max(y for _, y in points), min(y for _, y in points))]
     margin = 1 + max(5, *map(len, labels))
     means = _bin_means(points, max(1, width - margin))
-    low, high = min(means), max(means)
+    low = min(means)
+    high = max(means)
     steps = len(levels) - 1
     # The minimum is drawn one level high, to distinguish it from missing data.
     heights = [1 + (value - low) / ((high - low) or 1.0) * (height * steps - 1) for value in means]
@@ -129,13 +142,21 @@ def render_curve(
     for row in reversed(range(height)):
         label = {height - 1: labels[0], 0: labels[1]}.get(row, "")
         cells = "".join(levels[min(steps, max(0, round(value) - row * steps))] for value in heights)
-        lines.append(Text.assemble((f"{label:>{margin - 1}} ", "dim"), (cells, "cyan"), no_wrap=True, end="\n"))
+        lines.append(
+            Text.assemble(
+                (f"{label:>{margin - 1}} ", "dim"), (cells, "cyan"), no_wrap=True, end="\n"
+            )
+        )
     return lines
 
 
 def _bin_means(points: Sequence[tuple[float, float]], bins: int) -> list[float]:
-    """Returns the mean y value in each of `bins` equal x intervals. An empty bin repeats the previous value."""
-    begin, end = points[0][0], points[-1][0]
+    """Returns the mean y value in each of `bins` equal x intervals.
+
+    An empty bin repeats the previous value.
+    """
+    begin = points[0][0]
+    end = points[-1][0]
     buckets: list[list[float]] = [[] for _ in range(bins)]
     for x, y in points:
         buckets[min(bins - 1, int((x - begin) / ((end - begin) or 1.0) * bins))].append(y)
@@ -154,26 +175,36 @@ def _render_bar(progress: ProgressState) -> RenderableType:
     bar.add_column(justify="right", no_wrap=True)
     bar.add_row(
         ProgressBar(total=1.0, completed=fraction),
-        f"{fraction:4.0%}  {progress.samples:,} of {progress.budget:,} samples  {_format_remaining(progress)}",
+        f"{fraction:4.0%}  {progress.samples:,} of {progress.budget:,} samples  "
+        f"{_format_remaining(progress)}",
     )
     return bar
 
 
 def _render_ranks(progress: ProgressState, max_rows: int, width: int) -> list[RenderableType]:
     """Renders a table with one row per rank, limited to `max_rows` rows."""
-    ranks, wall_s = progress.ranks or {}, progress.wall_s
+    ranks = progress.ranks or {}
+    wall_s = progress.wall_s
     names = ["rank", "steps/s", "steps", "samples", "staleness", "waited", "loss", "state"]
     if any(ranks.get("route", ())):
         names[-1:-1] = ["route", "Mbit/s", "round trip"]
-        names = [name for name in names if width >= MIN_FULL_WIDTH or name not in ("steps", "samples", "waited")]
+        names = [
+            name
+            for name in names
+            if width >= MIN_FULL_WIDTH or name not in ("steps", "samples", "waited")
+        ]
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", pad_edge=False)
     for name in names:
-        table.add_column(name, justify="left" if name in ("state", "route") else "right", no_wrap=True)
+        table.add_column(
+            name, justify="left" if name in ("state", "route") else "right", no_wrap=True
+        )
     indices = range(len(ranks["rank"]))
     visible = limit_rows(indices, max_rows)
     for index in visible:
         row = {name: values[index] for name, values in ranks.items()}
-        state, rate, round_trip_s = row["state"], row.get("bytes_per_s"), row.get("round_trip_s")
+        state = row["state"]
+        rate = row.get("bytes_per_s")
+        round_trip_s = row.get("round_trip_s")
         if state == "stalled":
             state = f"no step for {format_duration(row['stalled_s'])}"
         cells = {
@@ -195,13 +226,19 @@ def _render_ranks(progress: ProgressState, max_rows: int, width: int) -> list[Re
 
 
 def _render_lost(lost: Sequence[Mapping[str, int]]) -> list[Text]:
-    """Renders a line for each of the ranks that were lost most recently. The statistics count all of them."""
+    """Renders a line for each of the ranks that were lost most recently.
+
+    The statistics count all of them.
+    """
     line = "{rank:>4}  lost in round {round:,}, after {samples:,} samples"
     return [Text(line.format(**each), style="red") for each in lost[-MAX_WARNINGS:]]
 
 
 def limit_rows(rows: Sequence[Any], max_rows: int) -> Sequence[Any]:
-    """Returns at most `max_rows` rank rows. It keeps the last two, because emulated stragglers are usually last."""
+    """Returns at most `max_rows` rank rows.
+
+    It keeps the last two, because emulated stragglers are usually last.
+    """
     return rows if len(rows) <= max_rows else [*rows[: max_rows - 2], *rows[-2:]]
 
 
@@ -216,7 +253,11 @@ def _fraction_done(progress: ProgressState) -> float:
 
 
 def _format_remaining(progress: ProgressState) -> str:
-    return "time left unknown" if progress.left_s is None else f"{format_duration(progress.left_s)} left"
+    return (
+        "time left unknown"
+        if progress.left_s is None
+        else f"{format_duration(progress.left_s)} left"
+    )
 
 
 def _statistics(progress: ProgressState) -> list[list[tuple[str, str]]]:

@@ -1,8 +1,9 @@
-"""The differential suite: single-process scripts that run alone and, unchanged, on two machines under `lasgd run`.
+"""The differential suite: single-process scripts that run alone and, unchanged, on two machines
+under `lasgd run`.
 
-The scenarios of a framework are the functions in `scenarios_FRAMEWORK.py` that are decorated with `scenario`. One
-process imports that module, and the reference, the launchers and their ranks are forked from it.
-`test_differential.py` runs the scenarios, and
+The scenarios of a framework are the functions in `scenarios_FRAMEWORK.py` that are decorated with
+`scenario`. One process imports that module, and the reference, the launchers and their ranks are
+forked from it. `test_differential.py` runs the scenarios, and
 
     python tests/launcher/instrumentation/trainers/differential.py
 
@@ -39,10 +40,12 @@ STEP_S = 0.02
 TIMEOUT_S = 90
 """The time for all launches of one scenario."""
 MIN_COVERAGE, MAX_VOLUME = 0.85, 1.3
-"""The ranks must have at least this share of the reference's samples, and at most this multiple of their number.
+"""The ranks must have at least this share of the reference's samples, and at most this multiple of
+their number.
 
-A late round makes a rank repeat a few batches in place of others. Data that is not divided would give a coverage of 0.5
-or 0.75 for a fixed number of steps, and a volume of 2 for a fixed number of epochs.
+A late round makes a rank repeat a few batches in place of others. Data that is not divided would
+give a coverage of 0.5 or 0.75 for a fixed number of steps, and a volume of 2 for a fixed number of
+epochs.
 """
 
 INTRODUCTION = """\
@@ -71,7 +74,11 @@ def scenario_names(framework: str) -> list[str]:
     """Returns the scenarios' names without importing the framework, which takes seconds."""
     nodes = ast.parse((HERE / f"scenarios_{framework}.py").read_text()).body
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef)]
-    return [node.name for node in functions if any(ast.unparse(d).startswith("scenario(") for d in node.decorator_list)]
+    return [
+        node.name
+        for node in functions
+        if any(ast.unparse(d).startswith("scenario(") for d in node.decorator_list)
+    ]
 
 
 # The table
@@ -102,7 +109,9 @@ def names_without_row(framework: str) -> list[str]:
 
 
 class Launch:
-    """The reference and both machines of a scenario, each with its own working directory in `folder`."""
+    """The reference and both machines of a scenario, each with its own working directory in
+    `folder`.
+    """
 
     def __init__(self, framework: str, name: str, folder: Path, number: int, deadline_s: float):
         self._scenario: Scenario = getattr(importlib.import_module(f"scenarios_{framework}"), name)
@@ -119,25 +128,39 @@ class Launch:
         finally:
             for process in self._processes.values():
                 process.close()
-        return [f"{owner}: {problem}\n{self._log(owner)[-3000:]}" for owner, problem in problems.items() if problem]
+        return [
+            f"{owner}: {problem}\n{self._log(owner)[-3000:]}"
+            for owner, problem in problems.items()
+            if problem
+        ]
 
     def _start_all(self) -> None:
         if not self._scenario.error:
             self._start(REFERENCE, *self._script, f"--batch-size={2 * BATCH_SIZE}")
         invitation = str(self._folder / f"invitation-{self._number}")
-        self._start_machine(0, "--machines=2", "--host=127.0.0.1", "--port=0", "--invitation-file", invitation)
-        self._wait_until(lambda: "starting rank 0" in self._log(MACHINES[0]) or self._has_ended(MACHINES[0]))
+        self._start_machine(
+            0, "--machines=2", "--host=127.0.0.1", "--port=0", "--invitation-file", invitation
+        )
+        self._wait_until(
+            lambda: "starting rank 0" in self._log(MACHINES[0]) or self._has_ended(MACHINES[0])
+        )
         self._start_machine(1, "--join", invitation)
 
     def _start_machine(self, index: int, *options: str) -> None:
         speeds, killed_at_step = self._scenario.speeds, self._scenario.killed_at_step
         estimates = self._scenario.estimates or speeds
-        script = [*self._script, f"--batch-size={BATCH_SIZE}", f"--step-s={STEP_S * max(speeds) / speeds[index]}"]
+        script = [
+            *self._script,
+            f"--batch-size={BATCH_SIZE}",
+            f"--step-s={STEP_S * max(speeds) / speeds[index]}",
+        ]
         if killed_at_step is None or index == 0:
             options += ("--max-restarts=0",)
         else:
             script.append(f"--killed-at-step={killed_at_step}")
-        self._start(MACHINES[index], "-m", "lasgd", "run", *options, f"--speed={estimates[index]}", *script)
+        self._start(
+            MACHINES[index], "-m", "lasgd", "run", *options, f"--speed={estimates[index]}", *script
+        )
 
     def _start(self, owner: str, *arguments: str) -> None:
         from warm_python import Python
@@ -147,7 +170,8 @@ class Launch:
         self._processes[owner] = Python(
             *arguments,
             cwd=directory,
-            environment=os.environ | {"OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(self._folder / "cache")},
+            environment=os.environ
+            | {"OMP_NUM_THREADS": "1", "XDG_CACHE_HOME": str(self._folder / "cache")},
             out=self._folder / f"{owner}-{self._number}.log",
             enter=lambda: signal.alarm(TIMEOUT_S + 5),  # in case that this process is killed
             parent=multiprocessing.get_context("fork"),
@@ -172,7 +196,9 @@ class Launch:
         if code is None and not self._is_interrupted(owner):
             return f"it still runs after {TIMEOUT_S} s"
         if error := self._scenario.error:
-            return "" if code == 1 and re.search(error, log) else f"it has not failed with {error!r}"
+            return (
+                "" if code == 1 and re.search(error, log) else f"it has not failed with {error!r}"
+            )
         if code:
             return f"it has exited with code {code}"
         # On a busy machine, any rank may be slower than estimated.
@@ -192,7 +218,9 @@ def failures(framework: str, name: str, folder: Path) -> list[str]:
             return problems
     if each.error:
         return []
-    if each.warning and not any(re.search(each.warning, log.read_text()) for log in folder.glob("*.log")):
+    if each.warning and not any(
+        re.search(each.warning, log.read_text()) for log in folder.glob("*.log")
+    ):
         return [f"no rank has warned that {each.warning!r}"]
     reference, *ranks = (_values(each, folder / owner) for owner in (REFERENCE, *MACHINES))
     return list(_differences(each, reference, ranks))
@@ -203,14 +231,18 @@ def failures(framework: str, name: str, folder: Path) -> list[str]:
 
 def _values(each: Scenario, directory: Path) -> dict[str, Any]:
     """Returns the values of the last launch, with the samples of all launches."""
-    *earlier, values = (json.loads(path.read_text()) for path in sorted(directory.glob("values-*.json")))
+    *earlier, values = (
+        json.loads(path.read_text()) for path in sorted(directory.glob("values-*.json"))
+    )
     for launch in earlier:
         for key in launch.keys() & values.keys() & set(each.covered):
             values[key] += launch[key]
     return values
 
 
-def _differences(each: Scenario, reference: dict[str, Any], ranks: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _differences(
+    each: Scenario, reference: dict[str, Any], ranks: Sequence[dict[str, Any]]
+) -> Iterator[str]:
     for key, expected in reference.items():
         actual = [values[key] for values in ranks]
         if key in each.expected:
@@ -221,7 +253,8 @@ def _differences(each: Scenario, reference: dict[str, Any], ranks: Sequence[dict
                 yield f"{key} differs between the ranks: {str(actual[0])[:200]} and {str(actual[1])[:200]}"
         elif key in each.covered:
             trained = Counter(actual[0] + actual[1])
-            coverage, volume = (trained & Counter(expected)).total() / len(expected), trained.total() / len(expected)
+            coverage = (trained & Counter(expected)).total() / len(expected)
+            volume = trained.total() / len(expected)
             if coverage < MIN_COVERAGE or volume > MAX_VOLUME:
                 yield f"{key} has {coverage:.0%} of the reference's samples, and {volume:.0%} of their number"
         elif not all(_is_close(expected, value, each.tolerance.get(key, 0.0)) for value in actual):
@@ -237,7 +270,9 @@ def _is_close(expected: Any, actual: Any, tolerance: float) -> bool:
 
 
 class Server:
-    """A process that imports one framework once, and calls the functions of this module for the tests."""
+    """A process that imports one framework once, and calls the functions of this module for the
+    tests.
+    """
 
     def __init__(self, framework: str):
         from warm_python import server
@@ -252,7 +287,8 @@ class Server:
         self._pipe.send((function, self._framework, *arguments))
         try:
             is_returned, value = self._pipe.recv()
-        except BaseException:  # such as pytest's timeout; the late answer must not reach the next test
+        except BaseException:
+            # such as pytest's timeout; the late answer must not reach the next test
             self.close()
             self.__init__(self._framework)
             raise

@@ -14,7 +14,8 @@ from scenario import Job
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 ABSENCE_STEP_S = 0.5
-"""The duration of a step while another rank is being replaced, so that the run lasts until it is back."""
+"""The duration of a step while another rank is being replaced, so that the run lasts until it is
+back."""
 STEPS_TO_RETURN = 5
 """The replacement of a killed rank counts as back after this many steps."""
 

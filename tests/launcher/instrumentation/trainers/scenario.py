@@ -1,4 +1,7 @@
-"""Declares the scenarios of the differential suite, and provides their data. Nothing here knows of lasgd."""
+"""Declares the scenarios of the differential suite, and provides their data.
+
+Nothing here knows of lasgd.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ from torch.utils.data import IterableDataset, TensorDataset
 
 SAMPLES = 192
 LOSS = {"loss": 0.05}
-"""The tolerance of the loss on `dataset()`, which is about 4 at the start and about 0 after 50 steps."""
+"""The tolerance of the loss on `dataset()`, which is about 4 at the start and about 0 after 50
+steps."""
 
 
 class Row(NamedTuple):
@@ -52,13 +56,18 @@ class Job:
     """How often the script has been interrupted before."""
 
     def report(self, values: Mapping[str, Any] | None) -> None:
-        """Stores the results of this launch. It is atomic, because the suite reads them meanwhile."""
+        """Stores the results of this launch.
+
+        It is atomic, because the suite reads them meanwhile.
+        """
         path = Path(f"values-{self.launch}.part")
         path.write_text(json.dumps(values or {}, default=lambda value: value.tolist()))
         path.rename(path.with_suffix(".json"))
 
     def interrupt(self, **values: Any) -> None:
-        """In the first launch, waits for the power failure that ends all machines once each has called this."""
+        """In the first launch, waits for the power failure that ends all machines once each has
+        called this.
+        """
         if self.launch == 0:
             self.report(values)
             while True:
@@ -80,9 +89,11 @@ class Scenario:
     identical: Collection[str] = ("weights",)
     """Keys whose values must be equal on all ranks, and are not compared with the reference's."""
     covered: Collection[str] = ("seen",)
-    """Keys that list the samples of a launch. Those of all ranks and launches must be about the reference's."""
+    """Keys that list the samples of a launch. Those of all ranks and launches must be about the
+    reference's."""
     expected: Mapping[str, Any] = field(default_factory=dict)
-    """The values of the two ranks, for keys in which they are known to differ from the reference."""
+    """The values of the two ranks, for keys in which they are known to differ from the reference.
+    """
     error: str = ""
     """A regular expression for the error with which both commands fail."""
     warning: str = ""
@@ -103,8 +114,12 @@ def scenario(rows: Mapping[str, Row], **options: Any) -> Callable[[Callable[[Job
 
 
 def subclasses(base: type, *modules: ModuleType) -> list[str]:
-    """Returns the names of the public subclasses of `base` in `modules`, for a scenario module's STOCK_CLASSES."""
-    classes = {each for module in modules for _, each in inspect.getmembers(module, inspect.isclass)}
+    """Returns the names of the public subclasses of `base` in `modules`, for a scenario module's
+    STOCK_CLASSES.
+    """
+    classes = {
+        each for module in modules for _, each in inspect.getmembers(module, inspect.isclass)
+    }
     names = [each.__name__ for each in classes if issubclass(each, base) and each is not base]
     return sorted(name for name in names if not name.startswith("_"))
 

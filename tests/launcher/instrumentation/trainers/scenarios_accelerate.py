@@ -11,14 +11,27 @@ import torch
 from accelerate import Accelerator, find_executable_batch_size, tracking
 from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration, set_seed
 from safetensors.torch import load_file
-from scenario import LOSS, Job, Stream, dataset, differs, not_tested, refused, scenario, subclasses, weights, works
+from scenario import (
+    LOSS,
+    Job,
+    Stream,
+    dataset,
+    differs,
+    not_tested,
+    refused,
+    scenario,
+    subclasses,
+    weights,
+    works,
+)
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR, ReduceLROnPlateau, StepLR
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader
 
-for name in ("datasets", "torchdata.stateful_dataloader"):  # or Accelerate imports them in every rank
+# or Accelerate imports them in every rank
+for name in ("datasets", "torchdata.stateful_dataloader"):
     with contextlib.suppress(ImportError):
         importlib.import_module(name)
 
@@ -26,10 +39,12 @@ TITLE = "Accelerate"
 STOCK_CLASSES = subclasses(tracking.GeneralTracker, tracking)
 ROWS = {
     ", ".join(f"`{name}`" for name in STOCK_CLASSES): not_tested(
-        "They need their services. Like the `GeneralTracker` above, they record one run for each rank."
+        "They need their services. Like the `GeneralTracker` above, they record one run for each "
+        "rank."
     ),
     "`accelerate launch` with several processes, FSDP, DeepSpeed": not_tested(
-        "A program that starts its own distributed training is refused. Start it as for a single device."
+        "A program that starts its own distributed training is refused. Start it as for a single "
+        "device."
     ),
 }
 
@@ -96,15 +111,20 @@ class Progress:
 
 @scenario(
     {
-        "`prepare` with a training loader": works("The ranks together cover each epoch. A faster one takes more."),
+        "`prepare` with a training loader": works(
+            "The ranks together cover each epoch. A faster one takes more."
+        ),
         "`next(iter(loader))` before training": works(),
         "Prepared schedulers that are sized with `len(loader)`": works(),
-        "Evaluation loaders, `gather_for_metrics`": works("Every rank evaluates the average on all data."),
+        "Evaluation loaders, `gather_for_metrics`": works(
+            "Every rank evaluates the average on all data."
+        ),
         "`get_state_dict`, `save`, `save_model`": works(),
         "`clip_grad_norm_`": works("It clips this rank's gradient."),
         "`init_trackers`, `log`, `GeneralTracker`": differs("Every rank logs its own run."),
         "`num_processes`, `is_main_process`, `gather`, `reduce`": differs(
-            "Every rank is a single main process, so training statistics cover only its own batches."
+            "Every rank is a single main process, so training statistics cover only its own "
+            "batches."
         ),
     },
     tolerance=LOSS | {"rates": 1e-6},
@@ -116,7 +136,9 @@ def epochs_with_evaluation(job: Job):
     accelerator.init_trackers("test")
     next(iter(training.loader))
     scheduler = LinearLR(training.optimizer.optimizer, 1.0, 0.2, 3 * len(training.loader))
-    scheduler, test_loader = accelerator.prepare(scheduler, DataLoader(dataset(37), 5, shuffle=True))
+    scheduler, test_loader = accelerator.prepare(
+        scheduler, DataLoader(dataset(37), 5, shuffle=True)
+    )
     rates, evaluated = [], []
     for epoch in range(3):
         model.train()
@@ -131,17 +153,26 @@ def epochs_with_evaluation(job: Job):
     accelerator.save(accelerator.get_state_dict(model), "model.pt")
     values = training.result() | {"seen": training.seen, "rates": rates, "evaluated": evaluated}
     values["is_saved"] = weights(torch.load("model.pt")) == values["weights"]
-    return values | {"logged": tracker.logged, "processes": [accelerator.num_processes, accelerator.is_main_process]}
+    return values | {
+        "logged": tracker.logged,
+        "processes": [accelerator.num_processes, accelerator.is_main_process],
+    }
 
 
 @scenario(
-    {"A wrong estimate of the speeds": works("The faster rank takes more batches than `len(loader)`.")},
+    {
+        "A wrong estimate of the speeds": works(
+            "The faster rank takes more batches than `len(loader)`."
+        )
+    },
     estimates=(1, 1),
     tolerance=LOSS | {"rate": 1e-9},
 )
 def wrong_estimate(job: Job):
     training = Training(job)
-    scheduler = OneCycleLR(training.optimizer.optimizer, 0.05, 4 * len(training.loader), cycle_momentum=False)
+    scheduler = OneCycleLR(
+        training.optimizer.optimizer, 0.05, 4 * len(training.loader), cycle_momentum=False
+    )
     scheduler = training.accelerator.prepare(scheduler)
     for _ in range(4):
         for batch in training.loader:
@@ -164,8 +195,11 @@ def wrong_estimate(job: Job):
 def accumulation(job: Job):
     config = DataLoaderConfiguration(split_batches=True, dispatch_batches=True)
     loader = DataLoader(dataset(400), job.batch_size, shuffle=True)
-    training = Training(job, loader, gradient_accumulation_steps=3, dataloader_config=config, mixed_precision="bf16")
-    halving, plateau = StepLR(training.optimizer, 3, 0.5), ReduceLROnPlateau(training.optimizer, patience=1)
+    training = Training(
+        job, loader, gradient_accumulation_steps=3, dataloader_config=config, mixed_precision="bf16"
+    )
+    halving = StepLR(training.optimizer, 3, 0.5)
+    plateau = ReduceLROnPlateau(training.optimizer, patience=1)
     rates, synced = [], []
     for epoch in range(4):
         training.epoch()
@@ -179,7 +213,8 @@ def accumulation(job: Job):
 @scenario(
     {
         "`if completed_steps >= max_train_steps: break`": differs(
-            "Each rank counts its own steps, and the run ends when the fastest one has reached the limit."
+            "Each rank counts its own steps, and the run ends when the fastest one has reached the "
+            "limit."
         )
     },
     tolerance={"loss": 0.5},  # the number of the slower rank's steps depends on the schedule
@@ -197,7 +232,11 @@ def step_limit(job: Job):
 
 
 @scenario(
-    {"`IterableDataset`": differs("Every rank reads the whole stream, and trains on an equal part of its batches.")},
+    {
+        "`IterableDataset`": differs(
+            "Every rank reads the whole stream, and trains on an equal part of its batches."
+        )
+    },
     tolerance=LOSS,
 )
 def stream(job: Job):
@@ -208,7 +247,11 @@ def stream(job: Job):
 
 
 @scenario(
-    {"`set_trigger`, `check_trigger`, `end_training`": works("The first program that ends also ends the run.")},
+    {
+        "`set_trigger`, `check_trigger`, `end_training`": works(
+            "The first program that ends also ends the run."
+        )
+    },
     tolerance=LOSS,
 )
 def early_stopping(job: Job):
@@ -233,14 +276,20 @@ def several_models(job: Job):
     training = Training(job)
     teacher, second = nn.Linear(4, 1).requires_grad_(False), nn.Linear(4, 1)
     teacher.load_state_dict({"weight": torch.ones(1, 4), "bias": torch.zeros(1)})
-    second, optimizer = training.accelerator.prepare(second, torch.optim.SGD(second.parameters(), lr=0.05))
+    second, optimizer = training.accelerator.prepare(
+        second, torch.optim.SGD(second.parameters(), lr=0.05)
+    )
     for _ in range(2):
         for indices, inputs, _ in training.loader:
             training.step((indices, inputs, teacher(inputs)))
             training.accelerator.backward(mse_loss(second(inputs), teacher(inputs)))
             optimizer.step()
             optimizer.zero_grad()
-    return training.result() | {"seen": training.seen, "second": weights(second), "teacher": weights(teacher)}
+    return training.result() | {
+        "seen": training.seen,
+        "second": weights(second),
+        "teacher": weights(teacher),
+    }
 
 
 @scenario(
@@ -266,7 +315,10 @@ def moving_average(job: Job):
     return training.result()
 
 
-@scenario({"`find_executable_batch_size`": works("The memory must run out before the first step.")}, tolerance=LOSS)
+@scenario(
+    {"`find_executable_batch_size`": works("The memory must run out before the first step.")},
+    tolerance=LOSS,
+)
 def out_of_memory(job: Job):
     @find_executable_batch_size(starting_batch_size=2 * job.batch_size)
     def train(batch_size):
@@ -278,13 +330,20 @@ def out_of_memory(job: Job):
                     raise RuntimeError("CUDA out of memory.")
                 training.step(batch)
                 scheduler.step()
-        return training.result() | {"seen": training.seen, "steps_left": scheduler.total_iters - scheduler.last_epoch}
+        return training.result() | {
+            "seen": training.seen,
+            "steps_left": scheduler.total_iters - scheduler.last_epoch,
+        }
 
     return train()
 
 
 @scenario(
-    {"Cross-validation, several trainings in one script": refused("Start a separate `lasgd run` for each model.")},
+    {
+        "Cross-validation, several trainings in one script": refused(
+            "Start a separate `lasgd run` for each model."
+        )
+    },
     error="separate `lasgd run` for each model",
 )
 def cross_validation(job: Job):
@@ -294,7 +353,9 @@ def cross_validation(job: Job):
 
 @scenario(
     {
-        "`save_state`, `load_state`, `register_for_checkpointing`": works("Each rank resumes from its own disk."),
+        "`save_state`, `load_state`, `register_for_checkpointing`": works(
+            "Each rank resumes from its own disk."
+        ),
         "`automatic_checkpoint_naming`, `total_limit`": works(),
     },
     tolerance=LOSS | {"rate": 1e-9},
@@ -303,7 +364,8 @@ def cross_validation(job: Job):
 def resume_between_epochs(job: Job):
     project = ProjectConfiguration("project", automatic_checkpoint_naming=True, total_limit=2)
     training, progress = Training(job, project_config=project), Progress()
-    accelerator, scheduler = training.accelerator, LinearLR(training.optimizer, 1.0, 0.2, 4 * len(training.loader))
+    accelerator = training.accelerator
+    scheduler = LinearLR(training.optimizer, 1.0, 0.2, 4 * len(training.loader))
     accelerator.register_for_checkpointing(progress, scheduler)
     if Path("project/checkpoints").exists():
         accelerator.load_state()
@@ -326,7 +388,9 @@ RESUMES = works("Near the end of an epoch, its rest may repeat some samples in p
 def resume_within_an_epoch(job: Job, shuffle: bool):
     set_seed(0)
     config = DataLoaderConfiguration(use_seedable_sampler=True)
-    training = Training(job, DataLoader(dataset(640), job.batch_size, shuffle=shuffle), dataloader_config=config)
+    training = Training(
+        job, DataLoader(dataset(640), job.batch_size, shuffle=shuffle), dataloader_config=config
+    )
     accelerator, progress = training.accelerator, Progress()
     accelerator.register_for_checkpointing(progress)
     if Path("checkpoint").exists():
@@ -341,18 +405,26 @@ def resume_within_an_epoch(job: Job, shuffle: bool):
     return training.result() | {"seen": training.seen}
 
 
-@scenario({"`skip_first_batches` with a shuffled loader": RESUMES}, tolerance=LOSS, is_interrupted=True)
+@scenario(
+    {"`skip_first_batches` with a shuffled loader": RESUMES}, tolerance=LOSS, is_interrupted=True
+)
 def resume_shuffled(job: Job):
     return resume_within_an_epoch(job, shuffle=True)
 
 
-@scenario({"`skip_first_batches` with a sequential loader": RESUMES}, tolerance=LOSS, is_interrupted=True)
+@scenario(
+    {"`skip_first_batches` with a sequential loader": RESUMES}, tolerance=LOSS, is_interrupted=True
+)
 def resume_sequential(job: Job):
     return resume_within_an_epoch(job, shuffle=False)
 
 
 @scenario(
-    {"A rank that is killed and restarted": works("It receives the current average, whatever checkpoint it loads.")},
+    {
+        "A rank that is killed and restarted": works(
+            "It receives the current average, whatever checkpoint it loads."
+        )
+    },
     tolerance=LOSS | {"rate": 1e-9},
     killed_at_step=18,
 )

@@ -34,7 +34,8 @@ TITLE = "Lightning"
 STOCK_CLASSES = subclasses(callbacks.Callback, callbacks)
 ROWS = {
     "`devices` above 1, the DDP, FSDP and DeepSpeed strategies": not_tested(
-        "A program that starts its own distributed training is refused. Configure it for a single device."
+        "A program that starts its own distributed training is refused. Configure it for a single "
+        "device."
     ),
 }
 
@@ -48,8 +49,12 @@ def validation_loader() -> DataLoader[Any]:
 
 
 def new_trainer(**settings: Any) -> Any:
-    quiet: dict[str, Any] = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
-    quiet["enable_checkpointing"] = any(isinstance(c, callbacks.Checkpoint) for c in settings.get("callbacks", ()))
+    quiet: dict[str, Any] = dict.fromkeys(
+        ("logger", "enable_progress_bar", "enable_model_summary"), False
+    )
+    quiet["enable_checkpointing"] = any(
+        isinstance(c, callbacks.Checkpoint) for c in settings.get("callbacks", ())
+    )
     return L.Trainer(accelerator="cpu", **quiet | settings)
 
 
@@ -77,7 +82,8 @@ class Regression(L.LightningModule):
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
         self.log("val_loss", self.loss(batch))
-        self.log("distance", abs(self.current_epoch - 1.0))  # the best epoch is 1, whatever the weights
+        # the best epoch is 1, whatever the weights
+        self.log("distance", abs(self.current_epoch - 1.0))
 
     def on_validation_end(self) -> None:
         self.validations.append(self.current_epoch)
@@ -95,8 +101,15 @@ class Regression(L.LightningModule):
     def counters(self) -> dict[str, Any]:
         """Describes how the training has ended."""
         trainer = self.trainer
-        rates = [group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups]
-        return {"epoch": trainer.current_epoch, "rates": rates, "validations": self.validations, "seen": self.seen}
+        rates = [
+            group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups
+        ]
+        return {
+            "epoch": trainer.current_epoch,
+            "rates": rates,
+            "validations": self.validations,
+            "seen": self.seen,
+        }
 
 
 class Recorder(Logger):
@@ -115,7 +128,9 @@ class Recorder(Logger):
 
 
 def decay(optimizer: Any, trainer: Any) -> list[Any]:
-    scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1.5 - step / trainer.estimated_stepping_batches)
+    scheduler = lr_scheduler.LambdaLR(
+        optimizer, lambda step: 1.5 - step / trainer.estimated_stepping_batches
+    )
     return [{"scheduler": scheduler, "interval": "step"}]
 
 
@@ -124,14 +139,20 @@ SCHEDULE = LOSS | {"rates": 1e-9}
 
 @scenario(
     {
-        "`max_epochs`, `seed_everything`": works("The ranks together cover each epoch. A faster one takes more."),
+        "`max_epochs`, `seed_everything`": works(
+            "The ranks together cover each epoch. A faster one takes more."
+        ),
         "Schedulers that step per epoch, or are sized with `estimated_stepping_batches`": works(),
-        "`global_step`, `batch_idx`, `num_training_batches`": differs("They count this rank's batches."),
+        "`global_step`, `batch_idx`, `num_training_batches`": differs(
+            "They count this rank's batches."
+        ),
         "`val_check_interval` as a fraction, `limit_val_batches`, `num_sanity_val_steps`": works(
             "Every rank evaluates the average."
         ),
         "torchmetrics and `self.log` in validation": works(),
-        "torchmetrics and `self.log` in training": differs("They cover this rank's batches, even with `sync_dist`."),
+        "torchmetrics and `self.log` in training": differs(
+            "They cover this rank's batches, even with `sync_dist`."
+        ),
         "Loggers, `LearningRateMonitor`, `DeviceStatsMonitor`, `is_global_zero`": differs(
             "Every rank is a single main process, and logs its own run."
         ),
@@ -158,8 +179,15 @@ def epochs(job: Job) -> dict[str, Any]:
     )
     monitors = [callbacks.LearningRateMonitor("step"), callbacks.DeviceStatsMonitor(), observer]
     displays = [callbacks.TQDMProgressBar(), callbacks.ModelSummary()]
-    settings = {"logger": logger, "log_every_n_steps": 5, "val_check_interval": 0.5, "limit_val_batches": 2}
-    trainer = new_trainer(max_epochs=3, callbacks=monitors + displays, enable_progress_bar=True, **settings)
+    settings = {
+        "logger": logger,
+        "log_every_n_steps": 5,
+        "val_check_interval": 0.5,
+        "limit_val_batches": 2,
+    }
+    trainer = new_trainer(
+        max_epochs=3, callbacks=monitors + displays, enable_progress_bar=True, **settings
+    )
     trainer.fit(module, train_loader(job), validation_loader())
     values = {"logged": sorted(logger.names), "total": trainer.callback_metrics["total"]}
     values |= {"last_batches": sum(last_batches), "is_main": trainer.is_global_zero}
@@ -170,8 +198,8 @@ def epochs(job: Job) -> dict[str, Any]:
 @scenario(
     {
         "A wrong estimate of the speeds": differs(
-            "A rank cannot take more than its planned share, so the run ends before the slower one has trained on all "
-            "of its own. The next run uses the measured speeds."
+            "A rank cannot take more than its planned share, so the run ends before the slower one "
+            "has trained on all of its own. The next run uses the measured speeds."
         )
     },
     tolerance=SCHEDULE,
@@ -186,7 +214,8 @@ def wrong_estimate(job: Job) -> dict[str, Any]:
 @scenario(
     {
         "`max_steps`, `min_steps`, `val_check_interval` and `limit_train_batches` as numbers of batches": differs(
-            "Each rank counts its own steps, and the run ends when the fastest one has reached the limit."
+            "Each rank counts its own steps, and the run ends when the fastest one has reached the "
+            "limit."
         ),
         "`accumulate_grad_batches`, `gradient_clip_val`": works(),
         "`ModelCheckpoint(every_n_train_steps=..., save_last=True)`, `load_from_checkpoint`": works(
@@ -200,25 +229,44 @@ def wrong_estimate(job: Job) -> dict[str, Any]:
 )
 def steps(job: Job) -> dict[str, Any]:
     saver = callbacks.ModelCheckpoint("saved", every_n_train_steps=6, save_top_k=-1, save_last=True)
-    monitors = [callbacks.ThroughputMonitor(lambda batch: len(batch[0])), callbacks.SpikeDetection(atol=1e9)]
+    monitors = [
+        callbacks.ThroughputMonitor(lambda batch: len(batch[0])),
+        callbacks.SpikeDetection(atol=1e9),
+    ]
     displays = [callbacks.RichProgressBar(), callbacks.RichModelSummary()]
-    settings = {"val_check_interval": 25, "check_val_every_n_epoch": None, "enable_progress_bar": True}
+    settings = {
+        "val_check_interval": 25,
+        "check_val_every_n_epoch": None,
+        "enable_progress_bar": True,
+    }
     settings |= {"accumulate_grad_batches": 2, "gradient_clip_val": 5.0, "logger": Recorder()}
-    module, trainer = Regression(decay), new_trainer(max_steps=42, callbacks=[saver, *monitors, *displays], **settings)
+    module = Regression(decay)
+    trainer = new_trainer(max_steps=42, callbacks=[saver, *monitors, *displays], **settings)
     trainer.fit(module, train_loader(job), validation_loader())
-    values = {"saved_steps": sorted(torch.load(f"saved/{name}")["global_step"] for name in files("saved"))}
+    values = {
+        "saved_steps": sorted(torch.load(f"saved/{name}")["global_step"] for name in files("saved"))
+    }
     values |= {"rates": module.counters()["rates"], "validations": len(module.validations)}
-    return values | module.result() | {"last": weights(Regression.load_from_checkpoint(saver.last_model_path))}
+    return (
+        values
+        | module.result()
+        | {"last": weights(Regression.load_from_checkpoint(saver.last_model_path))}
+    )
 
 
 @scenario(
     {
-        "`EarlyStopping`, `should_stop`, `min_epochs`": works("The first program that ends also ends the run."),
+        "`EarlyStopping`, `should_stop`, `min_epochs`": works(
+            "The first program that ends also ends the run."
+        ),
         "`ModelCheckpoint(monitor=..., save_top_k=..., every_n_epochs=...)`, `ckpt_path='best'`": differs(
-            "Each rank chooses among its own checkpoints. One that is behind saves a later average for the same epoch."
+            "Each rank chooses among its own checkpoints. One that is behind saves a later average "
+            "for the same epoch."
         ),
         "`ReduceLROnPlateau`": works(),
-        "`validate`, `test`, `predict`, `BasePredictionWriter`": works("Every rank processes all data."),
+        "`validate`, `test`, `predict`, `BasePredictionWriter`": works(
+            "Every rank processes all data."
+        ),
     },
     tolerance=SCHEDULE,
 )
@@ -231,11 +279,18 @@ def stopping(job: Job) -> dict[str, Any]:
             return batch[0]
 
     class Writer(callbacks.BasePredictionWriter):
-        def write_on_epoch_end(self, trainer: Any, pl_module: Any, predictions: Any, batch_indices: Any) -> None:
+        def write_on_epoch_end(
+            self, trainer: Any, pl_module: Any, predictions: Any, batch_indices: Any
+        ) -> None:
             self.written = [torch.cat(predictions).sort().values, sum(map(len, batch_indices[0]))]
 
     def plateau(optimizer: Any, trainer: Any) -> list[Any]:
-        return [{"scheduler": lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.5), "monitor": "distance"}]
+        return [
+            {
+                "scheduler": lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.5),
+                "monitor": "distance",
+            }
+        ]
 
     best = callbacks.ModelCheckpoint("best", "{epoch}", monitor="distance", save_top_k=3)
     second = callbacks.ModelCheckpoint("second", "{epoch}", every_n_epochs=2, save_top_k=-1)
@@ -277,9 +332,14 @@ def manual_optimization(job: Job) -> dict[str, Any]:
             self.schedulers[1].step(1.0)
 
         def configure_optimizers(self) -> Any:
-            first, second = (torch.optim.SGD(part.parameters(), 0.03) for part in (self.backbone, self.head))
+            first, second = (
+                torch.optim.SGD(part.parameters(), 0.03) for part in (self.backbone, self.head)
+            )
             linear = lr_scheduler.LinearLR(first, 1.0, 0.5, self.trainer.estimated_stepping_batches)
-            return [first, second], [linear, lr_scheduler.ReduceLROnPlateau(second, factor=0.5, patience=0)]
+            return [first, second], [
+                linear,
+                lr_scheduler.ReduceLROnPlateau(second, factor=0.5, patience=0),
+            ]
 
     module = Module()
     module.automatic_optimization = False
@@ -305,7 +365,11 @@ def data_module(job: Job) -> dict[str, Any]:
         def val_dataloader(self) -> Any:
             return validation_loader()
 
-    settings = {"reload_dataloaders_every_n_epochs": 1, "check_val_every_n_epoch": 2, "precision": "bf16-mixed"}
+    settings = {
+        "reload_dataloaders_every_n_epochs": 1,
+        "check_val_every_n_epoch": 2,
+        "precision": "bf16-mixed",
+    }
     module, accumulation = Regression(), callbacks.GradientAccumulationScheduler({2: 2})
     new_trainer(max_epochs=3, callbacks=[accumulation], **settings).fit(module, Data())
     return module.counters() | module.result()
@@ -315,7 +379,9 @@ def data_module(job: Job) -> dict[str, Any]:
 def limited_batches(job: Job) -> dict[str, Any]:
     module = Regression()
     new_trainer(max_epochs=3, limit_train_batches=0.5).fit(module, train_loader(job, 2 * SAMPLES))
-    return module.result() | {"fraction": len(module.seen) / job.batch_size / len(module.trainer.train_dataloader)}
+    return module.result() | {
+        "fraction": len(module.seen) / job.batch_size / len(module.trainer.train_dataloader)
+    }
 
 
 @scenario(
@@ -332,16 +398,26 @@ def several_loaders(job: Job) -> dict[str, Any]:
             return (super().training_step(batch["long"], batch_idx) + self.loss(batch["short"])) / 2
 
     module = Module()
-    new_trainer(max_epochs=2).fit(module, {"long": train_loader(job), "short": train_loader(job, 16)})
+    new_trainer(max_epochs=2).fit(
+        module, {"long": train_loader(job), "short": train_loader(job, 16)}
+    )
     return module.counters() | module.result()
 
 
-@scenario({"Epochs of one batch per rank, the default logger and `ModelCheckpoint`": works()}, speeds=(1, 1))
+@scenario(
+    {"Epochs of one batch per rank, the default logger and `ModelCheckpoint`": works()},
+    speeds=(1, 1),
+)
 def short_epochs(job: Job) -> dict[str, Any]:
-    module, trainer = Regression(), new_trainer(max_epochs=10, logger=True, enable_checkpointing=True)
+    module = Regression()
+    trainer = new_trainer(max_epochs=10, logger=True, enable_checkpointing=True)
     trainer.fit(module, train_loader(job, 8))
     (path,) = Path().rglob("*.ckpt")
-    return {"weights": weights(torch.load(path)["state_dict"]), "path": str(path), "epoch": trainer.current_epoch}
+    return {
+        "weights": weights(torch.load(path)["state_dict"]),
+        "path": str(path),
+        "epoch": trainer.current_epoch,
+    }
 
 
 def interruption(job: Job, module: Regression, progress: float) -> Any:
@@ -367,7 +443,11 @@ def resume_between_epochs(job: Job) -> dict[str, Any]:
 
 
 @scenario(
-    {"`ckpt_path` from within an epoch": works("As in a single process, the rest of that epoch is drawn anew.")},
+    {
+        "`ckpt_path` from within an epoch": works(
+            "As in a single process, the rest of that epoch is drawn anew."
+        )
+    },
     tolerance=SCHEDULE,
     is_interrupted=True,
 )
@@ -376,23 +456,34 @@ def resume_within_an_epoch(job: Job) -> dict[str, Any]:
     saver = callbacks.ModelCheckpoint("saved", every_n_train_steps=6, save_last=True)
     trainer = new_trainer(max_epochs=3, callbacks=[saver, interruption(job, module, 0.5)])
     trainer.fit(module, train_loader(job), ckpt_path="last")
-    values = module.counters() | {"steps_left": trainer.estimated_stepping_batches - trainer.global_step}
+    values = module.counters() | {
+        "steps_left": trainer.estimated_stepping_batches - trainer.global_step
+    }
     del values["seen"]
     return values | module.result()
 
 
 @scenario(
-    {"`IterableDataset`": differs("Every rank reads the whole stream, and trains on an equal part of its batches.")},
+    {
+        "`IterableDataset`": differs(
+            "Every rank reads the whole stream, and trains on an equal part of its batches."
+        )
+    },
     tolerance=SCHEDULE,
 )
 def stream(job: Job) -> dict[str, Any]:
     module = Regression()
-    new_trainer(max_epochs=2).fit(module, DataLoader(Stream(dataset(320)), job.batch_size), validation_loader())
+    new_trainer(max_epochs=2).fit(
+        module, DataLoader(Stream(dataset(320)), job.batch_size), validation_loader()
+    )
     return module.counters() | module.result()
 
 
 @scenario(
-    {"`WeightAveraging`, `EMAWeightAveraging`": works(), "`BaseFinetuning`, `BackboneFinetuning`": works()},
+    {
+        "`WeightAveraging`, `EMAWeightAveraging`": works(),
+        "`BaseFinetuning`, `BackboneFinetuning`": works(),
+    },
     tolerance=SCHEDULE,
     identical=["weights", "saved"],
 )
@@ -404,13 +495,16 @@ def moving_average(job: Job) -> dict[str, Any]:
     trainer.fit(module, train_loader(job), validation_loader())
     saved = weights(torch.load(saver.best_model_path)["state_dict"])
     values = module.counters() | module.result() | {"saved": saved}
-    return values | {"is_average": values["weights"] == saved == weights(average._average_model.module)}
+    return values | {
+        "is_average": values["weights"] == saved == weights(average._average_model.module)
+    }
 
 
 @scenario(
     {
         "`StochasticWeightAveraging`": differs(
-            "The saved weights may differ between machines, and from the callback's average. Prefer `WeightAveraging`."
+            "The saved weights may differ between machines, and from the callback's average. "
+            "Prefer `WeightAveraging`."
         )
     },
     tolerance=SCHEDULE,
@@ -422,7 +516,9 @@ def stochastic_weight_averaging(job: Job) -> dict[str, Any]:
     return module.counters() | {"loss": module.result()["loss"], "updates": average.n_averaged}
 
 
-@scenario({"`ModelPruning`": refused("Prune before or after `fit`.")}, error="has been renamed or removed")
+@scenario(
+    {"`ModelPruning`": refused("Prune before or after `fit`.")}, error="has been renamed or removed"
+)
 def pruning(job: Job) -> None:
     module, pruner = Regression(), callbacks.ModelPruning("l1_unstructured", amount=0.1)
     new_trainer(max_epochs=3, callbacks=[pruner]).fit(module, train_loader(job))
@@ -453,7 +549,11 @@ def several_fits(job: Job) -> dict[str, Any]:
 
 
 @scenario(
-    {"A later `fit` on a loader of another length": differs("Every rank trains on all of it, and a warning says so.")},
+    {
+        "A later `fit` on a loader of another length": differs(
+            "Every rank trains on all of it, and a warning says so."
+        )
+    },
     tolerance=LOSS,
     warning="now trains on another loader",
 )
@@ -467,7 +567,8 @@ def another_loader(job: Job) -> dict[str, Any]:
 @scenario(
     {
         "`Tuner`, `LearningRateFinder`": differs(
-            "Every rank searches by itself, and all train with the learning rate of the one that is ahead."
+            "Every rank searches by itself, and all train with the learning rate of the one that "
+            "is ahead."
         ),
         "`BatchSizeFinder`": differs("It finds the batch size of one rank."),
     },
@@ -489,7 +590,11 @@ def tuning(job: Job) -> dict[str, Any]:
     module.seen = []
     trainer.fit(module)
     values = {"seen": module.seen, "batch_size": module.batch_size}
-    return values | module.result() | {"steps_left": trainer.estimated_stepping_batches - trainer.global_step}
+    return (
+        values
+        | module.result()
+        | {"steps_left": trainer.estimated_stepping_batches - trainer.global_step}
+    )
 
 
 @scenario({"`overfit_batches`": differs("Every epoch has other batches. Use a `Subset` instead.")})
@@ -522,8 +627,13 @@ def exception(job: Job) -> dict[str, Any]:
         if trainer.current_epoch == 2:
             raise ArithmeticError
 
-    savers = [callbacks.OnExceptionCheckpoint("failed"), callbacks.ModelCheckpoint("saved", save_on_exception=True)]
-    trainer = new_trainer(max_epochs=3, callbacks=[*savers, callbacks.LambdaCallback(on_train_epoch_start=fail)])
+    savers = [
+        callbacks.OnExceptionCheckpoint("failed"),
+        callbacks.ModelCheckpoint("saved", save_on_exception=True),
+    ]
+    trainer = new_trainer(
+        max_epochs=3, callbacks=[*savers, callbacks.LambdaCallback(on_train_epoch_start=fail)]
+    )
     try:
         trainer.fit(Regression(), train_loader(job))
     except ArithmeticError:
@@ -533,12 +643,17 @@ def exception(job: Job) -> dict[str, Any]:
 
 
 @scenario(
-    {"A rank that is killed and restarted": works("It receives the current average, whatever checkpoint it loads.")},
+    {
+        "A rank that is killed and restarted": works(
+            "It receives the current average, whatever checkpoint it loads."
+        )
+    },
     tolerance=SCHEDULE,
     killed_at_step=18,
 )
 def restart(job: Job) -> dict[str, Any]:
-    module, saver = Regression(decay), callbacks.ModelCheckpoint("saved", save_last=True, enable_version_counter=False)
+    module = Regression(decay)
+    saver = callbacks.ModelCheckpoint("saved", save_last=True, enable_version_counter=False)
     trainer = new_trainer(max_epochs=5, callbacks=[saver])
     trainer.fit(module, train_loader(job), validation_loader(), ckpt_path="last")
     return module.result() | {"epoch": trainer.current_epoch, "rates": module.counters()["rates"]}

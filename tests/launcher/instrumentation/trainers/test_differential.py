@@ -16,7 +16,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PROGRAMS = differential.HERE.parents[3] / "benchmarks/unchanged/programs"
 FRAMEWORKS = differential.frameworks()
-SCENARIOS = [(framework, name) for framework in FRAMEWORKS for name in differential.scenario_names(framework)]
+SCENARIOS = [
+    (framework, name) for framework in FRAMEWORKS for name in differential.scenario_names(framework)
+]
 
 
 @pytest.fixture(scope="session")
@@ -48,11 +50,17 @@ def test_every_stock_class_has_a_row(server, framework):
 def test_the_compatibility_table_is_current(server, framework):
     page, section = differential.PAGE.read_text(), server(framework).call(differential.section)
     assert page.startswith(differential.INTRODUCTION)
-    assert f"{section}\n## " in f"{page}\n## ", "run `python tests/launcher/instrumentation/trainers/differential.py`"
+    assert f"{section}\n## " in f"{page}\n## ", (
+        "run `python tests/launcher/instrumentation/trainers/differential.py`"
+    )
 
 
-@pytest.mark.parametrize("program", ["accelerate_loop.py", "lightning_trainer.py", "transformers_peft.py"])
-def test_a_new_interpreter_that_imports_the_framework_itself_saves_the_same_weights(program, tmp_path):
+@pytest.mark.parametrize(
+    "program", ["accelerate_loop.py", "lightning_trainer.py", "transformers_peft.py"]
+)
+def test_a_new_interpreter_that_imports_the_framework_itself_saves_the_same_weights(
+    program, tmp_path
+):
     invitation, commands = tmp_path / "invitation", []
     first = ["--machines=2", "--host=127.0.0.1", "--port=0", "--invitation-file", str(invitation)]
     # Without `env`, the interpreter would be forked from one that has imported PyTorch.
@@ -60,8 +68,15 @@ def test_a_new_interpreter_that_imports_the_framework_itself_saves_the_same_weig
     with ExitStack() as stack:
         for name, options in (("first", first), ("second", ["--join", str(invitation)])):
             (tmp_path / name).mkdir()
-            arguments = {"command": ("-m", "lasgd", "run"), "XDG_CACHE_HOME": str(tmp_path / "cache")}
-            commands.append(stack.enter_context(running(Command(*options, *words, cwd=tmp_path / name, **arguments))))
+            arguments = {
+                "command": ("-m", "lasgd", "run"),
+                "XDG_CACHE_HOME": str(tmp_path / "cache"),
+            }
+            commands.append(
+                stack.enter_context(
+                    running(Command(*options, *words, cwd=tmp_path / name, **arguments))
+                )
+            )
             wait_until(invitation.exists, "the invitation")
         for command in commands:
             assert command.wait() == 0, command.err

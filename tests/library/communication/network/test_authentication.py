@@ -30,10 +30,14 @@ def server(monkeypatch):
 
 
 def flood(server: StoreServer, source: str, stack: contextlib.ExitStack) -> int:
-    """Opens idle connections from `source` until the server drops one, and returns how many it accepted."""
+    """Opens idle connections from `source` until the server drops one, and returns how many it
+    accepted.
+    """
     for count in range(500):
         try:
-            connection = socket.create_connection(sockets.parse_address(server.address), 0.05, (source, 0))
+            connection = socket.create_connection(
+                sockets.parse_address(server.address), 0.05, (source, 0)
+            )
         except TimeoutError:
             return count
         stack.enter_context(connection).settimeout(LIMIT_S)
@@ -94,9 +98,12 @@ def test_ipv6_sources_are_matched_by_their_full_address():
 @pytest.mark.processes
 def test_connections_can_be_blocked_without_privileges():
     script = (
-        "import os, socket; from lasgd.library.communication.network import sockets; listener = sockets.listen('127.0.0.1', 0);"
-        "os.getuid() or os.setuid(65534); sockets.block_connections(listener); client = socket.socket();"
-        "client.settimeout(0.2); client.connect(listener.getsockname())"
+        "import os, socket; from lasgd.library.communication.network import sockets; listener = "
+        "sockets.listen('127.0.0.1', 0);os.getuid() or os.setuid(65534); "
+        "sockets.block_connections(listener); client = socket.socket();client.settimeout(0.2); "
+        "client.connect(listener.getsockname())"
     )
-    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=LIMIT_S)
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=LIMIT_S
+    )
     assert result.stderr.endswith("TimeoutError: timed out\n")

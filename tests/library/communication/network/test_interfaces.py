@@ -19,7 +19,11 @@ from lasgd.library.communication.network.interfaces import (
 
 
 def loopback() -> str:
-    return next(name for name, found in psutil.net_if_addrs().items() if any(a.address == "127.0.0.1" for a in found))
+    return next(
+        name
+        for name, found in psutil.net_if_addrs().items()
+        if any(a.address == "127.0.0.1" for a in found)
+    )
 
 
 def test_the_address_is_that_of_the_named_interface_and_else_that_on_the_route_to_the_master():
@@ -58,8 +62,14 @@ def test_of_several_interfaces_the_first_is_taken(monkeypatch):
 def test_the_masters_host_is_reached_at_the_address_on_its_route_to_a_rank_elsewhere(monkeypatch):
     ways = {"10.0.0.2": "10.0.0.1"}
     monkeypatch.setattr(interface, "local_address", lambda towards: ways[towards])
-    assert advertised_address("127.0.0.1", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"]) == "10.0.0.1"
-    assert advertised_address("10.0.0.3", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"]) == "10.0.0.3"
+    assert (
+        advertised_address("127.0.0.1", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"])
+        == "10.0.0.1"
+    )
+    assert (
+        advertised_address("10.0.0.3", ["127.0.0.1", "127.0.0.1", "10.0.0.2", "10.0.0.3"])
+        == "10.0.0.3"
+    )
 
 
 def test_ranks_on_one_machine_use_its_loopback_which_no_other_host_can_reach():

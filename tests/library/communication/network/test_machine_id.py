@@ -1,4 +1,6 @@
-"""Processes count as being on one machine, and so skip encryption, only if they share a random ID and an address."""
+"""Processes count as being on one machine, and so skip encryption, only if they share a random ID
+and an address.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ from lasgd.library.communication.network.machine_id import machine_id
 
 @pytest.fixture
 def on_machine(monkeypatch, tmp_path):
-    """Switches to a machine without /proc. All machines have the same host name and share the home folder."""
+    """Switches to a machine without /proc.
+
+    All machines have the same host name and share the home folder.
+    """
     monkeypatch.setattr(module, "BOOT_ID", tmp_path / "missing")
 
     def switch(name: str) -> None:

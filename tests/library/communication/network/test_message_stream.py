@@ -1,4 +1,6 @@
-"""Two message streams over a simulated link with a rate, a delay and an unlimited buffer, in virtual time."""
+"""Two message streams over a simulated link with a rate, a delay and an unlimited buffer, in
+virtual time.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +13,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.library.communication.network.congestion import INITIAL_WINDOW_BYTES, MIN_WINDOW_BYTES, RecentRange
-from lasgd.library.communication.network.message_stream import Message, MessageStream, OutgoingMessage, Priority
+from lasgd.library.communication.network.congestion import (
+    INITIAL_WINDOW_BYTES,
+    MIN_WINDOW_BYTES,
+    RecentRange,
+)
+from lasgd.library.communication.network.message_stream import (
+    Message,
+    MessageStream,
+    OutgoingMessage,
+    Priority,
+)
 
 
 class Link:
@@ -23,9 +34,14 @@ class Link:
         self.bytes_per_s, self.delay_s, self.is_lost = bytes_per_s, delay_s, lambda: False
         self.received: list[tuple[float, Message]] = []
         self.content_bytes, self.longest_queue_s, self.packets, self.probe_s = 0, 0.0, [0, 0], 0.25
-        self._free_s, self._sent_s, self._packets, self._order = [0.0, 0.0], [0.0, 0.0], [], itertools.count()
+        self._free_s = [0.0, 0.0]
+        self._sent_s = [0.0, 0.0]
+        self._packets = []
+        self._order = itertools.count()
 
-    def send(self, key: str, data: bytes, priority: Priority = Priority.NORMAL, channel: str = "c") -> None:
+    def send(
+        self, key: str, data: bytes, priority: Priority = Priority.NORMAL, channel: str = "c"
+    ) -> None:
         self.streams[0].queues[priority].append(OutgoingMessage(channel, key, memoryview(data)))
 
     def run(self, seconds: float, until: float = math.inf) -> None:
@@ -38,13 +54,17 @@ class Link:
             self.now_s = min(self.now_s + 0.05, self._packets[0][0] if self._packets else math.inf)
             while self._packets and self._packets[0][0] <= self.now_s:
                 _, _, side, header, content = heapq.heappop(self._packets)
-                if message := self.streams[side].receive(header, [content], self.now_s + 3600 * side):
+                if message := self.streams[side].receive(
+                    header, [content], self.now_s + 3600 * side
+                ):
                     self.received.append((self.now_s, message))
 
     def _transmit(self, side: int, header: bytes, content: bytes) -> None:
         self._sent_s[side], self.content_bytes = self.now_s, self.content_bytes + len(content)
         self.packets[side] += 1
-        self._free_s[side] = max(self.now_s, self._free_s[side]) + (len(header) + len(content)) / self.bytes_per_s
+        self._free_s[side] = (
+            max(self.now_s, self._free_s[side]) + (len(header) + len(content)) / self.bytes_per_s
+        )
         self.longest_queue_s = max(self.longest_queue_s, self._free_s[side] - self.now_s)
         if not self.is_lost():
             arrival_s = self._free_s[side] + self.delay_s
@@ -52,8 +72,13 @@ class Link:
 
 
 @settings(max_examples=25, deadline=None)
-@given(st.lists(st.tuples(st.integers(0, 50_000), st.sampled_from(Priority)), max_size=8), st.integers(0, 1000))
-def test_every_message_arrives_once_unchanged_and_in_the_order_of_its_queue_although_packets_are_lost(plan, seed):
+@given(
+    st.lists(st.tuples(st.integers(0, 50_000), st.sampled_from(Priority)), max_size=8),
+    st.integers(0, 1000),
+)
+def test_every_message_arrives_once_unchanged_and_in_the_order_of_its_queue_although_packets_are_lost(
+    plan, seed
+):
     link, generator = Link(), random.Random(seed)
     link.is_lost = lambda: generator.random() < 0.15
     sent = [(str(priority), generator.randbytes(size)) for size, priority in plan]
@@ -66,7 +91,9 @@ def test_every_message_arrives_once_unchanged_and_in_the_order_of_its_queue_alth
     assert link.streams[0].is_idle
 
 
-@pytest.mark.parametrize("bytes_per_s, delay_s", [(6e4, 0.1), (6e5, 0.05), (5e6, 0.1), (1e6, 0.0001)])
+@pytest.mark.parametrize(
+    "bytes_per_s, delay_s", [(6e4, 0.1), (6e5, 0.05), (5e6, 0.1), (1e6, 0.0001)]
+)
 def test_a_long_transfer_fills_the_link_and_not_its_buffer(bytes_per_s, delay_s):
     link = Link(bytes_per_s, delay_s)
     link.send("bulk", bytes(int(30 * bytes_per_s)))
@@ -125,7 +152,9 @@ def test_a_cancelled_message_is_never_delivered_in_part():
     link.run(1)
     link.streams[0].cancel("old")
     link.run(30)
-    assert [(message.key, bytes(message)) for _, message in link.received] == [("next", b"x" * 100_000)]
+    assert [(message.key, bytes(message)) for _, message in link.received] == [
+        ("next", b"x" * 100_000)
+    ]
 
 
 @pytest.mark.parametrize("side", [0, 1])
@@ -141,7 +170,12 @@ def test_messages_flow_again_after_one_side_has_forgotten_the_other(side):
 
 def test_a_recent_range_forgets_after_two_periods():
     recent = RecentRange(10.0)
-    for now_s, sample, expected in [(0, 5, (5, 5)), (1, 1, (1, 5)), (11, 3, (1, 5)), (22, 2, (2, 3))]:
+    for now_s, sample, expected in [
+        (0, 5, (5, 5)),
+        (1, 1, (1, 5)),
+        (11, 3, (1, 5)),
+        (22, 2, (2, 3)),
+    ]:
         recent.add(sample, now_s)
         assert (recent.min, recent.max) == expected
 
@@ -161,7 +195,9 @@ def test_short_messages_are_acknowledged_by_the_next_message_in_the_other_direct
     for _ in range(50):
         link.send("question", bytes(4000))
         link.run(0.3)
-        link.streams[1].queues[Priority.NORMAL].append(OutgoingMessage("c", "answer", memoryview(bytes(4000))))
+        link.streams[1].queues[Priority.NORMAL].append(
+            OutgoingMessage("c", "answer", memoryview(bytes(4000)))
+        )
         link.run(0.3)
         assert link.streams[0].is_idle
     assert link.packets == [50, 50]

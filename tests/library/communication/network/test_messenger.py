@@ -24,12 +24,17 @@ def assert_delivers(sender: Messenger, receiver: Messenger, size: int = 3_000_00
 
 
 @pytest.mark.parametrize(
-    "announced, route", [(("", ""), "direct"), ((UNREACHABLE, ""), "direct"), ((UNREACHABLE, UNREACHABLE), "relay")]
+    "announced, route",
+    [(("", ""), "direct"), ((UNREACHABLE, ""), "direct"), ((UNREACHABLE, UNREACHABLE), "relay")],
 )
 @pytest.mark.slow
-def test_a_name_is_enough_and_a_pair_is_relayed_only_if_neither_can_connect_to_the_other(announced, route):
+def test_a_name_is_enough_and_a_pair_is_relayed_only_if_neither_can_connect_to_the_other(
+    announced, route
+):
     with StoreServer("127.0.0.1", 0, SECRET) as server:
-        first, second = (Messenger(SECRET, "127.0.0.1", server.address, announced=each) for each in announced)
+        first, second = (
+            Messenger(SECRET, "127.0.0.1", server.address, announced=each) for each in announced
+        )
         for sender, receiver in ((first, second), (second, first)):
             assert_delivers(sender, receiver)
             wait_until(lambda a=sender, b=receiver: a.link(b.contact.name).route == route, route)
@@ -57,7 +62,9 @@ def test_an_address_that_leads_to_another_rank_is_not_taken_for_a_route():
 @pytest.mark.slow
 def test_a_message_survives_a_restart_of_the_relay():
     server = StoreServer("127.0.0.1", 0, SECRET)
-    first, second = (Messenger(SECRET, "127.0.0.1", server.address, announced=UNREACHABLE) for _ in range(2))
+    first, second = (
+        Messenger(SECRET, "127.0.0.1", server.address, announced=UNREACHABLE) for _ in range(2)
+    )
     assert_delivers(first, second, 10)
     data = os.urandom(50_000_000)
     first.send(second.contact.name, "channel", "key", data)

@@ -21,8 +21,16 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network import authentication, store_server
 from lasgd.library.communication.network import key_value_service as key_values
 from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_client import SharedStore, StoreClient, StoreRequestError
-from lasgd.library.communication.network.store_server import MAX_VALUE_BYTES, REQUEST_HEADER, StoreServer
+from lasgd.library.communication.network.store_client import (
+    SharedStore,
+    StoreClient,
+    StoreRequestError,
+)
+from lasgd.library.communication.network.store_server import (
+    MAX_VALUE_BYTES,
+    REQUEST_HEADER,
+    StoreServer,
+)
 from ports import free_port
 
 SECRET = Secret("correct horse battery staple")
@@ -76,7 +84,9 @@ def test_all_keys_that_share_a_prefix_are_deleted_at_once(store):
 
 def test_a_value_is_waited_for_and_others_are_served_meanwhile(store):
     got = []
-    waiting = threading.Thread(target=lambda: got.append(store.multi_get(["one", "two"])), daemon=True)
+    waiting = threading.Thread(
+        target=lambda: got.append(store.multi_get(["one", "two"])), daemon=True
+    )
     waiting.start()
     store.set("one", "1")
     assert store.get("one") == b"1"
@@ -87,20 +97,25 @@ def test_a_value_is_waited_for_and_others_are_served_meanwhile(store):
 
 def test_a_value_that_never_comes_ends_in_a_timeout_and_is_forgotten(store, server):
     assert not store.check(["never"])  # it is connected
-    with pytest.raises(TimeoutError, match=r"wait: the store at 127.0.0.1:\d+ did not answer within 0.05 s"):
+    with pytest.raises(
+        TimeoutError, match=r"wait: the store at 127.0.0.1:\d+ did not answer within 0.05 s"
+    ):
         store.wait(["never"], timedelta(seconds=0.05))
     keys = server._dispatcher._services[0]
     keys.tick(time.monotonic() + 1)
     assert (keys._waiters, keys._waiters_by_key) == ({}, {})
 
 
-def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_are_skipped(store, client):
+def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_are_skipped(
+    store, client
+):
     store.set("other", "2")
     [connection] = client._idle
     with pytest.raises(TimeoutError):
         store.wait(["never"], timedelta(seconds=0.02))
     assert client._idle == [connection]
-    connection.socket.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"count"])  # its reply comes first
+    # its reply comes first
+    connection.socket.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"count"])
     assert store.get("other") == b"2"
 
 
@@ -109,7 +124,9 @@ def test_gloo_can_use_it_for_rendezvous(server):
     stores = [SharedStore(client, LIMIT_S) for client in clients]
 
     def rank(r: int) -> list[float]:
-        gloo = dist.ProcessGroupGloo(dist.PrefixStore("gloo", stores[r]), r, 3, timedelta(seconds=LIMIT_S))
+        gloo = dist.ProcessGroupGloo(
+            dist.PrefixStore("gloo", stores[r]), r, 3, timedelta(seconds=LIMIT_S)
+        )
         values = torch.full((5,), float(r + 1))
         gloo.allreduce([values]).wait()
         return values.tolist()
@@ -137,8 +154,12 @@ def test_a_client_finds_the_server_again_after_a_restart():
         assert client.request("check", b"a", timeout_s=LIMIT_S) == [b"0"]
 
 
-def test_a_request_that_is_sent_again_over_another_connection_is_done_once(server, store, monkeypatch):
-    monkeypatch.setattr("lasgd.library.communication.network.store_client.os.urandom", lambda n: b"n" * n)
+def test_a_request_that_is_sent_again_over_another_connection_is_done_once(
+    server, store, monkeypatch
+):
+    monkeypatch.setattr(
+        "lasgd.library.communication.network.store_client.os.urandom", lambda n: b"n" * n
+    )
     with contextlib.closing(StoreClient(server.address, SECRET)) as other:
         assert [store.add("n", 1), SharedStore(other, LIMIT_S).add("n", 1)] == [1, 1]
 
@@ -150,15 +171,22 @@ def test_a_request_resent_over_the_same_connection_is_answered_once(server, stor
     client.request("check", b"long", timeout_s=LIMIT_S)
     connection = client._idle[0].socket
     for number in (b"1", b"1", b"2"):  # as if the first answer took long
-        connection.send_multipart([REQUEST_HEADER.pack(number * 16, 1000), b"get", b"1000", b"long"])
+        connection.send_multipart(
+            [REQUEST_HEADER.pack(number * 16, 1000), b"get", b"1000", b"long"]
+        )
     answers = [store_server.join_frames(connection.recv_multipart()) for _ in range(2)]
-    assert [(number[:1], len(value)) for number, _, value in answers] == [(b"1", length), (b"2", length)]
+    assert [(number[:1], len(value)) for number, _, value in answers] == [
+        (b"1", length),
+        (b"2", length),
+    ]
     client.close()
 
 
 def test_a_wrong_secret_is_rejected_and_diagnosed(server, store):
     attacker = StoreClient(server.address, Secret("another secret, as long"))
-    with pytest.raises(TimeoutError, match=r"does not have this run's secret.*LASGD_SECRET should be the same"):
+    with pytest.raises(
+        TimeoutError, match=r"does not have this run's secret.*LASGD_SECRET should be the same"
+    ):
         attacker.request("set", b"a", b"stranger", timeout_s=SHORT_S)
     attacker.close()
     assert not store.check(["a"])
@@ -176,11 +204,9 @@ def test_knowing_the_servers_public_key_is_not_enough(server, store):
     with zmq.Context() as context, context.socket(zmq.DEALER) as attacker:
         public, private = zmq.curve_keypair()
         attacker.setsockopt(zmq.LINGER, 0)
-        attacker.curve_serverkey, attacker.curve_publickey, attacker.curve_secretkey = (
-            SECRET.server_keys.public,
-            public,
-            private,
-        )
+        attacker.curve_serverkey = SECRET.server_keys.public
+        attacker.curve_publickey = public
+        attacker.curve_secretkey = private
         attacker.connect(f"tcp://{server.address}")
         attacker.send_multipart([REQUEST_HEADER.pack(b"x" * 16, 1000), b"set", b"a", b"stranger"])
         assert not attacker.poll(int(1000 * SHORT_S))
@@ -192,7 +218,8 @@ def test_knowing_the_servers_public_key_is_not_enough(server, store):
     [
         b"GET / HTTP/1.1\r\n\r\n",
         b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48),  # ZeroMQ without CURVE
-        b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47) + b"\x06" + struct.pack(">Q", 2**62),  # a huge frame
+        # a huge frame
+        b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47) + b"\x06" + struct.pack(">Q", 2**62),
         b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47) + b"\x04\xc8\x05HELLO" + bytes(194),
     ],
     ids=["http", "no curve", "huge", "empty hello"],
@@ -225,7 +252,9 @@ def test_malformed_bytes_end_the_connection_and_nothing_else(server, store, sent
     ],
     ids=range(11),
 )
-def test_the_server_survives_requests_that_make_no_sense(server, client, frames, capfd, monkeypatch):
+def test_the_server_survives_requests_that_make_no_sense(
+    server, client, frames, capfd, monkeypatch
+):
     monkeypatch.setattr(store_server, "MAX_FIELDS", 100)
     client.request("count", timeout_s=LIMIT_S)
     connection = client._idle[0].socket
@@ -240,7 +269,9 @@ def test_the_server_survives_requests_that_make_no_sense(server, client, frames,
 
 
 def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
-    with pytest.raises(StoreRequestError, match="16,777,217 bytes; the store's limit is 16,777,216"):
+    with pytest.raises(
+        StoreRequestError, match="16,777,217 bytes; the store's limit is 16,777,216"
+    ):
         client.request("set", b"a", bytes(MAX_VALUE_BYTES + 1), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(MAX_VALUE_BYTES), timeout_s=LIMIT_S)
     assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(MAX_VALUE_BYTES)]
@@ -248,7 +279,9 @@ def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
     monkeypatch.setattr(key_values, "MAX_TOTAL_BYTES", 100)
     client.request("set", b"a", bytes(90), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(91), timeout_s=LIMIT_S)
-    with pytest.raises(StoreRequestError, match="rejected 'set': the store is full: 1 keys, 92 bytes"):
+    with pytest.raises(
+        StoreRequestError, match="rejected 'set': the store is full: 1 keys, 92 bytes"
+    ):
         client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
     client.request("delete", b"a", timeout_s=LIMIT_S)
     client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
@@ -257,13 +290,22 @@ def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
         client.request("count", timeout_s=LIMIT_S)
 
 
-def test_an_unauthenticated_client_that_announces_a_large_frame_is_disconnected_at_once(monkeypatch):
+def test_an_unauthenticated_client_that_announces_a_large_frame_is_disconnected_at_once(
+    monkeypatch,
+):
     monkeypatch.setattr(authentication, "HANDSHAKE_TIMEOUT_S", 600.0)
     with (
         StoreServer("127.0.0.1", 0, SECRET) as server,
         socket.create_connection(server.address.split(":"), LIMIT_S) as attacker,
     ):
-        attacker.sendall(b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47) + b"\x06" + struct.pack(">Q", 2**17))
+        attacker.sendall(
+            b"\xff"
+            + bytes(8)
+            + b"\x7f\x03\x00CURVE"
+            + bytes(47)
+            + b"\x06"
+            + struct.pack(">Q", 2**17)
+        )
         while attacker.recv(1000):  # times out if the server waits for the frame
             pass
 
@@ -310,7 +352,9 @@ def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(capfd):
 
 def test_an_address_that_is_taken_or_elsewhere_is_named(server):
     host, _, port = server.address.rpartition(":")
-    with pytest.raises(ConfigurationError, match=f"cannot listen at {server.address}: Address already in use"):
+    with pytest.raises(
+        ConfigurationError, match=f"cannot listen at {server.address}: Address already in use"
+    ):
         StoreServer(host, int(port), SECRET)
     with pytest.raises(ConfigurationError, match=r"cannot listen at 203\.0\.113\.7:0"):
         StoreServer("203.0.113.7", 0, SECRET)

@@ -16,7 +16,14 @@ def measured(*round_trips_s: float) -> EvictionTimeout:
 
 @pytest.mark.parametrize(
     "round_trips_s, expected_s",
-    [((), 7), ((0.0003, 0.02), 1.21), ((0.02,), 2), ((0.2, 1.5), 7), ((0.2, 4.0), 12.6), ((20,) * 3, MAX_EVICTION_S)],
+    [
+        ((), 7),
+        ((0.0003, 0.02), 1.21),
+        ((0.02,), 2),
+        ((0.2, 1.5), 7),
+        ((0.2, 4.0), 12.6),
+        ((20,) * 3, MAX_EVICTION_S),
+    ],
 )
 def test_the_timeout_grows_with_the_shortest_and_the_longest_round_trip(round_trips_s, expected_s):
     assert measured(*round_trips_s).timeout_s() == pytest.approx(expected_s, abs=0.01)

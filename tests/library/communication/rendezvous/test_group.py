@@ -1,4 +1,7 @@
-"""Static and elastic runs use the same group and the same transport factory. Only the policy differs."""
+"""Static and elastic runs use the same group and the same transport factory.
+
+Only the policy differs.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,8 @@ def test_a_second_transport_needs_only_a_factory(elastic, monkeypatch):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         config = AveragingConfig(
-            lighthouse=server.address if elastic else None, transport=lambda store, rank, *_: network.group(rank)
+            lighthouse=server.address if elastic else None,
+            transport=lambda store, rank, *_: network.group(rank),
         )
         with lasgd.attach(model, optimizer, samples=5, batch_size=1, config=config) as averaging:
             until_finished(0, model, averaging, optimizer)
@@ -62,7 +66,9 @@ def test_a_second_transport_needs_only_a_factory(elastic, monkeypatch):
 def test_a_static_run_refuses_to_wait_for_ranks_that_cannot_join():
     model, config = small_model(), AveragingConfig(min_ranks=2, wait_for_ranks=True)
     with pytest.raises(ConfigurationError, match="can only join an elastic run"):
-        lasgd.attach(model, torch.optim.SGD(model.parameters()), samples=5, batch_size=1, config=config)
+        lasgd.attach(
+            model, torch.optim.SGD(model.parameters()), samples=5, batch_size=1, config=config
+        )
 
 
 def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
@@ -73,7 +79,13 @@ def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("lighthouse", "host"), ("min_ranks", 0), ("ddp", "no"), ("transport", "nccl"), ("must_match", [1])],
+    [
+        ("lighthouse", "host"),
+        ("min_ranks", 0),
+        ("ddp", "no"),
+        ("transport", "nccl"),
+        ("must_match", [1]),
+    ],
 )
 def test_an_invalid_config_cannot_be_created(name, value):
     with pytest.raises(ConfigurationError, match=f"{name} should be"):

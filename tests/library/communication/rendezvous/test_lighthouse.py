@@ -14,7 +14,10 @@ from lasgd.library.communication.network.sockets import parse_address
 from lasgd.library.communication.network.store_client import SharedStore, StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.lighthouse_client import RETAINED_GENERATIONS, LighthouseRendezvous
+from lasgd.library.communication.rendezvous.lighthouse_client import (
+    RETAINED_GENERATIONS,
+    LighthouseRendezvous,
+)
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport import gloo_transport
@@ -22,13 +25,19 @@ from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
 
 
-def connect(address: str, secret: Secret, timeout_s: float, rank: int = -1, factory=GlooTransport) -> RankGroup:
-    return RankGroup(LighthouseRendezvous(address, secret, factory, rank), MembershipPolicy.CONTINUE, timeout_s)
+def connect(
+    address: str, secret: Secret, timeout_s: float, rank: int = -1, factory=GlooTransport
+) -> RankGroup:
+    return RankGroup(
+        LighthouseRendezvous(address, secret, factory, rank), MembershipPolicy.CONTINUE, timeout_s
+    )
 
 
 @pytest.mark.timeout(60)
 @pytest.mark.slow
-def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_them(monkeypatch, caplog):
+def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_them(
+    monkeypatch, caplog
+):
     monkeypatch.setattr(
         gloo_transport,
         "wait_unreachable_pairs",
@@ -45,7 +54,9 @@ def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_th
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(3, is_new=True)]) as server:
         found = wait_all([lambda rank=rank: join(rank, server.address) for rank in range(3)])
     assert found[:2] == [(0, 1), (0, 1)]
-    assert isinstance(found[2], PeerError) and "the run has ended without this rank" in str(found[2])
+    assert isinstance(found[2], PeerError) and "the run has ended without this rank" in str(
+        found[2]
+    )
     assert sorted(record.getMessage().partition(".")[0] for record in caplog.records) == [
         "rank 1 reaches the lighthouse, but cannot connect to rank 2",
         "rank 2 reaches the lighthouse, but cannot connect to rank 1",
@@ -54,7 +65,12 @@ def test_ranks_average_without_one_that_reaches_the_lighthouse_but_not_all_of_th
 
 def test_startup_values_may_grow_while_they_are_written():
     group, left = LighthouseRendezvous.__new__(LighthouseRendezvous), {}
-    group.generation, group.rank, group.members, group._stored_generations = "generation", 0, (0,), deque()
+    group.generation, group.rank, group.members, group._stored_generations = (
+        "generation",
+        0,
+        (0,),
+        deque(),
+    )
     group._startup_values, group._stored = {"data": b"1"}, None
 
     class Store:
@@ -75,7 +91,8 @@ def test_a_restarted_lighthouse_gets_the_startup_values_again():
     for is_new in (True, False):
         with StoreServer(*address, secret, [MembershipService(1, is_new=is_new)]) as server:
             if is_new:
-                group, address = connect(server.address, secret, 30.0), parse_address(server.address)
+                group = connect(server.address, secret, 30.0)
+                address = parse_address(server.address)
                 group.wait_exchange("data", b"digest", LIMIT_S)
             with closing(StoreClient(server.address, secret)) as client:
                 assert SharedStore(client, LIMIT_S).get("startup/data") == b"digest"
@@ -94,7 +111,9 @@ def test_the_store_does_not_grow_with_every_generation():
         def change(times: int) -> int:
             for _ in range(times):
                 group.wait_next_generation()
-            wait_until(lambda: len(group.rendezvous._stored_generations) <= RETAINED_GENERATIONS, "a beat")
+            wait_until(
+                lambda: len(group.rendezvous._stored_generations) <= RETAINED_GENERATIONS, "a beat"
+            )
             return store.num_keys()
 
         assert change(10) == change(10)

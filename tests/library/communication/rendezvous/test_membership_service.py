@@ -75,7 +75,12 @@ class Rank:
 
     def beat(self) -> dict[str, bool]:
         heard = []
-        word = {"name": self.name, "rank": self.rank, "generation": self.generation, "has_model": bool(self.generation)}
+        word = {
+            "name": self.name,
+            "rank": self.rank,
+            "generation": self.generation,
+            "has_model": bool(self.generation),
+        }
         word["machine"] = self.machine
         self.server.service.handle_request("heartbeat", [json.dumps(word).encode()], heard.extend)
         return json.loads(heard[0])
@@ -100,7 +105,10 @@ def test_a_rank_that_is_busy_before_training_is_evicted_only_after_a_longer_sile
     server = Server(initial_size=2)
     for _ in range(2):
         server.rank().ask("next_generation", is_starting=True)
-    for silence_s, present in ((2 * HEARTBEAT_TIMEOUT_S, (0, 1)), (STARTUP_HEARTBEAT_TIMEOUT_S, (0,))):
+    for silence_s, present in (
+        (2 * HEARTBEAT_TIMEOUT_S, (0, 1)),
+        (STARTUP_HEARTBEAT_TIMEOUT_S, (0,)),
+    ):
         server.now_s += silence_s
         server.ranks[0].ask("heartbeat", has_model=False)
         server.service.tick(server.now_s)
@@ -148,7 +156,8 @@ def test_a_restarted_server_starts_no_second_run_while_a_distant_member_is_still
     server = Server(initial_size=1)
     member = server.rank()
     member.ask("next_generation", is_starting=True)
-    server.service, member.is_alive = MembershipService(now_s=lambda: server.now_s, recovery_s=20.0), False
+    server.service = MembershipService(now_s=lambda: server.now_s, recovery_s=20.0)
+    member.is_alive = False
     new = server.rank()
     new.ask("next_generation", is_starting=True)
     server.pass_s(10.0)
@@ -208,7 +217,12 @@ def test_a_newcomer_waits_until_the_members_have_finished_their_round():
     server = running()
     newcomer = server.rank()
     newcomer.ask("next_generation", is_starting=True)
-    assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2], "contacts": CONTACTS}
+    assert newcomer.told == {
+        "is_running": True,
+        "rank": 3,
+        "members": [0, 1, 2],
+        "contacts": CONTACTS,
+    }
     newcomer.ask("next_generation")
     assert not newcomer.generation
     assert server.ranks[0].beat() == {"is_change_requested": True, "has_failed": False}
@@ -296,7 +310,12 @@ def test_a_server_that_is_started_again_learns_who_is_in_before_it_decides():
     newcomer.ask("next_generation", is_starting=True)
     assert newcomer.told == {}
     server.pass_s(HEARTBEAT_TIMEOUT_S + 0.1)
-    assert newcomer.told == {"is_running": True, "rank": 3, "members": [0, 1, 2], "contacts": CONTACTS}
+    assert newcomer.told == {
+        "is_running": True,
+        "rank": 3,
+        "members": [0, 1, 2],
+        "contacts": CONTACTS,
+    }
 
 
 def test_a_restarted_server_waits_for_the_members_usual_delay_however_long_the_outage_was():
@@ -338,7 +357,8 @@ def test_members_that_could_not_connect_after_the_end_ask_again():
     server.lose(third)
     before = first.generation
     server.leave_generation(first, second, is_ending=True)
-    told, first.generation = first.generation, before  # the second is lost before they have connected
+    # the second is lost before they have connected
+    told, first.generation = first.generation, before
     server.lose(second)
     first.ask("next_generation", failed=told, is_ending=True)
     assert first.members == (0,)
@@ -394,7 +414,9 @@ def test_the_largest_group_that_can_connect_goes_on_and_the_others_are_tried_aga
     server.pass_s(PARTITION_BACKOFF_S[0] / 2)
     last.ask("next_generation", failed=SAME)
     assert last.told == {"is_partitioned": True}
-    assert first.beat() == {"is_change_requested": False, "has_failed": False}, "the others' generation goes on"
+    assert first.beat() == {"is_change_requested": False, "has_failed": False}, (
+        "the others' generation goes on"
+    )
     server.pass_s(PARTITION_BACKOFF_S[0] / 2 + 0.2)
     last.ask("next_generation")
     assert first.beat()["is_change_requested"]
@@ -547,7 +569,9 @@ def test_a_rank_with_another_protocol_version_learns_the_right_one_and_does_not_
     assert not server.ranks[0].beat()["is_change_requested"]
 
 
-@pytest.mark.parametrize("fields", [{"machine": "a/b"}, {"usual_timeout_s": 1e9}, {"contact": ["x", "", ""]}])
+@pytest.mark.parametrize(
+    "fields", [{"machine": "a/b"}, {"usual_timeout_s": 1e9}, {"contact": ["x", "", ""]}]
+)
 def test_a_status_that_would_block_the_service_or_its_clients_is_rejected(fields):
     with pytest.raises(RequestRejected, match="malformed"):
         Server().rank().ask("next_generation", **fields)

@@ -19,7 +19,11 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.rendezvous import torchrun
-from lasgd.library.communication.rendezvous.torchrun import _connect_bootstrap_store, _StoreDiscovery, wait_rendezvous
+from lasgd.library.communication.rendezvous.torchrun import (
+    _connect_bootstrap_store,
+    _StoreDiscovery,
+    wait_rendezvous,
+)
 from lasgd.library.communication.transport import store_exchange
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from ports import free_port
@@ -29,10 +33,17 @@ from warm_python import server
 
 @pytest.fixture
 def port(monkeypatch) -> int:
-    """A free port, which the environment names as that of rank 0's store; of two ranks this process is rank 0."""
+    """A free port, which the environment names as that of rank 0's store; of two ranks this process
+    is rank 0.
+    """
     port = free_port()
     monkeypatch.delenv("TORCHELASTIC_USE_AGENT_STORE", raising=False)
-    for name, value in {"RANK": 0, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}.items():
+    for name, value in {
+        "RANK": 0,
+        "WORLD_SIZE": 2,
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": port,
+    }.items():
         monkeypatch.setenv(name, str(value))
     return port
 
@@ -42,7 +53,9 @@ def discover(store: dist.Store, rank: int, world_size: int, timeout_s: float) ->
 
 
 def client(port: int) -> dist.TCPStore:
-    return dist.TCPStore("127.0.0.1", port, 2, False, timedelta(seconds=LIMIT_S), wait_for_workers=False)
+    return dist.TCPStore(
+        "127.0.0.1", port, 2, False, timedelta(seconds=LIMIT_S), wait_for_workers=False
+    )
 
 
 def test_the_store_outlives_the_averaging_that_made_it_for_whoever_has_come_for_the_next(port):
@@ -65,21 +78,27 @@ def test_a_listener_that_never_answers_is_no_store(port, monkeypatch):
         mute.bind(("127.0.0.1", port))
         mute.listen()
         with pytest.raises(
-            PeerError, match=f"rank 1 of 2: no answer from rank 0's store at 127.0.0.1:{port} within 0.5"
+            PeerError,
+            match=f"rank 1 of 2: no answer from rank 0's store at 127.0.0.1:{port} within 0.5",
         ):
             wait_rendezvous(0.5)
 
 
 def test_a_store_of_the_launcher_that_nobody_hosts_is_called_so(port, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_USE_AGENT_STORE", "True")
-    with pytest.raises(PeerError, match=r"rank 0 of 2: no answer from the launcher's store .* Is torchrun on"):
+    with pytest.raises(
+        PeerError, match=r"rank 0 of 2: no answer from the launcher's store .* Is torchrun on"
+    ):
         wait_rendezvous(0.5)
 
 
 @pytest.mark.slow
 def test_rank_0_that_cannot_reach_its_own_store_is_told_so(port, monkeypatch):
     monkeypatch.setenv("MASTER_ADDR", "no-such-host.invalid")
-    with pytest.raises(ConfigurationError, match=r"rank 0 of 2: cannot reach its own store at no-such-host\.invalid"):
+    with pytest.raises(
+        ConfigurationError,
+        match=r"rank 0 of 2: cannot reach its own store at no-such-host\.invalid",
+    ):
         wait_rendezvous(0.5)
 
 
@@ -90,7 +109,9 @@ def host_store(port: int) -> None:
 
 
 class StopsItsHost:
-    """A store whose host stands still, as in SIGSTOP, from just before the first call of `operation` on."""
+    """A store whose host stands still, as in SIGSTOP, from just before the first call of
+    `operation` on.
+    """
 
     def __init__(self, store: dist.Store, operation: str, host: int):
         self._store, self._operation, self._host = store, operation, host
@@ -120,13 +141,19 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
                 exchange._store = StopsItsHost(exchange._store, operation, host.pid)
             begin_s = time.monotonic()
             errors = wait_all(
-                [lambda group=group, topic=operation: group.wait_exchange(topic, b"", 1.0) for group in groups]
+                [
+                    lambda group=group, topic=operation: group.wait_exchange(topic, b"", 1.0)
+                    for group in groups
+                ]
             )
             # 1 s, and one more question: who is missing. The store itself would wait for LIMIT_S.
             assert time.monotonic() - begin_s < LIMIT_S
             for rank, error in enumerate(errors):
                 assert isinstance(error, PeerError)
-                words = f"rank {rank} of 2: {operation}: the host of the store, rank 0 or its launcher, does not answer"
+                words = (
+                    f"rank {rank} of 2: {operation}: the host of the store, rank 0 or its "
+                    "launcher, does not answer"
+                )
                 assert words in str(error)
             os.kill(host.pid, signal.SIGCONT)
         for group in groups:
@@ -139,7 +166,13 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
 @pytest.fixture
 def discover_on_both(monkeypatch, tmp_path) -> Callable[..., list]:
     """What both ranks learn of their store through a store of torch's, by the environment of each."""
-    for name in ("LASGD_SECRET", "LASGD_SECRET_FILE", "LASGD_STORE", "LOCAL_WORLD_SIZE", "GLOO_SOCKET_IFNAME"):
+    for name in (
+        "LASGD_SECRET",
+        "LASGD_SECRET_FILE",
+        "LASGD_STORE",
+        "LOCAL_WORLD_SIZE",
+        "GLOO_SOCKET_IFNAME",
+    ):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(torchrun, "_servers", servers := {})
@@ -148,7 +181,9 @@ def discover_on_both(monkeypatch, tmp_path) -> Callable[..., list]:
     def learn(**environment: str) -> tuple[list, dist.Store]:
         for name, value in environment.items():
             monkeypatch.setenv(name, value)
-        return wait_all([lambda rank=rank: discover(bootstrap, rank, 2, LIMIT_S) for rank in range(2)]), bootstrap
+        return wait_all(
+            [lambda rank=rank: discover(bootstrap, rank, 2, LIMIT_S) for rank in range(2)]
+        ), bootstrap
 
     yield learn
     for server_ in servers.values():
@@ -156,7 +191,9 @@ def discover_on_both(monkeypatch, tmp_path) -> Callable[..., list]:
 
 
 def test_ranks_on_one_host_share_a_secret_that_torchs_store_never_sees(discover_on_both, tmp_path):
-    ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="some-host", LOCAL_WORLD_SIZE="2")
+    ([address, secret], other), bootstrap = discover_on_both(
+        MASTER_ADDR="some-host", LOCAL_WORLD_SIZE="2"
+    )
     assert other == (address, secret) and address.startswith("127.0.0.1:")
     assert bootstrap.get("store").decode().split() == [address]
     assert Secret((tmp_path / "lasgd" / "secret").read_text()) == secret
@@ -171,7 +208,9 @@ def test_a_multi_host_run_without_a_secret_is_refused_and_publishes_none(discove
     assert not bootstrap.check(["store"])
 
 
-def test_without_torchrun_the_host_names_decide_whether_a_secret_is_required(discover_on_both, monkeypatch):
+def test_without_torchrun_the_host_names_decide_whether_a_secret_is_required(
+    discover_on_both, monkeypatch
+):
     monkeypatch.setattr(torchrun, "local_address", lambda towards, interface=None: "127.0.0.1")
     ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="first-host")
     assert other == (address, secret) and bootstrap.get("store").decode().split() == [address]
@@ -180,11 +219,18 @@ def test_without_torchrun_the_host_names_decide_whether_a_secret_is_required(dis
         discover(bootstrap, 0, 2, LIMIT_S)
 
 
-def test_a_multi_host_run_that_opts_out_publishes_its_secret_with_a_warning(discover_on_both, caplog, monkeypatch):
+def test_a_multi_host_run_that_opts_out_publishes_its_secret_with_a_warning(
+    discover_on_both, caplog, monkeypatch
+):
     monkeypatch.setattr(torchrun, "local_address", lambda towards, interface=None: "127.0.0.1")
-    ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="first-host", LASGD_INSECURE="1")
+    ([address, secret], other), bootstrap = discover_on_both(
+        MASTER_ADDR="first-host", LASGD_INSECURE="1"
+    )
     assert other == (address, secret)
-    assert bootstrap.get("store").decode().split() == [address, secret.environment()["LASGD_SECRET"]]
+    assert bootstrap.get("store").decode().split() == [
+        address,
+        secret.environment()["LASGD_SECRET"],
+    ]
     assert "anyone who can reach torch's store on first-host can join" in caplog.text
 
 
@@ -196,7 +242,9 @@ def test_ranks_that_torchrun_has_started_again_do_not_follow_the_address_of_thos
     old.close()
     torchrun._servers.clear()
     found, is_served = [], torchrun._is_listening
-    monkeypatch.setattr(torchrun, "_is_listening", lambda text: found.append(is_served(text)) or found[-1])
+    monkeypatch.setattr(
+        torchrun, "_is_listening", lambda text: found.append(is_served(text)) or found[-1]
+    )
     with ThreadPoolExecutor() as threads:
         second = threads.submit(discover, bootstrap, 1, 2, LIMIT_S)
         wait_until(lambda: found, "rank 1 has read the old address")
@@ -214,7 +262,9 @@ def test_a_secret_that_is_given_is_never_published(discover_on_both, caplog):
 
 
 def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
-    with pytest.raises(PeerError, match=r"rank 1 of 2: joining: nothing from rank 0 after 0\.\d+ s"):
+    with pytest.raises(
+        PeerError, match=r"rank 1 of 2: joining: nothing from rank 0 after 0\.\d+ s"
+    ):
         discover(dist.HashStore(), 1, 2, 0.05)
 
 
@@ -236,7 +286,10 @@ def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, m
         [error] = wait_all([lambda: first.wait_exchange("report", b"", 3600.0)])
         assert isinstance(error, PeerError)
         words = "has ended" if number == signal.SIGKILL else "does not answer"
-        assert f"rank 0 of 2: report: the host of the store, rank 0 or its launcher, {words}" in str(error)
+        assert (
+            f"rank 0 of 2: report: the host of the store, rank 0 or its launcher, {words}"
+            in str(error)
+        )
         for group in (first, second):
             group.leave()
     finally:

@@ -29,7 +29,9 @@ def probe():
             return [values[topic, other] for other in range(size)]
 
         ranks = [
-            lambda r=r: wait_unreachable_pairs(lambda *arguments: exchange(r, *arguments), r, "127.0.0.1")
+            lambda r=r: wait_unreachable_pairs(
+                lambda *arguments: exchange(r, *arguments), r, "127.0.0.1"
+            )
             for r in range(size)
         ]
         return raise_any(wait_all(ranks))

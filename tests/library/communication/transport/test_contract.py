@@ -49,7 +49,10 @@ class TestZmqDirect(GroupContract):
 
     def make(self, world_size):
         contacts = [messenger.contact for messenger in self.messengers[:world_size]]
-        options = [TransportOptions(messenger=each, contacts=contacts, channel="run") for each in self.messengers]
+        options = [
+            TransportOptions(messenger=each, contacts=contacts, channel="run")
+            for each in self.messengers
+        ]
         return [lambda rank=rank: ZmqTransport(rank, options[rank]) for rank in range(world_size)]
 
 
@@ -59,7 +62,10 @@ class TestZmqRelayed(TestZmqDirect):
 
 def test_a_rank_that_never_joins_is_named():
     store = dist.HashStore()
-    joins = [lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 3, 0.3) for rank in (0, 2)]
+    joins = [
+        lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 3, 0.3)
+        for rank in (0, 2)
+    ]
     for error in wait_all(joins):
         assert isinstance(error, PeerError)
         assert re.search(r"nothing from rank 1 after \d+\.\d+ s", str(error)), error
@@ -78,13 +84,18 @@ def test_a_rank_that_is_lost_while_gloo_connects_is_named_and_ends_in_time_itsel
     monkeypatch.setattr(dist, "ProcessGroupGloo", Gloo)
     monkeypatch.setattr(gloo, "STORE_TIMEOUT_S", 2.5)
     store = dist.HashStore()
-    joins = [lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 2, 1.0) for rank in range(2)]
+    joins = [
+        lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 2, 1.0)
+        for rank in range(2)
+    ]
     errors = wait_all(joins)
     stuck.set()
     assert all(isinstance(error, PeerError) for error in errors)
     assert "rank 0 of 2: no Gloo connection to the other ranks: Connect timeout" in str(errors[0])
     assert "silent: rank 1" in str(errors[0])
-    assert "rank 1 of 2: no Gloo connection to the other ranks: no answer within 3.5 s" in str(errors[1])
+    assert "rank 1 of 2: no Gloo connection to the other ranks: no answer within 3.5 s" in str(
+        errors[1]
+    )
     assert "Rank 0 left: rank 0 of 2" in str(errors[1])
 
 
@@ -95,24 +106,35 @@ def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_
         return GlooTransport(dist.PrefixStore("run", store), rank, 2, 20.0)
 
     groups = raise_any(wait_all([lambda: join(0), lambda: join(1)]))
-    with pytest.raises(ConfigurationError, match=r"rank 1 of 2: RANK=1 is taken by process \d+ on .* its own RANK"):
+    with pytest.raises(
+        ConfigurationError, match=r"rank 1 of 2: RANK=1 is taken by process \d+ on .* its own RANK"
+    ):
         join(1)
     sums = [torch.ones(1), torch.ones(1)]
     headers = [torch.zeros(1, dtype=torch.float64) for _ in groups]
-    raise_any(wait_all([lambda r=r: groups[r].wait_all_reduce(headers[r], sums[r], 20.0) for r in range(2)]))
+    raise_any(
+        wait_all(
+            [lambda r=r: groups[r].wait_all_reduce(headers[r], sums[r], 20.0) for r in range(2)]
+        )
+    )
     assert [s.item() for s in sums] == [2.0, 2.0]
     assert not any(group.failure_reports.has_failure() for group in groups)
     wait_all([group.leave for group in groups])
 
 
 @pytest.mark.parametrize("first, other", [(2, 3), (3, 2)])
-def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_to_the_others(first, other):
+def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_to_the_others(
+    first, other
+):
     store = dist.HashStore()
     store.set("run/world_size", f"[{PROTOCOL_VERSION}, {first}, 0]")  # rank 0 is the first to come
     sizes = (first, other)
     begin_s = time.monotonic()
     errors = wait_all(
-        [lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, sizes[r], LIMIT_S) for r in range(2)]
+        [
+            lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, sizes[r], LIMIT_S)
+            for r in range(2)
+        ]
     )
     assert time.monotonic() - begin_s < LIMIT_S / 2  # at once, not after the time-out
     words = f"ranks disagree on WORLD_SIZE: rank 0 has {first}, rank 1 has {other}"
@@ -136,8 +158,14 @@ def test_a_rank_with_another_protocol_version_is_named_before_any_connection_is_
         ({"RANK": "0", "WORLD_SIZE": "0"}, "WORLD_SIZE=0 should be at least 1"),
         ({"RANK": "0"}, "RANK=0 is set, WORLD_SIZE is not"),
         ({"WORLD_SIZE": "2"}, "WORLD_SIZE=2 is set, RANK is not"),
-        ({"RANK": "0", "WORLD_SIZE": "2"}, "MASTER_ADDR= and MASTER_PORT= do not say where rank 0 is"),
-        ({"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "here", "MASTER_PORT": "70000"}, "MASTER_PORT=70000 do not"),
+        (
+            {"RANK": "0", "WORLD_SIZE": "2"},
+            "MASTER_ADDR= and MASTER_PORT= do not say where rank 0 is",
+        ),
+        (
+            {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "here", "MASTER_PORT": "70000"},
+            "MASTER_PORT=70000 do not",
+        ),
         (
             {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "here", "MASTER_PORT": "http"},
             "MASTER_PORT should be",
@@ -205,7 +233,9 @@ def test_collectives_in_different_orders_are_an_error_not_a_wrong_sum():
 
 
 class _Work:
-    """A collective that ends between the time-out of one look and the question whether it has ended."""
+    """A collective that ends between the time-out of one look and the question whether it has
+    ended.
+    """
 
     def __init__(self, error: Exception | None):
         self.error, self.looks = error, 0
@@ -229,4 +259,6 @@ def test_a_collective_that_ends_well_just_after_a_look_has_not_failed():
 
 def test_a_collective_that_fails_just_after_a_look_gives_its_own_error():
     with pytest.raises(RuntimeError, match="reset by peer"):
-        GlooProcessGroup.wait_done(object.__new__(GlooProcessGroup), _Work(RuntimeError("reset by peer")))
+        GlooProcessGroup.wait_done(
+            object.__new__(GlooProcessGroup), _Work(RuntimeError("reset by peer"))
+        )

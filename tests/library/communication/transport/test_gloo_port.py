@@ -1,4 +1,6 @@
-"""Gloo's ports are blocked after the rendezvous, and unauthenticated clients before that are detected."""
+"""Gloo's ports are blocked after the rendezvous, and unauthenticated clients before that are
+detected.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,16 @@ from lasgd.library.communication.transport import gloo_port, gloo_transport
 from lasgd.library.communication.transport.gloo_process_group import GlooProcessGroup
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux closes a port that is in use")
+pytestmark = pytest.mark.skipif(
+    sys.platform != "linux", reason="only Linux closes a port that is in use"
+)
 
 
 def groups(world_size: int = 2) -> list:
     store = dist.HashStore()
     joins = [
-        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, world_size, LIMIT_S) for r in range(world_size)
+        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, world_size, LIMIT_S)
+        for r in range(world_size)
     ]
     return wait_all(joins)
 
@@ -77,7 +82,9 @@ def test_looking_for_ports_leaves_the_locks_on_files_alone(tmp_path):
     with open(file, "w") as mine:
         fcntl.lockf(mine, fcntl.LOCK_EX)
         assert isinstance(sockets.find_listeners(), dict)
-        script = f"import fcntl; fcntl.lockf(open({str(file)!r}, 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+        script = (
+            f"import fcntl; fcntl.lockf(open({str(file)!r}, 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+        )
         assert subprocess.run([sys.executable, "-c", script], capture_output=True).returncode, (
             "somebody else has it now"
         )
@@ -102,7 +109,9 @@ def test_a_peer_without_the_keys_is_detected():
         for m, k in zip(members, (keys, wrong_keys), strict=True)
     ]
     assert wait_all(found) == [True, False]
-    found = [lambda m=m: m._process_group.authenticate_peers(keys, m.rank, LIMIT_S) for m in members]
+    found = [
+        lambda m=m: m._process_group.authenticate_peers(keys, m.rank, LIMIT_S) for m in members
+    ]
     assert wait_all(found) == [True, True]
     wait_all([member.leave for member in members])
 
@@ -126,4 +135,6 @@ def test_ranks_connect_again_if_an_attacker_replaced_one_and_finally_raise(monke
         wait_all([member.leave for member in members])
     else:
         for error in members:
-            assert isinstance(error, PeerError) and "a client without this run's secret" in str(error)
+            assert isinstance(error, PeerError) and "a client without this run's secret" in str(
+                error
+            )

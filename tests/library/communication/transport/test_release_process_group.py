@@ -8,8 +8,8 @@ from training_runs import Command, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(90)]
 
-# Rank 1 never takes part, so the collective ends by its time-out of four seconds, on Gloo's thread, after the group was
-# let go of.
+# Rank 1 never takes part, so the collective ends by its time-out of four seconds, on Gloo's thread,
+# after the group was let go of.
 SCRIPT = """
 import tempfile, threading, time
 from datetime import timedelta

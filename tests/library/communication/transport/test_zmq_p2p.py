@@ -1,4 +1,6 @@
-"""The point-to-point contract for the scripted and ZeroMQ transports, and the messages that ZeroMQ's rejects."""
+"""The point-to-point contract for the scripted and ZeroMQ transports, and the messages that
+ZeroMQ's rejects.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ from p2p_contract import P2PContract
 def zmq_transports(world_size: int) -> list[ZmqP2PTransport]:
     messengers = [Messenger(SECRET, "127.0.0.1") for _ in range(world_size)]
     contacts = [messenger.contact for messenger in messengers]
-    return [ZmqP2PTransport(messenger, contacts, "p2p", owns_messenger=True) for messenger in messengers]
+    return [
+        ZmqP2PTransport(messenger, contacts, "p2p", owns_messenger=True) for messenger in messengers
+    ]
 
 
 class TestScripted(P2PContract):

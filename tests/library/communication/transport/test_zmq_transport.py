@@ -23,20 +23,31 @@ from messengers import SECRET, messengers
 
 def transports(created) -> list[ZmqTransport]:
     contacts = [messenger.contact for messenger in created]
-    options = [TransportOptions(messenger=messenger, contacts=contacts, channel="run") for messenger in created]
+    options = [
+        TransportOptions(messenger=messenger, contacts=contacts, channel="run")
+        for messenger in created
+    ]
     return [ZmqTransport(rank, each) for rank, each in enumerate(options)]
 
 
 def all_reduce(transport, vector: torch.Tensor, timeout_s: float = LIMIT_S) -> torch.Tensor:
-    transport.wait_all_reduce(torch.zeros(transport.world_size, 1, dtype=torch.float64), vector, timeout_s)
+    transport.wait_all_reduce(
+        torch.zeros(transport.world_size, 1, dtype=torch.float64), vector, timeout_s
+    )
     return vector
 
 
 @pytest.mark.parametrize("size", [2, 100_003, slow(3 * 2**22)])
 def test_every_element_is_summed_once_however_it_is_segmented(size):
     with messengers(3) as created:
-        calls = [lambda t=t: all_reduce(t, torch.arange(size) % 1001 * (t.rank + 1.0)) for t in transports(created)]
-        assert all(torch.equal(total, torch.arange(size) % 1001 * 6.0) for total in raise_any(wait_all(calls)))
+        calls = [
+            lambda t=t: all_reduce(t, torch.arange(size) % 1001 * (t.rank + 1.0))
+            for t in transports(created)
+        ]
+        assert all(
+            torch.equal(total, torch.arange(size) % 1001 * 6.0)
+            for total in raise_any(wait_all(calls))
+        )
 
 
 @pytest.mark.slow
@@ -51,7 +62,9 @@ def test_a_transfer_may_take_longer_than_its_timeout_while_data_moves(monkeypatc
     monkeypatch.setattr(message_stream, "MAX_CHUNK_BYTES", 2**11)
     with messengers(2) as created:
         pair, tensors = transports(created), [torch.ones(15_000), torch.zeros(15_000)]
-        created[0]._peers[created[1].contact.name].stream.window.allows = allows.__get__(CongestionWindow())
+        created[0]._peers[created[1].contact.name].stream.window.allows = allows.__get__(
+            CongestionWindow()
+        )
         begin_s = time.monotonic()
         raise_any(wait_all([lambda t=t: t.wait_broadcast(tensors[t.rank], 0, 1.5) for t in pair]))
         assert time.monotonic() - begin_s > 2.5 and tensors[1].all()
@@ -70,11 +83,17 @@ def test_a_closed_connection_fails_a_round_long_before_its_timeout(is_relayed):
 
 def test_vectors_of_different_sizes_are_an_error_and_not_a_sum():
     with messengers(2) as created:
-        errors = wait_all([lambda t=t: all_reduce(t, torch.ones(4 + 4 * t.rank)) for t in transports(created)])
-        assert all(isinstance(error, PeerError) and "were expected" in str(error) for error in errors)
+        errors = wait_all(
+            [lambda t=t: all_reduce(t, torch.ones(4 + 4 * t.rank)) for t in transports(created)]
+        )
+        assert all(
+            isinstance(error, PeerError) and "were expected" in str(error) for error in errors
+        )
 
 
-@pytest.mark.parametrize("sent, expected", [(0, 1), (1, 0), (2**13, 2**13 - 1), (2**13 - 1, 2**13), (2**14, 2**13)])
+@pytest.mark.parametrize(
+    "sent, expected", [(0, 1), (1, 0), (2**13, 2**13 - 1), (2**13 - 1, 2**13), (2**14, 2**13)]
+)
 def test_a_row_of_the_wrong_length_is_an_error_that_names_its_sender(sent, expected):
     def call(transport) -> None:
         sizes = (sent, 0, 0, 0) if transport.rank else (0, 0, 0, expected)
@@ -89,7 +108,9 @@ def test_a_row_of_the_wrong_length_is_an_error_that_names_its_sender(sent, expec
 
 def test_successive_status_headers_arrive_bit_for_bit_although_only_their_changes_travel():
     generator = torch.Generator().manual_seed(0)
-    tables = [torch.randint(2**62, (3, width), generator=generator) for width in (25, 25, 1, 25, 25)]
+    tables = [
+        torch.randint(2**62, (3, width), generator=generator) for width in (25, 25, 1, 25, 25)
+    ]
     tables[-1][:, 1:] = tables[-2][:, 1:]
 
     def call(transport) -> None:
@@ -116,7 +137,10 @@ def test_a_static_run_is_encrypted_unless_it_is_in_a_cluster(
     monkeypatch, caplog, names, hosts, max_round_trip_s, expected
 ):
     machine_ids = iter(hosts)
-    monkeypatch.setattr("lasgd.library.communication.network.messenger.machine_id", lambda address: next(machine_ids))
+    monkeypatch.setattr(
+        "lasgd.library.communication.network.messenger.machine_id",
+        lambda address: next(machine_ids),
+    )
     monkeypatch.setattr(selection, "MAX_CLUSTER_ROUND_TRIP_S", max_round_trip_s)
     monkeypatch.setattr(selection, "_logged", set())
     store = dist.HashStore()
@@ -140,7 +164,9 @@ def test_an_elastic_run_on_several_hosts_is_encrypted_however_close_they_are():
     with messengers(2) as (first, second):
         contacts = [first.contact, second.contact._replace(host="another")]
         options = TransportOptions(messenger=first, contacts=contacts, channel="run")
-        assert isinstance(TransportSelector()(dist.HashStore(), 0, 2, LIMIT_S, options), ZmqTransport)
+        assert isinstance(
+            TransportSelector()(dist.HashStore(), 0, 2, LIMIT_S, options), ZmqTransport
+        )
 
 
 def test_a_rank_takes_the_next_free_mapped_port_and_announces_its_public_address(monkeypatch):

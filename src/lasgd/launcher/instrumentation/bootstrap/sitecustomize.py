@@ -12,11 +12,16 @@ import time
 if __name__ == "sitecustomize":
 
     def _reject_torch(event, arguments):
-        """Ends the process when it imports PyTorch. Other Python processes of the command need no lasgd."""
+        """Ends the process when it imports PyTorch.
+
+        Other Python processes of the command need no lasgd.
+        """
         if event != "import" or arguments[0] != "torch":
             return
         text = (
-            "the program runs in " + sys.executable + ", which cannot import lasgd. Install lasgd into that "
+            "the program runs in "
+            + sys.executable
+            + ", which cannot import lasgd. Install lasgd into that "
             "environment, which needs Python 3.11 or later"
         )
         details = {"kind": "ConfigurationError", "text": text, "time_s": time.time()}

@@ -1,8 +1,9 @@
 """Restricts listening ZeroMQ sockets to clients that know the run's secret, and limits connection floods.
 
-An unauthenticated client holds a file descriptor until its handshake times out, so a flood could exhaust the
-descriptors that a rank needs for checkpoints. New connections are therefore dropped while too many handshakes are
-pending: those from the flooding address first, and all of them if several addresses flood at once.
+An unauthenticated client holds a file descriptor until its handshake times out, so a flood could
+exhaust the descriptors that a rank needs for checkpoints. New connections are therefore dropped
+while too many handshakes are pending: those from the flooding address first, and all of them if
+several addresses flood at once.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ from lasgd.library.communication.network.secret import Secret
 HANDSHAKE_TIMEOUT_S = 40.0
 """A handshake takes five round trips, each of which can take seconds on a saturated link."""
 DEAD_CONNECTION_S = 20.0
-"""A connection is closed after this long without an answer, for example because a host's address has changed."""
+"""A connection is closed after this long without an answer, for example because a host's address
+has changed."""
 MAX_PENDING_PER_SOURCE = 64
-"""Number of pending handshakes from one IP address at which new connections from that address are dropped."""
+"""Number of pending handshakes from one IP address at which new connections from that address are
+dropped."""
 MAX_PENDING_HANDSHAKES = 256
 """Number of pending handshakes from all addresses at which all new connections are dropped."""
 POLL_INTERVAL_S = 0.5
@@ -43,8 +46,10 @@ class _HandshakeLimiter:
     """Counts the pending handshakes of listening sockets by source address, and blocks sources that have too many."""
 
     def __init__(self) -> None:
-        self.listeners: dict[zmq.Socket, socket.socket] = {}  # by the monitor socket that reports their events
-        self._pending: dict[int, tuple[str, float]] = {}  # source address and accept time, by file descriptor
+        # by the monitor socket that reports their events
+        self.listeners: dict[zmq.Socket, socket.socket] = {}
+        # source address and accept time, by file descriptor
+        self._pending: dict[int, tuple[str, float]] = {}
         self._blocked: set[str | None] = set()  # None stands for all sources
         self.disconnected_s = -math.inf
 
@@ -56,13 +61,17 @@ class _HandshakeLimiter:
                 descriptor = int(event["value"])
                 self._pending.pop(descriptor, None)
                 if event["event"] == zmq.EVENT_ACCEPTED:
-                    with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:  # may be closed by now
+                    # may be closed by now
+                    with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:
                         if connection.family != socket.AF_UNIX:
-                            self._pending[descriptor] = connection.getpeername()[0], time.monotonic()
+                            self._pending[descriptor] = (
+                                connection.getpeername()[0],
+                                time.monotonic(),
+                            )
                 else:
                     self.disconnected_s = time.monotonic()
-        # ZeroMQ reports the address of an authenticated client, but not its descriptor. The newest connection from
-        # that address is assumed. If that is wrong, the entry left behind expires.
+        # ZeroMQ reports the address of an authenticated client, but not its descriptor. The newest
+        # connection from that address is assumed. If that is wrong, the entry left behind expires.
         for descriptor, (source, accepted_s) in reversed(list(self._pending.items())):
             if source == authenticated_source:
                 del self._pending[descriptor]
@@ -70,11 +79,18 @@ class _HandshakeLimiter:
             elif time.monotonic() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
                 del self._pending[descriptor]
         counts = Counter(source for source, _ in self._pending.values())
-        blocked: set[str | None] = {source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE}
-        # A burst can overshoot the limit before the source is blocked. One source still must not block all others.
-        if sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values()) >= MAX_PENDING_HANDSHAKES:
+        blocked: set[str | None] = {
+            source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE
+        }
+        # A burst can overshoot the limit before the source is blocked. One source still must not
+        # block all others.
+        if (
+            sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values())
+            >= MAX_PENDING_HANDSHAKES
+        ):
             blocked.add(None)
-        changed, self._blocked = blocked ^ self._blocked, blocked
+        changed = blocked ^ self._blocked
+        self._blocked = blocked
         for source, listener in itertools.product(changed, self.listeners.values()):
             sockets.block_connections(listener, source, source in blocked)
 
@@ -84,7 +100,8 @@ class CurveAuthenticator:
 
     def __init__(self, context: zmq.Context, secret: Secret):
         self._secret = secret
-        self._zap = context.socket(zmq.REP)  # receives authentication requests: https://rfc.zeromq.org/spec/27
+        # receives authentication requests: https://rfc.zeromq.org/spec/27
+        self._zap = context.socket(zmq.REP)
         self._zap.setsockopt(zmq.LINGER, 0)
         self._zap.bind("inproc://zeromq.zap.01")
         self._limiter = _HandshakeLimiter()
@@ -96,7 +113,10 @@ class CurveAuthenticator:
         return time.monotonic() - self._limiter.disconnected_s < 1.5
 
     def bind(self, server: zmq.Socket, listener: socket.socket, max_frame_bytes: int) -> None:
-        """Binds the ROUTER socket `server` with authentication required. It takes ownership of the TCP `listener`."""
+        """Binds the ROUTER socket `server` with authentication required.
+
+        It takes ownership of the TCP `listener`.
+        """
         configure_socket(server, max_frame_bytes)
         for option, value in (
             (zmq.ROUTER_MANDATORY, 1),  # sending to a closed connection raises an error
@@ -119,7 +139,10 @@ class CurveAuthenticator:
         self._thread.start()
 
     def close(self) -> None:
-        """Closes the authenticator's sockets if its thread never started. Call it before terminating the context."""
+        """Closes the authenticator's sockets if its thread never started.
+
+        Call it before terminating the context.
+        """
         if self._thread.ident is None:
             self._close_sockets()
 
@@ -127,13 +150,18 @@ class CurveAuthenticator:
         has_logged = False
         while True:
             try:
-                ready, _, _ = zmq.select([self._zap, *self._limiter.listeners], [], [], POLL_INTERVAL_S)
+                ready, _, _ = zmq.select(
+                    [self._zap, *self._limiter.listeners], [], [], POLL_INTERVAL_S
+                )
                 self._limiter.update(self._authenticate() if self._zap in ready else None)
             except zmq.ContextTerminated:
                 break
-            except Exception:  # without this thread no rank can connect, and terminating the context hangs
+            except Exception:
+                # without this thread no rank can connect, and terminating the context hangs
                 if not has_logged:
-                    logging.getLogger("lasgd").exception("the authentication thread continues after an error")
+                    logging.getLogger("lasgd").exception(
+                        "the authentication thread continues after an error"
+                    )
                 has_logged = True
                 time.sleep(0.01)  # a persistent error must not become a busy loop
         self._close_sockets()
@@ -141,20 +169,31 @@ class CurveAuthenticator:
     def _close_sockets(self) -> None:
         self._zap.close(0)
         for monitor, listener in self._limiter.listeners.items():
-            listener.close()  # first, because closing the last ZeroMQ socket lets the server report that it is closed
+            # first, because closing the last ZeroMQ socket lets the server report that it is closed
+            listener.close()
             monitor.close(0)
 
     def _authenticate(self) -> str | None:
-        """Handles one authentication request. Returns the client's IP address if its key is valid, otherwise None."""
-        version, request_id, _domain, source, *_, mechanism, key = self._zap.recv_multipart(zmq.NOBLOCK)
-        is_valid = mechanism == b"CURVE" and secrets.compare_digest(key, z85.decode(self._secret.client_keys.public))
+        """Handles one authentication request.
+
+        Returns the client's IP address if its key is valid, otherwise None.
+        """
+        version, request_id, _domain, source, *_, mechanism, key = self._zap.recv_multipart(
+            zmq.NOBLOCK
+        )
+        is_valid = mechanism == b"CURVE" and secrets.compare_digest(
+            key, z85.decode(self._secret.client_keys.public)
+        )
         status = (b"200", b"OK") if is_valid else (b"400", b"not the key of this run")
         self._zap.send_multipart([version, request_id, *status, b"", b""])
         return source.decode() if is_valid else None
 
 
 def send_routed(server: zmq.Socket, frames: Sequence[Any]) -> bool:
-    """Sends a message over the connection `frames[0]`, unless its queue is full. Returns False if it is closed."""
+    """Sends a message over the connection `frames[0]`, unless its queue is full.
+
+    Returns False if it is closed.
+    """
     try:
         server.send_multipart(frames, zmq.NOBLOCK, copy=len(frames[-1]) <= 2**16)
     except zmq.ZMQError as error:
@@ -172,14 +211,18 @@ def configure_socket(endpoint: zmq.Socket, max_frame_bytes: int) -> None:
         (zmq.MAXMSGSIZE, max_frame_bytes + CURVE_BYTES),
         (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_TIMEOUT_S)),
         (zmq.TCP_MAXRT, int(1000 * DEAD_CONNECTION_S)),
-        (zmq.HEARTBEAT_IVL, int(1000 * DEAD_CONNECTION_S)),  # for proxies, which acknowledge data themselves
+        # for proxies, which acknowledge data themselves
+        (zmq.HEARTBEAT_IVL, int(1000 * DEAD_CONNECTION_S)),
         (zmq.HEARTBEAT_TIMEOUT, int(1000 * DEAD_CONNECTION_S)),
     ):
         endpoint.setsockopt(option, value)
 
 
 def configure_client(client: zmq.Socket, secret: Secret) -> None:
-    """Enables encryption and mutual authentication with `secret` on a ZeroMQ socket. Call it before connecting."""
+    """Enables encryption and mutual authentication with `secret` on a ZeroMQ socket.
+
+    Call it before connecting.
+    """
     client.setsockopt(zmq.CURVE_SERVERKEY, secret.server_keys.public)
     client.setsockopt(zmq.CURVE_PUBLICKEY, secret.client_keys.public)
     client.setsockopt(zmq.CURVE_SECRETKEY, secret.client_keys.private)

@@ -1,40 +1,50 @@
 """Delay-based congestion control, which limits the bytes in flight so that router buffers stay short.
 
-TCP alone fills a router's buffer, and every heartbeat then waits behind seconds of bulk data. The window here grows
-while the one-way delay is near its recent minimum, and shrinks when a queue builds up:
+TCP alone fills a router's buffer, and every heartbeat then waits behind seconds of bulk data. The
+window here grows while the one-way delay is near its recent minimum, and shrinks when a queue
+builds up:
 
     window <- window + acknowledged * clamp((target - queueing delay) / round trip, -1/2, 1)
 
-Source: S. Shalunov et al., "Low Extra Delay Background Transport (LEDBAT)", RFC 6817. Differences: the target grows
-with the round trip and the minimum is forgotten within seconds, so that competing traffic cannot starve the sender.
+Source: S. Shalunov et al., "Low Extra Delay Background Transport (LEDBAT)", RFC 6817. Differences:
+the target grows with the round trip and the minimum is forgotten within seconds, so that competing
+traffic cannot starve the sender.
 """
 
 from __future__ import annotations
 
 import math
 
-MIN_WINDOW_BYTES, INITIAL_WINDOW_BYTES, MAX_WINDOW_BYTES = 2**12, 2**15, 2**24
+MIN_WINDOW_BYTES = 2**12
+INITIAL_WINDOW_BYTES = 2**15
+MAX_WINDOW_BYTES = 2**24
 TARGET_DELAY_S = 0.4
-"""The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and retransmissions, so a
-lower target leaves the link idle."""
+"""The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and
+retransmissions, so a lower target leaves the link idle."""
 DRAIN_INTERVAL_S = 10.0
-"""A long transfer pauses this often for one round trip, so that its own queue never counts as the minimum delay."""
+"""A long transfer pauses this often for one round trip, so that its own queue never counts as the
+minimum delay."""
 RATE_WINDOW_S = 5.0
 
 
 class RecentRange:
-    """The minimum and the maximum of the samples of the last one to two periods. Both are 0 without samples."""
+    """The minimum and the maximum of the samples of the last one to two periods.
+
+    Both are 0 without samples.
+    """
 
     def __init__(self, period_s: float):
         self.min = self.max = 0.0
-        self.period_s, self._begin_s = period_s, -math.inf
+        self.period_s = period_s
+        self._begin_s = -math.inf
         self._current: tuple[float, ...] = ()
 
     def add(self, sample: float, now_s: float) -> None:
         """Records a sample that was taken at `now_s`."""
         if now_s > self._begin_s + self.period_s:
             self.min, self.max = self._current or (sample, sample)
-            self._current, self._begin_s = (), now_s
+            self._current = ()
+            self._begin_s = now_s
         self._current = min((sample, *self._current)), max((sample, *self._current))
         self.min, self.max = min(self.min, sample), max(self.max, sample)
 
@@ -47,12 +57,18 @@ class RateMeter:
         self._delays = RecentRange(DRAIN_INTERVAL_S + 1)
 
     def add(self, n_bytes: int, one_way_s: float, now_s: float) -> None:
-        """Records the arrival of a packet. `one_way_s` may include a constant offset between the two clocks."""
+        """Records the arrival of a packet.
+
+        `one_way_s` may include a constant offset between the two clocks.
+        """
         self._delays.add(one_way_s, now_s)
         if n_bytes:
             decay = math.exp((self._arrived_s - now_s) / RATE_WINDOW_S)
-            self._busy_s = decay * self._busy_s + max(1e-5, min(now_s - self._arrived_s, one_way_s - self._delays.min))
-            self._bytes, self._arrived_s = decay * self._bytes + n_bytes, now_s
+            self._busy_s = decay * self._busy_s + max(
+                1e-5, min(now_s - self._arrived_s, one_way_s - self._delays.min)
+            )
+            self._bytes = decay * self._bytes + n_bytes
+            self._arrived_s = now_s
             self.bytes_per_s = self._bytes / self._busy_s
 
 
@@ -62,15 +78,20 @@ class CongestionWindow:
     def __init__(self) -> None:
         self.size_bytes = float(INITIAL_WINDOW_BYTES)
         self.round_trip_s = 0.0
-        """The moving average of the round trip, including queueing. It is 0 until it has been measured."""
+        """The moving average of the round trip, including queueing. It is 0 until it has been
+        measured."""
         self.max_queueing_s = math.inf
-        """Lowers the accepted queueing delay, so that this path yields to others on the same link."""
+        """Lowers the accepted queueing delay, so that this path yields to others on the same link.
+        """
         self._drained_s = self._queueing_s = 0.0
         self.change_path(MAX_WINDOW_BYTES)
 
     def change_path(self, max_bytes: int) -> None:
         """Forgets the measured delays, and limits the window to `max_bytes`."""
-        self.round_trips, self._delays = RecentRange(DRAIN_INTERVAL_S + 1), RecentRange(DRAIN_INTERVAL_S + 1)
+        self.round_trips, self._delays = (
+            RecentRange(DRAIN_INTERVAL_S + 1),
+            RecentRange(DRAIN_INTERVAL_S + 1),
+        )
         self._max_bytes, self.size_bytes = max_bytes, min(self.size_bytes, max_bytes)
 
     def allows(self, in_flight_bytes: int, now_s: float) -> bool:
@@ -80,9 +101,15 @@ class CongestionWindow:
         return in_flight_bytes < self.size_bytes and now_s - self._drained_s < DRAIN_INTERVAL_S
 
     def add_delays(self, round_trip_s: float, one_way_s: float, now_s: float) -> None:
-        """Records the delays of a packet. `one_way_s` may include a constant offset between the two clocks."""
-        self.round_trip_s += (round_trip_s - self.round_trip_s) * (0.125 if self.round_trip_s else 1.0)
-        self.round_trips.period_s = self._delays.period_s = DRAIN_INTERVAL_S + 1 + 2 * round_trip_s  # spans a pause
+        """Records the delays of a packet.
+
+        `one_way_s` may include a constant offset between the two clocks.
+        """
+        self.round_trip_s += (round_trip_s - self.round_trip_s) * (
+            0.125 if self.round_trip_s else 1.0
+        )
+        # spans a pause
+        self.round_trips.period_s = self._delays.period_s = DRAIN_INTERVAL_S + 1 + 2 * round_trip_s
         self.round_trips.add(round_trip_s, now_s)
         self._delays.add(one_way_s, now_s)
         self._queueing_s = one_way_s - self._delays.min
@@ -91,7 +118,10 @@ class CongestionWindow:
         """Records the arrival of `n_bytes`. The window grows only if it `is_limiting`."""
         base_s = self.round_trips.min
         target_s = min(TARGET_DELAY_S + base_s, self.max_queueing_s)
-        gain = min(1.0, max(-0.5, (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)))
-        if is_limiting or gain < 0:  # the additive term makes the flows that share a link converge to equal windows
+        gain = min(
+            1.0, max(-0.5, (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3))
+        )
+        # the additive term makes the flows that share a link converge to equal windows
+        if is_limiting or gain < 0:
             size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 2 / self.size_bytes)
             self.size_bytes = min(self._max_bytes, max(MIN_WINDOW_BYTES, size))

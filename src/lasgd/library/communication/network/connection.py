@@ -11,7 +11,10 @@ from lasgd.library.communication.network.secret import Secret
 
 
 class ClientConnection:
-    """A DEALER `socket` that connects to `address` (`host:port`) in the background. One thread uses it at a time."""
+    """A DEALER `socket` that connects to `address` (`host:port`) in the background.
+
+    One thread uses it at a time.
+    """
 
     def __init__(self, context: zmq.Context, address: str, secret: Secret, max_frame_bytes: int):
         self.socket = context.socket(zmq.DEALER)
@@ -25,15 +28,23 @@ class ClientConnection:
         ):
             self.socket.setsockopt(option, value)
         self.created_s = time.monotonic()
-        self._endpoint, self._retry_s = f"tcp://{address}", self.created_s + authentication.HANDSHAKE_TIMEOUT_S
+        self._endpoint, self._retry_s = (
+            f"tcp://{address}",
+            self.created_s + authentication.HANDSHAKE_TIMEOUT_S,
+        )
         self.socket.connect(self._endpoint)
 
     def wait_connected(self, timeout_ms: int = 0) -> bool:
         """Returns whether messages can be sent. Call it regularly.
 
-        ZeroMQ reconnects by itself, except after a protocol error such as modified bytes. This method covers that case.
+        ZeroMQ reconnects by itself, except after a protocol error such as modified bytes. This
+        method covers that case.
         """
-        if self.socket.poll(timeout_ms, zmq.POLLOUT) if timeout_ms else self.socket.get(zmq.EVENTS) & zmq.POLLOUT:
+        if (
+            self.socket.poll(timeout_ms, zmq.POLLOUT)
+            if timeout_ms
+            else self.socket.get(zmq.EVENTS) & zmq.POLLOUT
+        ):
             self._retry_s = 0.0
             return True
         if (now_s := time.monotonic()) > self._retry_s:

@@ -1,8 +1,9 @@
 """Selects the IP address at which other ranks reach this host, for Gloo and for point-to-point messages.
 
-Gloo resolves the host name by default, which is unreliable: on Debian it maps to 127.0.1.1. This module uses the
-routing table instead. Each rank publishes the source address of its route to MASTER_ADDR. On the master host that may
-be a loopback address, in which case the route to a rank on another host is used.
+Gloo resolves the host name by default, which is unreliable: on Debian it maps to 127.0.1.1. This
+module uses the routing table instead. Each rank publishes the source address of its route to
+MASTER_ADDR. On the master host that may be a loopback address, in which case the route to a rank on
+another host is used.
 """
 
 from __future__ import annotations
@@ -29,38 +30,49 @@ def configured_interface() -> str | None:
 def local_address(remote_host: str, interface: str | None = None) -> str:
     """Returns this host's IP address on `interface` or, by default, the source address of its route to `remote_host`.
 
-    An empty `remote_host` selects the default route, or loopback if there is none. IPv4 is preferred, so that all ranks
-    use the same address family. Raises PeerError if there is no such address.
+    An empty `remote_host` selects the default route, or loopback if there is none. IPv4 is
+    preferred, so that all ranks use the same address family. Raises PeerError if there is no such
+    address.
     """
     addresses = interfaces() if interface else {}
     if addresses:  # empty without psutil; Gloo finds the interface by itself
         if not addresses.get(str(interface)):
-            raise PeerError(f"the network interface {interface!r} (GLOO_SOCKET_IFNAME) has no address on this machine")
+            raise PeerError(
+                f"the network interface {interface!r} (GLOO_SOCKET_IFNAME) has no address on this "
+                "machine"
+            )
         return addresses[str(interface)][0]
     last_error = OSError("no route to host")
     try:
-        candidates = socket.getaddrinfo(remote_host or _EXTERNAL_ADDRESS, _PROBE_PORT, type=socket.SOCK_DGRAM)
+        candidates = socket.getaddrinfo(
+            remote_host or _EXTERNAL_ADDRESS, _PROBE_PORT, type=socket.SOCK_DGRAM
+        )
     except (OSError, ValueError) as error:  # ValueError: it is not even a host name
-        candidates, last_error = [], error if isinstance(error, OSError) else last_error
-    for family, kind, protocol, _, target in sorted(candidates, key=lambda candidate: candidate[0] != socket.AF_INET):
+        candidates = []
+        last_error = error if isinstance(error, OSError) else last_error
+    for family, kind, protocol, _, target in sorted(
+        candidates, key=lambda candidate: candidate[0] != socket.AF_INET
+    ):
         try:
             with socket.socket(family, kind, protocol) as probe:
-                probe.connect(target)  # connecting a UDP socket looks up the route and sends nothing
+                # connecting a UDP socket looks up the route and sends nothing
+                probe.connect(target)
                 return probe.getsockname()[0]
         except OSError as error:
             last_error = error
     if not remote_host:
         return LOOPBACK
     raise PeerError(
-        f"this machine cannot reach {remote_host} (MASTER_ADDR): {last_error.strerror or last_error}"
+        f"this machine cannot reach {remote_host} (MASTER_ADDR): "
+        f"{last_error.strerror or last_error}"
     ) from last_error
 
 
 def advertised_address(local: str, rank_addresses: Sequence[str]) -> str:
     """Returns the address at which other ranks reach this host, given this rank's and all ranks' `local_address`.
 
-    If all ranks are on one host, this is a loopback address, which other hosts cannot reach. Raises PeerError if a rank
-    has published an invalid address.
+    If all ranks are on one host, this is a loopback address, which other hosts cannot reach. Raises
+    PeerError if a rank has published an invalid address.
     """
     if len(set(rank_addresses)) == 1:
         return local if is_loopback(local) else LOOPBACK
@@ -80,7 +92,9 @@ def format_rank_addresses(addresses: Sequence[str]) -> str:
         ranks.setdefault(address, []).append(rank)
     groups = [f"{format_ranks(group)} at {address}" for address, group in ranks.items()]
     if len(groups) > _MAX_LISTED_ADDRESSES:
-        groups[_MAX_LISTED_ADDRESSES:] = [f"and others at {len(groups) - _MAX_LISTED_ADDRESSES} more addresses"]
+        groups[_MAX_LISTED_ADDRESSES:] = [
+            f"and others at {len(groups) - _MAX_LISTED_ADDRESSES} more addresses"
+        ]
     return "; ".join(groups)
 
 
@@ -92,13 +106,21 @@ def interfaces() -> dict[str, list[str]]:
 
     families = (socket.AF_INET, socket.AF_INET6)
     return {
-        name: [a.address.partition("%")[0] for family in families for a in addresses if a.family == family]
+        name: [
+            a.address.partition("%")[0]
+            for family in families
+            for a in addresses
+            if a.family == family
+        ]
         for name, addresses in psutil.net_if_addrs().items()
     }
 
 
 def is_loopback(address: str) -> bool:
-    """Returns whether `address` is a loopback address. Raises PeerError if it is not an IP address."""
+    """Returns whether `address` is a loopback address.
+
+    Raises PeerError if it is not an IP address.
+    """
     try:
         return ipaddress.ip_address(address).is_loopback
     except ValueError:

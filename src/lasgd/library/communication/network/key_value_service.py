@@ -15,8 +15,10 @@ MAX_TOTAL_BYTES = 2**28
 """Maximum total size of all keys and values."""
 MAX_WAITERS = 2**16
 """Maximum number of requests that are blocked on missing keys."""
-MAX_WAITER_BYTES, KEY_OVERHEAD_BYTES = 2**28, 2**8
-"""Maximum memory for the keys of those requests, and the memory that one key needs besides its bytes."""
+MAX_WAITER_BYTES = 2**28
+KEY_OVERHEAD_BYTES = 2**8
+"""Maximum memory for the keys of those requests, and the memory that one key needs besides its
+bytes."""
 
 MAX_WAIT_S = 86_400.0
 
@@ -41,7 +43,10 @@ ReplyCallback = Callable[[list[bytes]], None]
 
 
 class RequestRejected(Exception):
-    """Raised by a service of the store server to reject a request. The message is sent to the client."""
+    """Raised by a service of the store server to reject a request.
+
+    The message is sent to the client.
+    """
 
 
 @dataclass
@@ -53,7 +58,10 @@ class _KeyWaiter:
 
 
 class KeyValueService:
-    """An in-memory key-value store. Every operation is atomic, because all of them run on the server thread."""
+    """An in-memory key-value store.
+
+    Every operation is atomic, because all of them run on the server thread.
+    """
 
     operations: Collection[str] = tuple(_ARGUMENT_COUNTS)
 
@@ -72,8 +80,13 @@ class KeyValueService:
         getattr(self, f"_{operation}")(reply, *arguments)
 
     def tick(self, now_s: float) -> None:
-        """Discards blocked requests whose deadline has passed. Their clients have already timed out."""
-        for waiter_id in [waiter_id for waiter_id, waiter in self._waiters.items() if waiter.deadline_s < now_s]:
+        """Discards blocked requests whose deadline has passed.
+
+        Their clients have already timed out.
+        """
+        for waiter_id in [
+            waiter_id for waiter_id, waiter in self._waiters.items() if waiter.deadline_s < now_s
+        ]:
             self._remove_waiter(waiter_id)
 
     def _set(self, reply: ReplyCallback, *keys_and_values: bytes) -> None:
@@ -88,7 +101,9 @@ class KeyValueService:
         """Replies with the values of `keys` as soon as all of them exist."""
         if len(set(keys)) < len(keys):  # a short request could otherwise ask for terabytes
             raise RequestRejected("a key is requested twice")
-        self._reply_when_present(keys, timeout_ms, lambda: reply([self._values.get(key, b"") for key in keys]))
+        self._reply_when_present(
+            keys, timeout_ms, lambda: reply([self._values.get(key, b"") for key in keys])
+        )
 
     def _wait(self, reply: ReplyCallback, timeout_ms: bytes, *keys: bytes) -> None:
         self._reply_when_present(keys, timeout_ms, lambda: reply([]))
@@ -97,7 +112,10 @@ class KeyValueService:
         reply([b"1" if all(key in self._values for key in keys) else b"0"])
 
     def _add(self, reply: ReplyCallback, key: bytes, amount: bytes) -> None:
-        """Increments a counter and replies with the new value. Counters are decimal strings, as in torch's stores."""
+        """Increments a counter and replies with the new value.
+
+        Counters are decimal strings, as in torch's stores.
+        """
         if len(amount) != INT64.size:
             raise RequestRejected(f"an amount has {len(amount)} bytes instead of {INT64.size}")
         total = b"%d" % (_integer(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
@@ -108,7 +126,9 @@ class KeyValueService:
         self._put(key, self._values.get(key, b"") + suffix)
         reply([])
 
-    def _compare_set(self, reply: ReplyCallback, key: bytes, expected: bytes, desired: bytes) -> None:
+    def _compare_set(
+        self, reply: ReplyCallback, key: bytes, expected: bytes, desired: bytes
+    ) -> None:
         """Sets `key` to `desired` if it holds `expected` (empty for a missing key), and replies with its value."""
         current = self._values.get(key)
         if current == expected or (current is None and not expected):
@@ -136,8 +156,12 @@ class KeyValueService:
         growth = len(value) - len(old) if old is not None else len(key) + len(value)
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise RequestRejected(f"a key has {len(key)} bytes; 1 to {MAX_KEY_BYTES} are allowed")
-        if (old is None and len(self._values) >= MAX_KEYS) or self._total_bytes + growth > MAX_TOTAL_BYTES:
-            raise RequestRejected(f"the store is full: {len(self._values):,} keys, {self._total_bytes:,} bytes")
+        if (
+            old is None and len(self._values) >= MAX_KEYS
+        ) or self._total_bytes + growth > MAX_TOTAL_BYTES:
+            raise RequestRejected(
+                f"the store is full: {len(self._values):,} keys, {self._total_bytes:,} bytes"
+            )
         self._values[key] = value
         self._total_bytes += growth
         for waiter_id in self._waiters_by_key.pop(key, ()):
@@ -147,13 +171,18 @@ class KeyValueService:
                 self._remove_waiter(waiter_id)
                 waiter.reply()
 
-    def _reply_when_present(self, keys: tuple[bytes, ...], timeout_ms: bytes, reply: Callable[[], None]) -> None:
+    def _reply_when_present(
+        self, keys: tuple[bytes, ...], timeout_ms: bytes, reply: Callable[[], None]
+    ) -> None:
         missing = {key for key in keys if key not in self._values}
         if not missing:
             reply()
             return
         memory_bytes = sum(len(key) + KEY_OVERHEAD_BYTES for key in keys)
-        if len(self._waiters) >= MAX_WAITERS or self._waiter_bytes + memory_bytes > MAX_WAITER_BYTES:
+        if (
+            len(self._waiters) >= MAX_WAITERS
+            or self._waiter_bytes + memory_bytes > MAX_WAITER_BYTES
+        ):
             raise RequestRejected(f"{len(self._waiters):,} requests are already waiting for keys")
         deadline_s = time.monotonic() + min(_integer(timeout_ms) / 1000, MAX_WAIT_S)
         self._last_waiter_id += 1

@@ -9,27 +9,32 @@ import socket
 import tempfile
 from pathlib import Path
 
-BOOT_ID, NETWORK_NAMESPACE = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns/net")
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 
 
 def machine_id(ip_address: str) -> str:
     """Returns an ID that is equal for processes that listen on `ip_address` of the same machine and network namespace.
 
-    Its basis is a random value, because host names and addresses behind NAT repeat. A cloned disk or a restored
-    snapshot can repeat that value too, so the address is part of the ID. Ranks with equal IDs thus have equal
-    addresses, and then Gloo connects over loopback. If they are on different machines after all, they fail to connect,
-    but they never send unencrypted data over a network.
+    Its basis is a random value, because host names and addresses behind NAT repeat. A cloned disk
+    or a restored snapshot can repeat that value too, so the address is part of the ID. Ranks with
+    equal IDs thus have equal addresses, and then Gloo connects over loopback. If they are on
+    different machines after all, they fail to connect, but they never send unencrypted data over a
+    network.
     """
     parts = [_random_value(), socket.gethostname(), ip_address]
     return hashlib.blake2b(" ".join(parts).encode(errors="replace"), digest_size=8).hexdigest()
 
 
 def _random_value() -> str:
-    with contextlib.suppress(OSError):  # Linux draws a value at each boot, which its containers share
+    # Linux draws a value at each boot, which its containers share
+    with contextlib.suppress(OSError):
         return BOOT_ID.read_text() + os.readlink(NETWORK_NAMESPACE)
     with contextlib.suppress(OSError, ValueError):
-        return _stored_value(Path(tempfile.gettempdir(), "lasgd-machine-id"))  # home folders are often shared
-    return os.urandom(16).hex()  # this process counts as a machine of its own, so its traffic is encrypted
+        # home folders are often shared
+        return _stored_value(Path(tempfile.gettempdir(), "lasgd-machine-id"))
+    # this process counts as a machine of its own, so its traffic is encrypted
+    return os.urandom(16).hex()
 
 
 def _stored_value(folder: Path) -> str:
@@ -38,7 +43,8 @@ def _stored_value(folder: Path) -> str:
         with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
             draft = Path(scratch, "draft")
             (draft / os.urandom(16).hex()).mkdir(parents=True)
-            with contextlib.suppress(OSError):  # renaming is atomic, and fails if another process was first
+            # renaming is atomic, and fails if another process was first
+            with contextlib.suppress(OSError):
                 draft.rename(folder)
     [name] = os.listdir(folder)
     return name

@@ -1,7 +1,8 @@
 """The server side of the relay, which forwards packets between processes that cannot connect to each other.
 
-A packet's first frame begins with its kind and the names of its source and its destination. The relay stores nothing:
-the senders limit the bytes in flight, and repeat what is lost. It also observes which processes are alive.
+A packet's first frame begins with its kind and the names of its source and its destination. The
+relay stores nothing: the senders limit the bytes in flight, and repeat what is lost. It also
+observes which processes are alive.
 """
 
 from __future__ import annotations
@@ -12,15 +13,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 ENVELOPE = struct.Struct("<c8s8s")
-"""The start of a packet: kind, source and destination. No packet has the length of a store request's header."""
+"""The start of a packet: kind, source and destination. No packet has the length of a store
+request's header."""
 NO_NAME = bytes(8)
-DATA, HELLO, UNREACHABLE = b"d", b"h", b"u"
-"""The kinds of packets: part of a stream, the same after the sender's address, and the report of a missing name."""
+DATA = b"d"
+HELLO = b"h"
+UNREACHABLE = b"u"
+"""The kinds of packets: part of a stream, the same after the sender's address, and the report of a
+missing name."""
 
-PROBE_AFTER_S, SLOW_PROBE_AFTER_S = 0.3, 30.0
-"""A connection that has been silent for this long is tested, to find out if it is closed. The first applies just after
-some connection has closed, because ZeroMQ does not report which."""
-MAX_CONNECTIONS_PER_NAME, MAX_NAMES = 8, 2**15
+PROBE_AFTER_S = 0.3
+SLOW_PROBE_AFTER_S = 30.0
+"""A connection that has been silent for this long is tested, to find out if it is closed. The first
+applies just after some connection has closed, because ZeroMQ does not report which."""
+MAX_CONNECTIONS_PER_NAME = 8
+MAX_NAMES = 2**15
 
 
 @dataclass
@@ -32,15 +39,19 @@ class _Client:
 
 
 class Relay:
-    """Forwards packets by name and tracks each named process's connections. Runs on the store server's thread."""
+    """Forwards packets by name and tracks each named process's connections.
+
+    Runs on the store server's thread.
+    """
 
     def __init__(self, send: Callable[[Sequence[Any]], bool], report: Callable[[str, bytes], None]):
         """`send(frames)` returns False if the connection `frames[0]` is closed.
 
-        `report(event, name)` is called with "alive" after traffic from a process, and with "disconnected" when its last
-        connection has closed.
+        `report(event, name)` is called with "alive" after traffic from a process, and with
+        "disconnected" when its last connection has closed.
         """
-        self._send, self._report = send, report
+        self._send = send
+        self._report = report
         self._clients: dict[bytes, _Client] = {}
 
     def observe(self, route: bytes, name: bytes, now_s: float) -> _Client:
@@ -48,8 +59,11 @@ class Relay:
         client = self._clients.get(name) or _Client()
         if name != NO_NAME and len(self._clients) < MAX_NAMES:
             self._clients[name] = client
-        client.seen_s, client.is_reported = now_s, False
-        client.routes = [route, *(other for other in client.routes if other != route)][:MAX_CONNECTIONS_PER_NAME]
+        client.seen_s = now_s
+        client.is_reported = False
+        client.routes = [route, *(other for other in client.routes if other != route)][
+            :MAX_CONNECTIONS_PER_NAME
+        ]
         return client
 
     def forward(self, route: bytes, frames: Sequence[Any], now_s: float) -> None:
@@ -57,7 +71,9 @@ class Relay:
         _, source, destination = ENVELOPE.unpack_from(frames[0])
         self.observe(route, source, now_s).relay_route = route
         client = self._clients.get(destination)
-        if destination != NO_NAME and not (client and client.relay_route and self._send([client.relay_route, *frames])):
+        if destination != NO_NAME and not (
+            client and client.relay_route and self._send([client.relay_route, *frames])
+        ):
             self._send([route, ENVELOPE.pack(UNREACHABLE, destination, source)])
 
     def tick(self, now_s: float, has_disconnected: bool) -> None:
@@ -66,7 +82,9 @@ class Relay:
             if not client.is_reported:
                 client.is_reported = True
                 self._report("alive", name)
-            elif now_s - client.seen_s > (PROBE_AFTER_S if has_disconnected else SLOW_PROBE_AFTER_S):
+            elif now_s - client.seen_s > (
+                PROBE_AFTER_S if has_disconnected else SLOW_PROBE_AFTER_S
+            ):
                 client.seen_s = now_s
                 if not any(self._send([route, b""]) for route in client.routes):
                     del self._clients[name]

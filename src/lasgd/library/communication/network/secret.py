@@ -1,7 +1,7 @@
 """The shared secret that authenticates the ranks of a run, and the encryption keys derived from it.
 
-The store and point-to-point messages use ZeroMQ's CURVE mechanism: both ends of a connection prove that they hold a key
-derived from the secret, and every message is encrypted and authenticated.
+The store and point-to-point messages use ZeroMQ's CURVE mechanism: both ends of a connection prove
+that they hold a key derived from the secret, and every message is encrypted and authenticated.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from typing import NamedTuple
 from lasgd.library.common.errors import ConfigurationError
 
 MIN_LENGTH = 16
-"""Minimum number of characters. Recorded traffic allows offline guessing, so a short password is too weak."""
+"""Minimum number of characters. Recorded traffic allows offline guessing, so a short password is
+too weak."""
 
 MAX_LENGTH = 4096
 
@@ -38,12 +39,15 @@ class Secret:
     """The shared secret that authenticates the ranks of a run. `repr` does not reveal it."""
 
     def __init__(self, text: str, source: str = "the secret"):
-        """Raises ConfigurationError if `text` is too short or too long. `source` names its origin in the message."""
+        """Raises ConfigurationError if `text` is too short or too long.
+
+        `source` names its origin in the message.
+        """
         text = text.strip()
         if not MIN_LENGTH <= len(text) <= MAX_LENGTH:
             raise ConfigurationError(
-                f"{source} has {len(text)} characters and should have {MIN_LENGTH} to {MAX_LENGTH}, chosen at random. "
-                f"{_GENERATE_HINT}"
+                f"{source} has {len(text)} characters and should have {MIN_LENGTH} to "
+                f"{MAX_LENGTH}, chosen at random. {_GENERATE_HINT}"
             )
         self._text = text
 
@@ -54,7 +58,9 @@ class Secret:
 
     @staticmethod
     def from_environment(environment: Mapping[str, str] = os.environ) -> Secret | None:
-        """Reads the secret from LASGD_SECRET or the file named by LASGD_SECRET_FILE. Returns None if neither is set.
+        """Reads the secret from LASGD_SECRET or the file named by LASGD_SECRET_FILE.
+
+        Returns None if neither is set.
 
         Raises ConfigurationError if the file is unreadable or the secret is invalid.
         """
@@ -68,7 +74,9 @@ class Secret:
             return Secret(content.decode(), f"the file {path} (LASGD_SECRET_FILE)")
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "it is not text"
-            raise ConfigurationError(f"cannot read the secret in {path} (LASGD_SECRET_FILE): {reason}") from error
+            raise ConfigurationError(
+                f"cannot read the secret in {path} (LASGD_SECRET_FILE): {reason}"
+            ) from error
 
     @staticmethod
     def from_user_file() -> Secret:
@@ -83,7 +91,8 @@ class Secret:
             except OSError as error:
                 problems.append(f"{folder}: {error.strerror or error}")
         raise ConfigurationError(
-            f"cannot create a private secret file ({'; '.join(problems)}). Set LASGD_SECRET. {_GENERATE_HINT}"
+            f"cannot create a private secret file ({'; '.join(problems)}). Set LASGD_SECRET. "
+            f"{_GENERATE_HINT}"
         )
 
     def environment(self) -> dict[str, str]:
@@ -91,11 +100,17 @@ class Secret:
         return {"LASGD_SECRET": self._text}
 
     def shell_prefix(self) -> str:
-        """Returns `LASGD_SECRET=... `, the prefix of a shell command that the user runs on another host."""
+        """Returns `LASGD_SECRET=...
+
+        `, the prefix of a shell command that the user runs on another host.
+        """
         return "".join(f"{name}={value} " for name, value in self.environment().items())
 
     def derive_key(self, purpose: str) -> bytes:
-        """Derives a 32-byte key from the secret. Different values of `purpose` give independent keys."""
+        """Derives a 32-byte key from the secret.
+
+        Different values of `purpose` give independent keys.
+        """
         return hashlib.blake2b(purpose.encode(), key=self._master_key, digest_size=32).digest()
 
     @functools.cached_property
@@ -110,11 +125,16 @@ class Secret:
 
     @functools.cached_property
     def _master_key(self) -> bytes:
-        """The key from which all others are derived. A passphrase is stretched with scrypt to slow down guessing."""
+        """The key from which all others are derived.
+
+        A passphrase is stretched with scrypt to slow down guessing.
+        """
         if re.fullmatch("[0-9a-f]{64}", self._text):  # a generated secret already is a 256-bit key
             return bytes.fromhex(self._text)
         # The salt is fixed, because ranks share nothing but the secret before they connect.
-        return hashlib.scrypt(self._text.encode(), salt=b"lasgd secret", n=2**15, r=8, p=1, maxmem=2**26)
+        return hashlib.scrypt(
+            self._text.encode(), salt=b"lasgd secret", n=2**15, r=8, p=1, maxmem=2**26
+        )
 
     def _derive_key_pair(self, purpose: str) -> KeyPair:
         import zmq
@@ -124,7 +144,9 @@ class Secret:
         return KeyPair(zmq.curve_public(private), private)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Secret) and secrets.compare_digest(self._text.encode(), other._text.encode())
+        return isinstance(other, Secret) and secrets.compare_digest(
+            self._text.encode(), other._text.encode()
+        )
 
     def __hash__(self) -> int:
         return hash(self._text)
@@ -134,14 +156,23 @@ class Secret:
 
 
 def private_folder() -> Path:
-    """Returns a folder for secrets that only this user can change, and creates it. Raises ConfigurationError."""
+    """Returns a folder for secrets that only this user can change, and creates it.
+
+    Raises ConfigurationError.
+    """
     for folder in _user_folders():
         with contextlib.suppress(OSError):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             status = folder.stat()
-            if status.st_uid == os.getuid() and not status.st_mode & 0o022 and os.access(folder, os.W_OK):
+            if (
+                status.st_uid == os.getuid()
+                and not status.st_mode & 0o022
+                and os.access(folder, os.W_OK)
+            ):
                 return folder
-    raise ConfigurationError(f"cannot create the private folder {_user_folders()[0]}. Set XDG_CACHE_HOME")
+    raise ConfigurationError(
+        f"cannot create the private folder {_user_folders()[0]}. Set XDG_CACHE_HOME"
+    )
 
 
 def _user_folders() -> tuple[Path, Path]:
@@ -150,7 +181,10 @@ def _user_folders() -> tuple[Path, Path]:
 
 
 def _read_or_create(path: Path) -> Secret:
-    """Reads the secret file, creating it if necessary. Raises OSError unless only the current user can access it."""
+    """Reads the secret file, creating it if necessary.
+
+    Raises OSError unless only the current user can access it.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not path.exists():
         with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # mode 0600

@@ -33,7 +33,8 @@ from lasgd.library.communication.network.store_server import (
 )
 
 RESEND_INTERVAL_S = 1.0
-"""The time after which a request without a reply is sent again, in case its connection was lost. It then doubles."""
+"""The time after which a request without a reply is sent again, in case its connection was lost. It
+then doubles."""
 
 HANDSHAKE_S = 1.5
 """A new connection gets this long before a second one tests whether the server is listening."""
@@ -49,18 +50,25 @@ class StoreRequestError(PeerError):
 class StoreClient:
     """A thread-safe client that sends requests to a `StoreServer`.
 
-    A connection carries one request at a time, so concurrent requests take separate connections from a pool. ZeroMQ
-    reconnects automatically after a server restart.
+    A connection carries one request at a time, so concurrent requests take separate connections
+    from a pool. ZeroMQ reconnects automatically after a server restart.
     """
 
-    def __init__(self, address: str, secret: Secret, waits_for_restart: bool = True, name: str = ""):
-        """Creates a client for the server at `address` (`host:port`). It connects on the first request.
+    def __init__(
+        self, address: str, secret: Secret, waits_for_restart: bool = True, name: str = ""
+    ):
+        """Creates a client for the server at `address` (`host:port`).
 
-        If `waits_for_restart` is False, a request fails early when the server is not listening. With the `name`
-        of a messenger, the server counts this client's traffic as a sign of life of that messenger's process.
+        It connects on the first request.
+
+        If `waits_for_restart` is False, a request fails early when the server is not listening.
+        With the `name` of a messenger, the server counts this client's traffic as a sign of life of
+        that messenger's process.
         """
-        self.address, self._name = address, bytes.fromhex(name) or NO_NAME
-        self._secret, self._waits_for_restart = secret, waits_for_restart
+        self.address = address
+        self._name = bytes.fromhex(name) or NO_NAME
+        self._secret = secret
+        self._waits_for_restart = waits_for_restart
         self._context = zmq.Context(io_threads=1)
         self._idle: list[ClientConnection] = []
         self._lock = threading.Lock()
@@ -71,12 +79,13 @@ class StoreClient:
     def request(self, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
         """Sends a request to the store server, waits for the reply and returns its results.
 
-        Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and `waits_for_restart`
-        is False, and StoreRequestError if the server rejects the request.
+        Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and
+        `waits_for_restart` is False, and StoreRequestError if the server rejects the request.
         """
         if (longest := max(map(len, arguments), default=0)) > MAX_VALUE_BYTES:
             raise StoreRequestError(
-                f"{operation}: a value has {longest:,} bytes; the store's limit is {MAX_VALUE_BYTES:,}"
+                f"{operation}: a value has {longest:,} bytes; the store's limit is "
+                f"{MAX_VALUE_BYTES:,}"
             )
         connection = self._acquire_connection()
         try:
@@ -88,7 +97,9 @@ class StoreClient:
             raise StoreRequestError(f"the store at {self.address} rejected {operation!r}: {reason}")
         return fields[1:]
 
-    def request_values(self, count: int, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
+    def request_values(
+        self, count: int, operation: str, *arguments: bytes, timeout_s: float
+    ) -> list[bytes]:
         """Like `request`, but raises MalformedMessageError unless there are `count` results."""
         results = self.request(operation, *arguments, timeout_s=timeout_s)
         problem = f"it has {len(results)} values instead of {count}"
@@ -96,25 +107,38 @@ class StoreClient:
         return results
 
     def request_json(self, operation: str, *arguments: bytes, timeout_s: float, schema: Any) -> Any:
-        """Like `request`, but decodes a single JSON result of the type `schema`. Raises MalformedMessageError."""
+        """Like `request`, but decodes a single JSON result of the type `schema`.
+
+        Raises MalformedMessageError.
+        """
         [payload] = self.request_values(1, operation, *arguments, timeout_s=timeout_s)
         return decode(payload, f"the server at {self.address}", operation, schema=schema)
 
     def close(self) -> None:
-        """Closes all connections. Requests in flight raise TimeoutError. Calling it again has no effect."""
+        """Closes all connections.
+
+        Requests in flight raise TimeoutError. Calling it again has no effect.
+        """
         with self._lock:
             self._is_closed = True
             _close_all(self._idle)
 
     def _wait_reply(
-        self, connection: ClientConnection, operation: str, arguments: Sequence[bytes], timeout_s: float
+        self,
+        connection: ClientConnection,
+        operation: str,
+        arguments: Sequence[bytes],
+        timeout_s: float,
     ) -> list[bytes]:
         deadline_s = time.monotonic() + timeout_s
-        request_id, resend_s = self._name + os.urandom(8), RESEND_INTERVAL_S
-        was_connected, probe_at_s = False, math.inf if self._waits_for_restart else connection.created_s + HANDSHAKE_S
+        request_id = self._name + os.urandom(8)
+        resend_s = RESEND_INTERVAL_S
+        was_connected = False
+        probe_at_s = math.inf if self._waits_for_restart else connection.created_s + HANDSHAKE_S
         while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
             if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
-                if time.monotonic() > probe_at_s:  # not too often, because a handshake takes several round trips
+                # not too often, because a handshake takes several round trips
+                if time.monotonic() > probe_at_s:
                     if "timed out" not in (problem := self._probe_server()) and problem:
                         raise ConnectionError(f"{operation}: {problem}")
                     probe_at_s = time.monotonic() + RESEND_INTERVAL_S
@@ -122,16 +146,23 @@ class StoreClient:
             was_connected = True
             header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
             with contextlib.suppress(zmq.Again):
-                connection.socket.send_multipart(split_frames([header, operation.encode(), *arguments]), zmq.NOBLOCK)
-            resend_at_s, resend_s = time.monotonic() + resend_s, min(2 * resend_s, 8 * RESEND_INTERVAL_S)
-            while (remaining_s := min(deadline_s, resend_at_s) - time.monotonic()) > 0 and not self._is_closed:
+                connection.socket.send_multipart(
+                    split_frames([header, operation.encode(), *arguments]), zmq.NOBLOCK
+                )
+            resend_at_s = time.monotonic() + resend_s
+            resend_s = min(2 * resend_s, 8 * RESEND_INTERVAL_S)
+            while (
+                remaining_s := min(deadline_s, resend_at_s) - time.monotonic()
+            ) > 0 and not self._is_closed:
                 if connection.socket.poll(_poll_timeout_ms(remaining_s)):
                     reply_id, *frames = connection.socket.recv_multipart()
                     if reply_id == request_id and frames:  # skips late replies to earlier requests
                         return join_frames(frames)
                 elif not connection.wait_connected():
                     break  # the connection is lost
-        raise TimeoutError(f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s")
+        raise TimeoutError(
+            f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s"
+        )
 
     def _explain_timeout(self, was_connected: bool) -> str:
         if self._is_closed:
@@ -139,12 +170,15 @@ class StoreClient:
         if was_connected:
             return f"the store at {self.address} did not answer"
         return self._probe_server() or (
-            f"the server at {self.address} does not have this run's secret, or is not a lasgd store "
-            "(LASGD_SECRET should be the same for all ranks); no connection"
+            f"the server at {self.address} does not have this run's secret, or is not a lasgd "
+            "store (LASGD_SECRET should be the same for all ranks); no connection"
         )
 
     def _probe_server(self) -> str:
-        """Tries a plain TCP connection to the server. Returns an error message, or "" if the connection succeeds."""
+        """Tries a plain TCP connection to the server.
+
+        Returns an error message, or "" if the connection succeeds.
+        """
         try:
             socket.create_connection(parse_address(self.address), timeout=1.0).close()
             return ""
@@ -170,7 +204,8 @@ class StoreClient:
 class SharedStore(dist.Store):
     """A `torch.distributed.Store` whose connections are encrypted and authenticated with the run's secret.
 
-    Keep a Python reference to the store for as long as C++ code may use it. Otherwise torch raises "Not implemented".
+    Keep a Python reference to the store for as long as C++ code may use it. Otherwise torch raises
+    "Not implemented".
     """
 
     timeout: timedelta
@@ -200,11 +235,15 @@ class SharedStore(dist.Store):
     def multi_set(self, keys: list[str], values: Sequence[str | bytes]) -> None:
         """Sets the values of several keys in one request."""
         pairs = zip(keys, values, strict=True)
-        self._request("set", *(field for key, value in pairs for field in (key.encode(), _to_bytes(value))))
+        self._request(
+            "set", *(field for key, value in pairs for field in (key.encode(), _to_bytes(value)))
+        )
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Returns as soon as all keys exist. Raises TimeoutError."""
-        self._wait_for_keys("wait", keys, (self.timeout if timeout is None else timeout).total_seconds(), count=0)
+        self._wait_for_keys(
+            "wait", keys, (self.timeout if timeout is None else timeout).total_seconds(), count=0
+        )
 
     def check(self, keys: list[str]) -> bool:
         """Returns whether all `keys` exist, without waiting for them."""
@@ -218,13 +257,17 @@ class SharedStore(dist.Store):
         """Adds bytes to the end of the key's value."""
         self._request("append", key.encode(), _to_bytes(value))
 
-    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+    def compare_set(
+        self, key: str, expected_value: str | bytes, desired_value: str | bytes
+    ) -> bytes:
         """Atomically sets `key` to `desired_value` if it holds `expected_value`, and returns the resulting value.
 
         An empty `expected_value` also matches a missing key.
         """
         arguments = key.encode(), _to_bytes(expected_value), _to_bytes(desired_value)
-        return self.client.request_values(1, "compare_set", *arguments, timeout_s=self.timeout.total_seconds())[0]
+        return self.client.request_values(
+            1, "compare_set", *arguments, timeout_s=self.timeout.total_seconds()
+        )[0]
 
     def delete_key(self, key: str) -> bool:
         """Deletes `key` and returns whether it existed."""
@@ -242,21 +285,30 @@ class SharedStore(dist.Store):
         """Returns True, so that Gloo uses `multi_get` and `multi_set`."""
         return True
 
-    deleteKey, getNumKeys = delete_key, num_keys  # the names by which C++ calls them
+    # the names by which C++ calls them
+    deleteKey = delete_key
+    getNumKeys = num_keys
 
     def _request(self, operation: str, *arguments: bytes) -> list[bytes]:
         return self.client.request(operation, *arguments, timeout_s=self.timeout.total_seconds())
 
     def _request_integer(self, operation: str, *arguments: bytes) -> int:
-        return self.client.request_json(operation, *arguments, timeout_s=self.timeout.total_seconds(), schema=int)
+        return self.client.request_json(
+            operation, *arguments, timeout_s=self.timeout.total_seconds(), schema=int
+        )
 
-    def _wait_for_keys(self, operation: str, keys: list[str], timeout_s: float, count: int) -> list[bytes]:
+    def _wait_for_keys(
+        self, operation: str, keys: list[str], timeout_s: float, count: int
+    ) -> list[bytes]:
         timeout_ms = b"%d" % int(1000 * timeout_s)
-        return self.client.request_values(count, operation, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s)
+        return self.client.request_values(
+            count, operation, timeout_ms, *map(str.encode, keys), timeout_s=timeout_s
+        )
 
 
 def _destroy_context(context: Any, idle: list[Any]) -> None:
-    _close_all(idle)  # otherwise the context waits for sockets that are garbage-collected together with it
+    # otherwise the context waits for sockets that are garbage-collected together with it
+    _close_all(idle)
     context.destroy(0)
 
 

@@ -1,8 +1,9 @@
 """The authenticated ZeroMQ server that hosts the ranks' key-value store, the relay, and services such as membership.
 
-A request consists of a header, an operation name and arguments. A reply consists of the request ID, a status, and the
-results or an error message. It may be sent long after the request. A client that loses its connection resends the
-request with the same ID, which the server uses to avoid executing it twice.
+A request consists of a header, an operation name and arguments. A reply consists of the request ID,
+a status, and the results or an error message. It may be sent long after the request. A client that
+loses its connection resends the request with the same ID, which the server uses to avoid executing
+it twice.
 """
 
 from __future__ import annotations
@@ -25,24 +26,33 @@ import zmq
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network import sockets
 from lasgd.library.communication.network.authentication import CurveAuthenticator, send_routed
-from lasgd.library.communication.network.key_value_service import KeyValueService, ReplyCallback, RequestRejected
+from lasgd.library.communication.network.key_value_service import (
+    KeyValueService,
+    ReplyCallback,
+    RequestRejected,
+)
 from lasgd.library.communication.network.relay import DATA, ENVELOPE, HELLO, Relay
 from lasgd.library.communication.network.secret import Secret
 
 REQUEST_HEADER = struct.Struct("<16sI")
-"""The header of a request: its ID, which begins with the client's name, and its timeout in milliseconds."""
-OK, REJECTED = b"ok", b"no"
+"""The header of a request: its ID, which begins with the client's name, and its timeout in
+milliseconds."""
+OK = b"ok"
+REJECTED = b"no"
 
 MAX_FRAME_BYTES = 2**16
-"""Maximum size of a ZeroMQ frame, and thus of the buffer that an unauthenticated client can make ZeroMQ allocate."""
+"""Maximum size of a ZeroMQ frame, and thus of the buffer that an unauthenticated client can make
+ZeroMQ allocate."""
 MAX_VALUE_BYTES = 2**24
 """Maximum size of one argument of a request."""
 MAX_FIELDS = 2**16
 """Maximum number of fields (header, operation and arguments) in a request."""
 MAX_PENDING_REQUESTS = 2**16
 """Maximum number of requests that are waiting for a reply."""
-MAX_CACHED_REPLIES, MAX_CACHED_REPLY_BYTES = 2**12, 2**10
-"""Limits of the cache that serves resent requests: the number of replies, and the size of one reply."""
+MAX_CACHED_REPLIES = 2**12
+MAX_CACHED_REPLY_BYTES = 2**10
+"""Limits of the cache that serves resent requests: the number of replies, and the size of one
+reply."""
 
 TICK_MS = 50
 SLOW_TICK_MS = 1000
@@ -50,9 +60,16 @@ SLOW_TICK_MS = 1000
 
 
 def split_frames(fields: Sequence[bytes]) -> list[bytes]:
-    """Splits the fields of a message into ZeroMQ frames. A frame below the maximum size, even empty, ends a field."""
+    """Splits the fields of a message into ZeroMQ frames.
+
+    A frame below the maximum size, even empty, ends a field.
+    """
     size = MAX_FRAME_BYTES
-    return [field[offset : offset + size] for field in fields for offset in range(0, len(field) + 1, size)]
+    return [
+        field[offset : offset + size]
+        for field in fields
+        for offset in range(0, len(field) + 1, size)
+    ]
 
 
 def join_frames(frames: Sequence[bytes]) -> list[bytes]:
@@ -62,20 +79,31 @@ def join_frames(frames: Sequence[bytes]) -> list[bytes]:
 
 
 class StoreService(Protocol):
-    """A request handler hosted by a `StoreServer`. It runs on the server thread and must never block."""
+    """A request handler hosted by a `StoreServer`.
+
+    It runs on the server thread and must never block.
+    """
 
     operations: Collection[str]
-    """The names of the operations that the service handles. Only the relay's events may be shared with others."""
+    """The names of the operations that the service handles. Only the relay's events may be shared
+    with others."""
 
-    def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback, /) -> None:
-        """Handles a request. The service must call `reply` once, either now or later on the server thread.
+    def handle_request(
+        self, operation: str, arguments: list[bytes], reply: ReplyCallback, /
+    ) -> None:
+        """Handles a request.
+
+        The service must call `reply` once, either now or later on the server thread.
 
         If this method raises an exception, the client receives its message instead.
         """
         ...
 
     def tick(self, now_s: float) -> None:
-        """Performs periodic work such as expiring requests. Called at least every 50 ms with `time.monotonic()`."""
+        """Performs periodic work such as expiring requests.
+
+        Called at least every 50 ms with `time.monotonic()`.
+        """
         ...
 
 
@@ -86,19 +114,35 @@ class _PendingRequest:
 
 
 class RequestDispatcher:
-    """Passes the messages of clients to the services and the relay, and sends the replies. It performs no I/O."""
+    """Passes the messages of clients to the services and the relay, and sends the replies.
 
-    def __init__(self, services: Sequence[StoreService], send_frames: Callable[[Sequence[bytes]], bool]):
-        """Hosts the key-value store and `services`. `send_frames` returns False if the connection has closed."""
+    It performs no I/O.
+    """
+
+    def __init__(
+        self, services: Sequence[StoreService], send_frames: Callable[[Sequence[bytes]], bool]
+    ):
+        """Hosts the key-value store and `services`.
+
+        `send_frames` returns False if the connection has closed.
+        """
         self._services: list[StoreService] = [KeyValueService(), *services]
-        self._handlers = {operation.encode(): service for service in self._services for operation in service.operations}
+        self._handlers = {
+            operation.encode(): service
+            for service in self._services
+            for operation in service.operations
+        }
         self._send_frames, self._relay = send_frames, Relay(send_frames, self._report)
         self._pending: dict[bytes, _PendingRequest] = {}
-        self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()  # route, small reply
+        # route, small reply
+        self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()
 
     def handle(self, route: bytes, *frames: bytes) -> None:
         """Processes the `frames` of one message, which has arrived over the connection `route`."""
-        if ENVELOPE.size <= len(frames[0]) != REQUEST_HEADER.size and frames[0][:1] in (DATA, HELLO):
+        if ENVELOPE.size <= len(frames[0]) != REQUEST_HEADER.size and frames[0][:1] in (
+            DATA,
+            HELLO,
+        ):
             self._relay.forward(route, frames, time.monotonic())
             return
         fields = join_frames(frames)
@@ -116,17 +160,26 @@ class RequestDispatcher:
             self._send(route, request_id, cached_reply)
             return
         if len(self._pending) >= MAX_PENDING_REQUESTS:
-            self._send(route, request_id, [REJECTED, b"%d requests are already pending" % len(self._pending)])
+            self._send(
+                route,
+                request_id,
+                [REJECTED, b"%d requests are already pending" % len(self._pending)],
+            )
             return
         self._pending[request_id] = _PendingRequest(route, time.monotonic() + timeout_ms / 1000)
-        operation, arguments = fields[1], fields[2:]
+        operation = fields[1]
+        arguments = fields[2:]
         service = self._handlers.get(operation)
         if service is None:
-            self._reply(request_id, [REJECTED, b"unknown operation " + repr(operation[:40]).encode()])
+            self._reply(
+                request_id, [REJECTED, b"unknown operation " + repr(operation[:40]).encode()]
+            )
             return
         try:
             service.handle_request(
-                operation.decode(), arguments, lambda results: self._reply(request_id, [OK, *results])
+                operation.decode(),
+                arguments,
+                lambda results: self._reply(request_id, [OK, *results]),
             )
         except RequestRejected as error:
             self._reply(request_id, [REJECTED, str(error).encode()])
@@ -135,7 +188,11 @@ class RequestDispatcher:
 
     def tick(self, now_s: float, has_disconnected: bool) -> None:
         """Expires requests and does the periodic work of the relay and the services."""
-        for request_id in [request_id for request_id, request in self._pending.items() if request.deadline_s < now_s]:
+        for request_id in [
+            request_id
+            for request_id, request in self._pending.items()
+            if request.deadline_s < now_s
+        ]:
             del self._pending[request_id]
         self._relay.tick(now_s, has_disconnected)
         for service in self._services:
@@ -152,14 +209,18 @@ class RequestDispatcher:
         request = self._pending.pop(request_id, None)
         if request is None:
             return
-        is_small = sum(map(len, fields)) <= MAX_CACHED_REPLY_BYTES  # large replies are reads, safe to repeat
+        # large replies are reads, safe to repeat
+        is_small = sum(map(len, fields)) <= MAX_CACHED_REPLY_BYTES
         self._reply_cache[request_id] = request.route, fields if is_small else None
         if len(self._reply_cache) > MAX_CACHED_REPLIES:
             self._reply_cache.popitem(last=False)
         self._send(request.route, request_id, fields)
 
     def _send(self, route: bytes, request_id: bytes, fields: list[bytes]) -> None:
-        """Sends a reply to a client. ZeroMQ drops it if the client has disconnected or reads too slowly."""
+        """Sends a reply to a client.
+
+        ZeroMQ drops it if the client has disconnected or reads too slowly.
+        """
         self._send_frames(split_frames([route, request_id, *fields]))
 
 
@@ -176,13 +237,14 @@ class StoreServer:
     ):
         """Starts the server on the address `host` only. Port 0 selects a free port.
 
-        If `listener` is given, the server takes ownership of that socket instead of creating one. Raises
-        ConfigurationError if the address cannot be used.
+        If `listener` is given, the server takes ownership of that socket instead of creating one.
+        Raises ConfigurationError if the address cannot be used.
         """
         try:
             listener = listener or sockets.listen(host, port)
         except OSError as error:
-            address, reason = sockets.format_address(host, port), error.strerror or error
+            address = sockets.format_address(host, port)
+            reason = error.strerror or error
             raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
         self.address = sockets.format_address(*listener.getsockname()[:2])
         """The `host:port` that clients connect to."""
@@ -222,22 +284,32 @@ class StoreServer:
             if self._wakeup_reader.fileno() in ready:
                 break
             if self._router in ready:
-                self._call_guarded(lambda: self._dispatcher.handle(*self._router.recv_multipart(zmq.NOBLOCK)))
+                self._call_guarded(
+                    lambda: self._dispatcher.handle(*self._router.recv_multipart(zmq.NOBLOCK))
+                )
             now_s = time.monotonic()
             if now_s - last_tick_s >= self._tick_ms / 2000:
                 last_tick_s = now_s
                 self._call_guarded(
-                    functools.partial(self._dispatcher.tick, now_s, self._authenticator.has_disconnected)
+                    functools.partial(
+                        self._dispatcher.tick, now_s, self._authenticator.has_disconnected
+                    )
                 )
         self._wakeup_reader.close()
         self._router.close(linger=200)
         self._context.term()
 
     def _call_guarded(self, action: Callable[[], None]) -> None:
-        """Calls `action` and suppresses exceptions to keep the server running. The first ten are printed."""
+        """Calls `action` and suppresses exceptions to keep the server running.
+
+        The first ten are printed.
+        """
         try:
             action()
         except Exception:
             self._error_count += 1
             if self._error_count <= 10:
-                print(f"lasgd: the store server continues after an error:\n{traceback.format_exc()}", file=sys.stderr)
+                print(
+                    f"lasgd: the store server continues after an error:\n{traceback.format_exc()}",
+                    file=sys.stderr,
+                )

@@ -14,9 +14,11 @@ class Rendezvous(ABC):
     """Determines which ranks form each generation, a period with fixed members, and connects this rank to them."""
 
     def __init__(self, rank: int, members: Sequence[int]):
-        self.rank, self.members = rank, tuple(members)
+        self.rank = rank
+        self.members = tuple(members)
         self.generation = ""
-        """The ID of the generation that this rank connected to most recently. It is empty before the first one."""
+        """The ID of the generation that this rank connected to most recently. It is empty before
+        the first one."""
         self.is_joining = False
         """Whether this rank was started after training had begun."""
         self.is_change_requested = False
@@ -30,20 +32,29 @@ class Rendezvous(ABC):
         self.was_last_to_leave = False
         """Whether this rank has left an unfinished run after all other ranks that had the model."""
         self.messenger: Messenger | None = None
-        """In an elastic run, this process's connections to the others, which outlive a generation."""
+        """In an elastic run, this process's connections to the others, which outlive a generation.
+        """
         self.contacts: dict[int, Contact] = {}
-        """The messengers of the members by rank. Until a joining rank is admitted, those that have the model."""
+        """The messengers of the members by rank. Until a joining rank is admitted, those that have
+        the model."""
         self.is_leaving: Callable[[], bool] = bool
-        """Returns whether this rank wants to leave, and so should not wait for a server that is down."""
+        """Returns whether this rank wants to leave, and so should not wait for a server that is
+        down."""
         self.on_peer_lost: Callable[[], None] = lambda: None
         """Called from a background thread when the current generation has lost a member."""
 
     @abstractmethod
     def wait_initial(self, deadline_s: float) -> Transport | None:
-        """Connects to the initial members. Returns None if training has begun without this rank. Raises PeerError."""
+        """Connects to the initial members.
+
+        Returns None if training has begun without this rank. Raises PeerError.
+        """
 
     def wait_next(self, has_failed: bool) -> Transport:
-        """Connects to the next generation (the ranks after a membership change). Raises PeerError if there is none."""
+        """Connects to the next generation (the ranks after a membership change).
+
+        Raises PeerError if there is none.
+        """
         raise PeerError("the members of this run cannot change")
 
     def is_member(self, is_connected: bool) -> bool:
@@ -51,7 +62,10 @@ class Rendezvous(ABC):
         return True
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
-        """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
+        """Stores a value all-gathered at startup for ranks that join later.
+
+        On such a rank, returns that value.
+        """
         return None
 
     def reserve_rank(self, requested: int) -> int:
@@ -63,7 +77,10 @@ class Rendezvous(ABC):
         return None
 
     def claim_leadership(self) -> None:
-        """Asks to be the final leader, once the run `is_complete`. If nobody answers, the claim stands."""
+        """Asks to be the final leader, once the run `is_complete`.
+
+        If nobody answers, the claim stands.
+        """
         return None
 
     def close(self) -> None:
@@ -75,10 +92,14 @@ class StaticRendezvous(Rendezvous):
     """A rendezvous for a fixed set of ranks, which the launcher has chosen."""
 
     def __init__(self, transport: Transport, members: Sequence[int] | None = None):
-        """Takes ownership of `transport`. For a subgroup, `members` lists the global rank of each of its ranks."""
+        """Takes ownership of `transport`.
+
+        For a subgroup, `members` lists the global rank of each of its ranks.
+        """
         members = members or range(transport.world_size)
         super().__init__(members[transport.rank], members)
-        self.generation, self._transport = "static", transport
+        self.generation = "static"
+        self._transport = transport
 
     def wait_initial(self, deadline_s: float) -> Transport:
         """Returns the transport, which is connected already."""

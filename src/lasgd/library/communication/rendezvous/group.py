@@ -22,16 +22,22 @@ T = TypeVar("T")
 class RankGroup:
     """The ranks that average together. `lasgd.connect` returns one.
 
-    A group passes through generations, each with fixed members and its own transport. A failed collective raises
-    PeerError and ends the generation, and the `policy` decides whether another one follows. One thread uses the group
-    at a time, and all members call its `wait_...` methods in the same order.
+    A group passes through generations, each with fixed members and its own transport. A failed
+    collective raises PeerError and ends the generation, and the `policy` decides whether another
+    one follows. One thread uses the group at a time, and all members call its `wait_...` methods in
+    the same order.
     """
 
     def __init__(self, rendezvous: Rendezvous, policy: MembershipPolicy, timeout_s: float = 0.0):
-        """Takes ownership of `rendezvous` and waits up to `timeout_s` for the initial members. Raises PeerError."""
-        self.rendezvous, self.policy = rendezvous, policy
+        """Takes ownership of `rendezvous` and waits up to `timeout_s` for the initial members.
+
+        Raises PeerError.
+        """
+        self.rendezvous = rendezvous
+        self.policy = policy
         self.progress_s = 0.0
-        """The `time.monotonic()` at which a transfer of weights or checkpoints has last advanced."""
+        """The `time.monotonic()` at which a transfer of weights or checkpoints has last advanced.
+        """
         self._transport: Transport | None = None
         self._failure: str | None = None  # why the current generation has ended
         self._earlier_bytes_sent = 0
@@ -44,11 +50,17 @@ class RankGroup:
             self.leave()
             raise
         self.attach_callbacks: list[Callable[..., None]] = []
-        """`attach` calls them with its result before the first round, which on a joining rank precedes its return."""
+        """`attach` calls them with its result before the first round, which on a joining rank
+        precedes its return."""
 
     @classmethod
-    def from_transport(cls, transport: Transport, members: Sequence[int] | None = None) -> RankGroup:
-        """Returns a static group that owns `transport`. For a subgroup, `members` lists its global ranks."""
+    def from_transport(
+        cls, transport: Transport, members: Sequence[int] | None = None
+    ) -> RankGroup:
+        """Returns a static group that owns `transport`.
+
+        For a subgroup, `members` lists its global ranks.
+        """
         return cls(StaticRendezvous(transport, members), MembershipPolicy.ABORT)
 
     @property
@@ -58,7 +70,10 @@ class RankGroup:
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The current ranks, ascending. Until a joining rank is admitted, it sees only the leader and itself."""
+        """The current ranks, ascending.
+
+        Until a joining rank is admitted, it sees only the leader and itself.
+        """
         return self.rendezvous.members
 
     @property
@@ -83,10 +98,17 @@ class RankGroup:
 
     @property
     def transport(self) -> Transport:
-        """The transport between the current members. Raises PeerError if their connection has ended."""
+        """The transport between the current members.
+
+        Raises PeerError if their connection has ended.
+        """
         transport = self._transport
         if transport is None or self._failure is not None:
-            state = "this rank has left the group" if self._has_left else "the group's members are changing"
+            state = (
+                "this rank has left the group"
+                if self._has_left
+                else "the group's members are changing"
+            )
             raise PeerError(self._failure or state)
         return transport
 
@@ -102,13 +124,24 @@ class RankGroup:
         return self._earlier_bytes_sent + (0 if transport is None else transport.bytes_sent)
 
     def links(self) -> dict[int, LinkStatus]:
-        """Returns the route, round trip and rate of the link to each other member. Empty with Gloo. Thread-safe."""
-        transport, members = self._transport, self.members
-        links = transport.links() if transport is not None and transport.world_size == len(members) else {}
+        """Returns the route, round trip and rate of the link to each other member.
+
+        Empty with Gloo. Thread-safe.
+        """
+        transport = self._transport
+        members = self.members
+        links = (
+            transport.links()
+            if transport is not None and transport.world_size == len(members)
+            else {}
+        )
         return {members[index]: link for index, link in links.items()}
 
     def wait_next_generation(self) -> None:
-        """Reconnects to the ranks that are available now. Raises PeerError if the run cannot continue."""
+        """Reconnects to the ranks that are available now.
+
+        Raises PeerError if the run cannot continue.
+        """
         has_failed = self._failure is not None
         if has_failed:
             self.policy.on_lost_rank(PeerError(self._failure))
@@ -116,10 +149,13 @@ class RankGroup:
         self._failure, self._transport = None, self.rendezvous.wait_next(has_failed)
 
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
-        """Calls the collective function `step`. If a rank is lost, raises PeerError or retries, as the policy says.
+        """Calls the collective function `step`.
 
-        Use it before training, where retries stop after `timeout_s` without a transfer of data, or after the final
-        average. If the other ranks have begun training in the meantime, this rank becomes a joining rank.
+        If a rank is lost, raises PeerError or retries, as the policy says.
+
+        Use it before training, where retries stop after `timeout_s` without a transfer of data, or
+        after the final average. If the other ranks have begun training in the meantime, this rank
+        becomes a joining rank.
         """
         self.progress_s = time.monotonic()
         while True:
@@ -128,7 +164,9 @@ class RankGroup:
             except PeerError as error:
                 self.policy.on_lost_rank(error)
                 deadline_s = self.progress_s + timeout_s
-                if self._has_left or (not self.rendezvous.has_model and time.monotonic() > deadline_s):
+                if self._has_left or (
+                    not self.rendezvous.has_model and time.monotonic() > deadline_s
+                ):
                     raise
             if self.rendezvous.has_model:
                 self.wait_next_generation()
@@ -136,11 +174,15 @@ class RankGroup:
                 self._disconnect()
                 self._failure, self._transport = None, self.rendezvous.wait_initial(deadline_s)
 
-    def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
+    def wait_all_reduce(
+        self, header: Tensor, vector: Tensor, timeout_s: float
+    ) -> tuple[float, float]:
         """Sums both CPU tensors over the members, in place. Returns the completion time of each."""
         return self._run(self.transport.wait_all_reduce, header, vector, timeout_s)
 
-    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
+    def wait_all_to_all(
+        self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
+    ) -> tuple[float, float]:
         """Sends one row of `chunks` to each member, receives one from each, and sums the per-rank status header."""
         return self._run(self.transport.wait_all_to_all, header, chunks, received, timeout_s)
 
@@ -148,16 +190,25 @@ class RankGroup:
         """Gathers every member's chunk into the rows of `received`. Returns the completion time."""
         return self._run(self.transport.wait_all_gather, chunk, received, timeout_s)
 
-    def wait_scatter_gather(self, header: Tensor, segments: Sequence[Segment], timeout_s: float) -> float:
-        """Sums the status header, and scatters, reduces and gathers one or more segments. Returns the completion time.
+    def wait_scatter_gather(
+        self, header: Tensor, segments: Sequence[Segment], timeout_s: float
+    ) -> float:
+        """Sums the status header, and scatters, reduces and gathers one or more segments.
 
-        A transport with a method of this name overlaps the segments. On any other they run one after the other.
+        Returns the completion time.
+
+        A transport with a method of this name overlaps the segments. On any other they run one
+        after the other.
         """
         collective = getattr(self.transport, "wait_scatter_gather", self._wait_segments)
         return self._run(collective, header, segments, timeout_s)
 
-    def _wait_segments(self, header: Tensor, segments: Sequence[Segment], timeout_s: float) -> float:
-        transport, arrived_s, deadline_s = self.transport, 0.0, time.monotonic() + timeout_s
+    def _wait_segments(
+        self, header: Tensor, segments: Sequence[Segment], timeout_s: float
+    ) -> float:
+        transport = self.transport
+        arrived_s = 0.0
+        deadline_s = time.monotonic() + timeout_s
         for outgoing, incoming, reduce, gathered in segments:
             transport.wait_all_to_all(header, outgoing, incoming, timeout_s)
             try:
@@ -165,7 +216,9 @@ class RankGroup:
             except PeerError as error:
                 transport.leave(str(error))  # the other members are waiting for this row
                 raise
-            arrived_s = transport.wait_all_gather(row, gathered, max(0.001, deadline_s - time.monotonic()))
+            arrived_s = transport.wait_all_gather(
+                row, gathered, max(0.001, deadline_s - time.monotonic())
+            )
             header = header.new_zeros(self.world_size, 1)
         return arrived_s
 
@@ -174,16 +227,23 @@ class RankGroup:
         self._run(self.transport.wait_broadcast, tensor, self.members.index(source), timeout_s)
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """All-gathers a short byte string, ordered as `members`. A `topic` is usable once between membership changes.
+        """All-gathers a short byte string, ordered as `members`.
 
-        A joining rank that is not admitted yet gets the value that the initial members had, followed by its own.
+        A `topic` is usable once between membership changes.
+
+        A joining rank that is not admitted yet gets the value that the initial members had,
+        followed by its own.
         """
         if (initial_value := self.rendezvous.share_startup_value(topic, value)) is not None:
             return [initial_value, value]
         return self._run(self.transport.wait_exchange, topic, value, timeout_s)
 
-    def wait_gather(self, name: str, value: Any, timeout_s: float, *, schema: Any = Any) -> list[Any]:
-        """All-gathers a small JSON-serializable value. `name` describes it, and may be used any number of times.
+    def wait_gather(
+        self, name: str, value: Any, timeout_s: float, *, schema: Any = Any
+    ) -> list[Any]:
+        """All-gathers a small JSON-serializable value.
+
+        `name` describes it, and may be used any number of times.
 
         Raises a PeerError that names the sender if a value does not have the type `schema`.
         """
@@ -191,7 +251,10 @@ class RankGroup:
         return decode_all(payloads, self.members, name, schema=schema)
 
     def next_topic(self, name: str) -> str:
-        """Returns an unused topic for `wait_exchange`. It is equal on all members if they make the same calls."""
+        """Returns an unused topic for `wait_exchange`.
+
+        It is equal on all members if they make the same calls.
+        """
         self._topics[name] += 1
         return f"{name} {self._topics[name]}"
 
@@ -210,7 +273,10 @@ class RankGroup:
             raise
 
     def abort(self) -> None:
-        """Ends the generation because a member is lost, so that a blocked collective fails. Thread-safe."""
+        """Ends the generation because a member is lost, so that a blocked collective fails.
+
+        Thread-safe.
+        """
         if (transport := self._transport) is not None:
             self._failure = "a member has been lost"
             transport.abort()

@@ -1,6 +1,7 @@
 """The client of the lighthouse, the server that tracks the members of an elastic run.
 
-If the lighthouse is unreachable, the current members keep training. Only a membership change has to wait for it.
+If the lighthouse is unreachable, the current members keep training. Only a membership change has to
+wait for it.
 """
 
 from __future__ import annotations
@@ -25,12 +26,16 @@ from lasgd.library.communication.network.store_client import SharedStore, StoreC
 from lasgd.library.communication.rendezvous.base import Rendezvous
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
 from lasgd.library.communication.rendezvous.membership_lease import MembershipLease
-from lasgd.library.communication.rendezvous.membership_messages import MembershipReply, RankAllocation
+from lasgd.library.communication.rendezvous.membership_messages import (
+    MembershipReply,
+    RankAllocation,
+)
 from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.library.communication.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
-"""On thin links it grows with the messenger's keepalive interval, except while there is a change to report."""
+"""On thin links it grows with the messenger's keepalive interval, except while there is a change to
+report."""
 REQUEST_TIMEOUT_S = 2.0
 """The timeout of a request on loopback. It grows by three times the longest recent round trip."""
 VALUE_TIMEOUT_S = 10.0
@@ -46,10 +51,14 @@ PARTITION_POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
 RETAINED_GENERATIONS = 4
-"""The number of generations whose keys stay in the store, because a stalled member may still read them."""
+"""The number of generations whose keys stay in the store, because a stalled member may still read
+them."""
 STARTUP_TOPICS = ("data", "settings", "plan", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
-MODEL_LOST_MESSAGE = "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is one"
+MODEL_LOST_MESSAGE = (
+    "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is "
+    "one"
+)
 
 logger = logging.getLogger("lasgd")
 
@@ -57,18 +66,22 @@ logger = logging.getLogger("lasgd")
 def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bool) -> int:
     """Reserves a rank for a process that is about to start.
 
-    After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that fails, and
-    ConfigurationError if the lighthouse has another protocol version.
+    After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that
+    fails, and ConfigurationError if the lighthouse has another protocol version.
     """
     deadline_s = time.monotonic() + MAX_OUTAGE_S
     while True:
         try:
-            reply = lighthouse.request_json("allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S, schema=RankAllocation)
+            reply = lighthouse.request_json(
+                "allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S, schema=RankAllocation
+            )
         except TimeoutError as error:
             if should_retry() and time.monotonic() < deadline_s:
                 logger.warning(f"waiting for the lighthouse in order to start a rank: {error}")
                 continue
-            raise PeerError(f"{error}. Is the run's lighthouse at {lighthouse.address} running?") from error
+            raise PeerError(
+                f"{error}. Is the run's lighthouse at {lighthouse.address} running?"
+            ) from error
         check_protocol(reply.protocol, f"the lighthouse at {lighthouse.address}")
         if reply.has_ended:
             raise PeerError(f"the run at {lighthouse.address} has ended")
@@ -92,26 +105,34 @@ class LighthouseRendezvous(Rendezvous):
     ):
         """Starts the heartbeat thread. Raises ConfigurationError without a secret.
 
-        The process gets `rank` if that is free; -1 accepts any. With `resumes` it has a checkpoint, and may restart a
-        run that has lost all members.
+        The process gets `rank` if that is free; -1 accepts any. With `resumes` it has a checkpoint,
+        and may restart a run that has lost all members.
         """
         if secret is None:
             raise ConfigurationError(
-                f"the run at {address} requires its secret. Set LASGD_SECRET to the secret of `lasgd lighthouse`"
+                f"the run at {address} requires its secret. Set LASGD_SECRET to the secret of "
+                "`lasgd lighthouse`"
             )
         super().__init__(rank, (rank,))
         self.address = address
-        self._factory, self._resumes, self._eviction = factory, resumes, EvictionTimeout()
+        self._factory = factory
+        self._resumes = resumes
+        self._eviction = EvictionTimeout()
         self.messenger = self._messenger = create_messenger(address, secret)
         name = self._name = self._messenger.contact.name
-        # Heartbeats keep their own connection, so they need no handshake while the server is flooded with them.
-        self._client, self._heartbeat_client = (StoreClient(address, secret, name=name) for _ in range(2))
+        # Heartbeats keep their own connection, so they need no handshake while the server is
+        # flooded with them.
+        self._client, self._heartbeat_client = (
+            StoreClient(address, secret, name=name) for _ in range(2)
+        )
         self._store = SharedStore(self._client, timeout_s=VALUE_TIMEOUT_S)
         self._startup_values: dict[str, bytes] = {}
-        self._stored: object = None  # the generation and the startup values that the store is known to have
+        # the generation and the startup values that the store is known to have
+        self._stored: object = None
         self._unreachable_ranks: list[int] = []
         self._max_rank = rank
-        self._assigned = ""  # the latest generation that this rank was assigned to, even if connecting failed
+        # the latest generation that this rank was assigned to, even if connecting failed
+        self._assigned = ""
         self._stored_generations: deque[str] = deque(maxlen=1000)
         self._is_ending = False
         self._lease = MembershipLease()
@@ -120,8 +141,12 @@ class LighthouseRendezvous(Rendezvous):
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
 
     def wait_initial(self, deadline_s: float) -> Transport | None:
-        """Connects to the initial members that are still alive. Returns None if training has begun already."""
-        self.generation, self.is_joining = "", False
+        """Connects to the initial members that are still alive.
+
+        Returns None if training has begun already.
+        """
+        self.generation = ""
+        self.is_joining = False
         while True:
             reply = self._wait_assignment(deadline_s, is_starting=True, failed=self._assigned)
             self.rank = reply.rank
@@ -138,8 +163,8 @@ class LighthouseRendezvous(Rendezvous):
     def wait_next(self, has_failed: bool) -> Transport:
         """Connects to the next generation (the ranks after a membership change), retrying until that succeeds.
 
-        Raises PeerError if the run has ended, this rank has left, or the membership server is unreachable for 10
-        minutes.
+        Raises PeerError if the run has ended, this rank has left, or the membership server is
+        unreachable for 10 minutes.
         """
         failures = 0
         while True:
@@ -149,7 +174,10 @@ class LighthouseRendezvous(Rendezvous):
                 return self._connect(reply)
             except PeerError as error:
                 if (failures := failures + 1) == WARN_AFTER_FAILURES:
-                    logger.warning(f"rank {self.rank} trains alone: {failures} attempts to reconnect failed. {error}")
+                    logger.warning(
+                        f"rank {self.rank} trains alone: {failures} attempts to reconnect failed. "
+                        f"{error}"
+                    )
             self._closed.wait(RETRY_INTERVAL_S)
 
     def is_member(self, is_connected: bool) -> bool:
@@ -157,12 +185,17 @@ class LighthouseRendezvous(Rendezvous):
         return self._lease.is_valid(time.monotonic(), self._eviction.timeout_s(), is_connected)
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
-        """Stores a value all-gathered at startup for ranks that join later. On such a rank, returns that value."""
+        """Stores a value all-gathered at startup for ranks that join later.
+
+        On such a rank, returns that value.
+        """
         if self.is_joining and not self.generation:
             try:
                 self._startup_values[topic] = self._store.get(f"startup/{topic}")
             except TimeoutError as error:
-                raise PeerError(f"{topic}: the run's lighthouse at {self.address} does not answer") from error
+                raise PeerError(
+                    f"{topic}: the run's lighthouse at {self.address} does not answer"
+                ) from error
             return self._startup_values[topic]
         if topic in STARTUP_TOPICS:
             self._startup_values[topic] = value
@@ -175,19 +208,26 @@ class LighthouseRendezvous(Rendezvous):
         return rank
 
     def announce_end(self) -> None:
-        """Tells the membership server that training has finished, so that it admits no more ranks. Idempotent."""
+        """Tells the membership server that training has finished, so that it admits no more ranks.
+
+        Idempotent.
+        """
         if not self._is_ending:
             self._is_ending = True
             self._notify("end")
 
     def claim_leadership(self) -> None:
-        """Asks to be the final leader, once the run `is_complete`. If the lighthouse is down, the claim stands."""
+        """Asks to be the final leader, once the run `is_complete`.
+
+        If the lighthouse is down, the claim stands.
+        """
         try:
             self.has_other_leader = self._request(self._client, "end").is_excluded
         except (TimeoutError, PeerError):  # two copies of the model are better than none
             logger.warning(
-                f"rank {self.rank} is the leader without the confirmation of the lighthouse at {self.address}, which "
-                "does not answer. If the network is partitioned, a rank on the other side may save the model too"
+                f"rank {self.rank} is the leader without the confirmation of the lighthouse at "
+                f"{self.address}, which does not answer. If the network is partitioned, a rank on "
+                "the other side may save the model too"
             )
 
     def close(self) -> None:
@@ -200,21 +240,29 @@ class LighthouseRendezvous(Rendezvous):
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> MembershipReply:
         """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
-        has_warned, fields = False, fields | {"contact": self._messenger.contact, "assigned": self._assigned}
+        has_warned = False
+        fields = fields | {"contact": self._messenger.contact, "assigned": self._assigned}
         while not self._closed.is_set():
             try:
-                reply = self._request(self._client, "next_generation", protocol=PROTOCOL_VERSION, **fields)
+                reply = self._request(
+                    self._client, "next_generation", protocol=PROTOCOL_VERSION, **fields
+                )
             except (TimeoutError, PeerError) as error:
-                is_down = time.monotonic() - self._answered_s > OUTAGE_S + self._eviction.extension_s
+                is_down = (
+                    time.monotonic() - self._answered_s > OUTAGE_S + self._eviction.extension_s
+                )
                 if is_down and self.generation and not has_warned:
                     has_warned = True
                     logger.warning(
-                        f"rank {self.rank} cannot reach the lighthouse at {self.address}, so averaging has paused. "
-                        "Training continues with this rank's share of the samples. If the first machine was lost, "
-                        f"repeat its command within {MAX_OUTAGE_S / 60:g} minutes"
+                        f"rank {self.rank} cannot reach the lighthouse at {self.address}, so "
+                        "averaging has paused. Training continues with this rank's share of the "
+                        "samples. If the first machine was lost, repeat its command within "
+                        f"{MAX_OUTAGE_S / 60:g} minutes"
                     )
                 if time.monotonic() > deadline_s or (is_down and self.is_leaving()):
-                    raise PeerError(f"{error}. Is the run's lighthouse at {self.address} running?") from error
+                    raise PeerError(
+                        f"{error}. Is the run's lighthouse at {self.address} running?"
+                    ) from error
                 self._closed.wait(RETRY_INTERVAL_S if isinstance(error, PeerError) else 0.0)
                 continue
             check_protocol(reply.protocol, f"the lighthouse at {self.address}")
@@ -234,26 +282,37 @@ class LighthouseRendezvous(Rendezvous):
         raise PeerError("this rank has left the run")
 
     def _connect(self, assignment: MembershipReply) -> Transport:
-        members, generation = tuple(assignment.members), assignment.generation
+        members = tuple(assignment.members)
+        generation = assignment.generation
         self._assigned, self._max_rank = generation, max(self._max_rank, *members)
         self._stored_generations.append(generation)
         store = dist.PrefixStore(f"generation/{generation}", self._store)
-        contacts, host = _contacts(assignment), parse_address(self.address)[0]
+        contacts = _contacts(assignment)
+        host = parse_address(self.address)[0]
         options = TransportOptions(
-            fail_fast=True, route_to=host, messenger=self._messenger, contacts=[*contacts.values()], channel=generation
+            fail_fast=True,
+            route_to=host,
+            messenger=self._messenger,
+            contacts=[*contacts.values()],
+            channel=generation,
         )
         timeout_s = CONNECT_TIMEOUT_S + self._eviction.extension_s
         try:
-            transport = self._factory(store, members.index(self.rank), len(members), timeout_s, options)
+            transport = self._factory(
+                store, members.index(self.rank), len(members), timeout_s, options
+            )
         except PeerError as error:
             if error.unreachable_ranks:
                 self._report_unreachable([members[index] for index in error.unreachable_ranks])
             raise
-        self.members, self.generation, self.is_change_requested = members, generation, False
+        self.members = members
+        self.generation = generation
+        self.is_change_requested = False
         self.contacts = contacts
         self._lease.record_reply(time.monotonic(), is_member=True)
         if not self.has_model and not self.is_joining:
-            for topic, value in self._startup_values.items():  # other ranks may have to repeat these exchanges
+            # other ranks may have to repeat these exchanges
+            for topic, value in self._startup_values.items():
                 transport.publish(topic, value, REQUEST_TIMEOUT_S)
         return transport
 
@@ -262,52 +321,79 @@ class LighthouseRendezvous(Rendezvous):
         if ranks != self._unreachable_ranks:
             self._unreachable_ranks = ranks
             logger.warning(
-                f"rank {self.rank} reaches the lighthouse, but cannot connect to {format_ranks(ranks)}. The largest "
-                "connected group keeps averaging, and the other ranks train alone. Run `lasgd doctor` on both hosts"
+                f"rank {self.rank} reaches the lighthouse, but cannot connect to "
+                f"{format_ranks(ranks)}. The largest connected group keeps averaging, and the "
+                "other ranks train alone. Run `lasgd doctor` on both hosts"
             )
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> MembershipReply:
         """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
         status = {"resumes": self._resumes}
-        status |= {"has_model": self.has_model, "is_ending": self._is_ending, "is_complete": self.is_complete}
+        status |= {
+            "has_model": self.has_model,
+            "is_ending": self._is_ending,
+            "is_complete": self.is_complete,
+        }
         status |= {
             "machine": os.environ.get("LASGD_MACHINE", ""),
             "usual_timeout_s": round(self._eviction.timeout_s(), 2),
         }
-        # After an outage, the heartbeats' connection may recover seconds later than the one that carries this request.
+        # After an outage, the heartbeats' connection may recover seconds later than the one that
+        # carries this request.
         is_unanswered = self._heartbeat_sent_s > self._answered_s
-        eviction_s = self._eviction.timeout_s((time.monotonic() - self._heartbeat_sent_s) * is_unanswered)
-        status = {key: value for key, value in status.items() if value}  # the server assumes these defaults
-        status |= {"name": self._name, "rank": self.rank, "max_rank": self._max_rank, "generation": self.generation}
+        eviction_s = self._eviction.timeout_s(
+            (time.monotonic() - self._heartbeat_sent_s) * is_unanswered
+        )
+        # the server assumes these defaults
+        status = {key: value for key, value in status.items() if value}
+        status |= {
+            "name": self._name,
+            "rank": self.rank,
+            "max_rank": self._max_rank,
+            "generation": self.generation,
+        }
         payload = encode(status | {"timeout_s": round(eviction_s, 2)} | fields)
         timeout_s = (
-            MAX_EVICTION_S if client is self._heartbeat_client else REQUEST_TIMEOUT_S + self._eviction.extension_s
+            MAX_EVICTION_S
+            if client is self._heartbeat_client
+            else REQUEST_TIMEOUT_S + self._eviction.extension_s
         )
         return client.request_json(command, payload, timeout_s=timeout_s, schema=MembershipReply)
 
     def _notify(self, command: str, **fields: Any) -> MembershipReply:
-        with contextlib.suppress(TimeoutError, PeerError):  # heartbeats, or their absence, convey the same later
+        # heartbeats, or their absence, convey the same later
+        with contextlib.suppress(TimeoutError, PeerError):
             return self._request(self._client, command, **fields)
         return MembershipReply()
 
     def _send_heartbeats(self) -> None:
-        logged, reported = "", None
+        logged = ""
+        reported = None
         while not self._closed.wait(HEARTBEAT_INTERVAL_S):
             try:
-                generation, since_s = self.generation, time.monotonic() - self._heartbeat_sent_s
+                generation = self.generation
+                since_s = time.monotonic() - self._heartbeat_sent_s
                 links = {
-                    rank: self._messenger.link(c.name) for rank, c in self.contacts.items() if c.name != self._name
+                    rank: self._messenger.link(c.name)
+                    for rank, c in self.contacts.items()
+                    if c.name != self._name
                 }
                 state = generation, self.has_model, self.is_complete, len(self._startup_values)
                 is_usual = state == reported and not any(link.is_closed for link in links.values())
                 if is_usual and since_s < HEARTBEAT_INTERVAL_S + self._eviction.pause_s:
                     continue
                 keepalive_s = min(
-                    (link.keepalive_s for link in links.values()), default=self._messenger.max_keepalive_s
+                    (link.keepalive_s for link in links.values()),
+                    default=self._messenger.max_keepalive_s,
                 )
-                self._eviction.pause_s, reported = (keepalive_s - KEEPALIVE_S) / 2, state
+                self._eviction.pause_s = (keepalive_s - KEEPALIVE_S) / 2
+                reported = state
                 self._heartbeat_sent_s, since_s = time.monotonic(), min(keepalive_s, since_s)
-                heard = [rank for rank, link in links.items() if link.route == "direct" and link.silent_s < since_s]
+                heard = [
+                    rank
+                    for rank, link in links.items()
+                    if link.route == "direct" and link.silent_s < since_s
+                ]
                 self._lease.record_heartbeat(self._heartbeat_sent_s)
                 reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
                 self._stored = None if reply.is_unknown else self._stored
@@ -318,24 +404,35 @@ class LighthouseRendezvous(Rendezvous):
                     self.is_change_requested = reply.is_change_requested
                     if reply.has_failed:
                         self.on_peer_lost()
-                # The lowest member may have been lost with the previous lighthouse, so that nobody has evicted it.
-                silent = {rank for rank, link in links.items() if link.silent_s > 2 * link.keepalive_s}
-                if self.generation and silent.issuperset(rank for rank in self.members if rank < self.rank):
-                    self._maintain_store(SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S))
+                # The lowest member may have been lost with the previous lighthouse, so that nobody
+                # has evicted it.
+                silent = {
+                    rank for rank, link in links.items() if link.silent_s > 2 * link.keepalive_s
+                }
+                if self.generation and silent.issuperset(
+                    rank for rank in self.members if rank < self.rank
+                ):
+                    self._maintain_store(
+                        SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S)
+                    )
             except (TimeoutError, PeerError):
                 pass  # the next heartbeat retries
             except Exception as error:  # if this thread exited, the lighthouse would evict the rank
                 if (description := f"{type(error).__name__}: {error}") != logged:
                     logged = description
-                    logger.warning(f"rank {self.rank} could not send a heartbeat and will retry: {description}")
+                    logger.warning(
+                        f"rank {self.rank} could not send a heartbeat and will retry: {description}"
+                    )
 
     def _maintain_store(self, store: SharedStore) -> None:
         """Writes the startup values for joining ranks if the store lacks them, and deletes old member sets' keys."""
         values = {f"startup/{topic}": value for topic, value in self._startup_values.copy().items()}
-        if (stored := (self.generation, values)) != self._stored:  # a lost run may have left other values
+        # a lost run may have left other values
+        if (stored := (self.generation, values)) != self._stored:
             store.multi_set(list(values), list(values.values()))
             self._stored = stored
-        if len(self._stored_generations) > RETAINED_GENERATIONS:  # one at a time, to keep heartbeats on schedule
+        # one at a time, to keep heartbeats on schedule
+        if len(self._stored_generations) > RETAINED_GENERATIONS:
             prefix = f"generation/{self._stored_generations[0]}/".encode()
             self._heartbeat_client.request("delete_all", prefix, timeout_s=REQUEST_TIMEOUT_S)
             self._stored_generations.popleft()

@@ -8,8 +8,8 @@ import math
 class MembershipLease:
     """The period after a heartbeat in which the lighthouse does not evict its sender.
 
-    A rank that was frozen or disconnected for longer may be evicted, although it still has the old list of members. One
-    thread records, and any thread may read.
+    A rank that was frozen or disconnected for longer may be evicted, although it still has the old
+    list of members. One thread records, and any thread may read.
     """
 
     def __init__(self) -> None:
@@ -30,5 +30,6 @@ class MembershipLease:
         expires_s = self._renewed_s + timeout_s
         if now_s <= expires_s:
             return True
-        # If the rank has sent its heartbeat in time and still averages, the lighthouse is down and evicts nobody.
+        # If the rank has sent its heartbeat in time and still averages, the lighthouse is down and
+        # evicts nobody.
         return is_connected and self._unanswered_s <= expires_s

@@ -1,4 +1,7 @@
-"""The requests that ranks send to the lighthouse's membership service, and its replies. Defaults are not sent."""
+"""The requests that ranks send to the lighthouse's membership service, and its replies.
+
+Defaults are not sent.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,14 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from lasgd.library.common.protocol import PROTOCOL_VERSION, Count, Label, OptionalRank, RandomId, Rank
+from lasgd.library.common.protocol import (
+    PROTOCOL_VERSION,
+    Count,
+    Label,
+    OptionalRank,
+    RandomId,
+    Rank,
+)
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
 
@@ -21,7 +31,10 @@ ContactList = list[tuple[OptionalRank, Contact]]
 
 @dataclass
 class Versioned:
-    """The field that every version of the protocol has. It is read first, because all others may differ."""
+    """The field that every version of the protocol has.
+
+    It is read first, because all others may differ.
+    """
 
     protocol: Count = PROTOCOL_VERSION
 
@@ -34,15 +47,18 @@ class RankStatus:
     rank: OptionalRank
     generation: Label
     max_rank: OptionalRank = -1  # the highest rank that it knows to be taken
-    machine: Annotated[str, Meta(pattern=r"\A([^/]{1,64}/[0-9]{1,4})?\Z")] = ""  # "ID/NUMBER OF RANKS" of its launcher
+    # "ID/NUMBER OF RANKS" of its launcher
+    machine: Annotated[str, Meta(pattern=r"\A([^/]{1,64}/[0-9]{1,4})?\Z")] = ""
     timeout_s: Timeout = 0.0  # after which it may be evicted
     usual_timeout_s: Timeout = 0.0  # the same without the delay of its latest heartbeat
     resumes: bool = False
     has_model: bool = False
     is_ending: bool = False
     is_complete: bool = False
-    heard: Ranks = field(default_factory=list)  # in a heartbeat: the ranks whose traffic it has received
-    ranks: Ranks = field(default_factory=list)  # in `unreachable`: the ranks that it cannot connect to
+    # in a heartbeat: the ranks whose traffic it has received
+    heard: Ranks = field(default_factory=list)
+    # in `unreachable`: the ranks that it cannot connect to
+    ranks: Ranks = field(default_factory=list)
 
     # Only in `next_generation`:
     contact: Contact | None = None
@@ -68,7 +84,8 @@ class MembershipReply:
     is_unknown: bool = False
     is_change_requested: bool = False
     has_failed: bool = False
-    is_excluded: bool = False  # the current generation was formed without the rank; to `end`: another rank leads
+    # the current generation was formed without the rank; to `end`: another rank leads
+    is_excluded: bool = False
 
     # To `leave`:
     was_last: bool = False  # the run is unfinished, and no other rank has the model
@@ -81,7 +98,8 @@ class MembershipReply:
     is_early: bool = False
     is_lost: bool = False
 
-    # Otherwise, the new generation or, if training `is_running` without the rank, the members that have the model:
+    # Otherwise, the new generation or, if training `is_running` without the rank, the members that
+    # have the model:
     is_running: bool = False
     generation: Label = ""
     rank: OptionalRank = -1

@@ -1,6 +1,7 @@
 """The membership policy, which holds every difference between a static and an elastic run.
 
-All runs use the same group, rounds, recorder and checkpointer. See docs/design/0019-one-membership-path.md.
+All runs use the same group, rounds, recorder and checkpointer. See
+docs/design/0019-one-membership-path.md.
 """
 
 from __future__ import annotations
@@ -22,8 +23,12 @@ class MembershipPolicy(Enum):
         return cls.CONTINUE if elastic else cls.ABORT
 
     def on_lost_rank(self, error: PeerError) -> None:
-        """Raises `error` if the run must abort. Otherwise the caller continues with the remaining ranks."""
-        # The sender of a malformed message is still a member, so another attempt would fail in the same way.
+        """Raises `error` if the run must abort.
+
+        Otherwise the caller continues with the remaining ranks.
+        """
+        # The sender of a malformed message is still a member, so another attempt would fail in the
+        # same way.
         if self is MembershipPolicy.ABORT or isinstance(error, MalformedMessageError):
             raise error
 
@@ -33,11 +38,17 @@ class MembershipPolicy(Enum):
             raise ConfigurationError(message)
 
     def planned_world_size(self, world_size: int) -> int:
-        """Returns the world size to choose hyperparameters for. It is at least 2 if ranks can join later."""
+        """Returns the world size to choose hyperparameters for.
+
+        It is at least 2 if ranks can join later.
+        """
         return world_size if self is MembershipPolicy.ABORT else max(world_size, 2)
 
     def round_timeout_s(self, configured_s: float, estimated_s: float) -> float:
-        """Returns the timeout of an all-reduce. The shorter estimate applies only if the run survives a timeout."""
+        """Returns the timeout of an all-reduce.
+
+        The shorter estimate applies only if the run survives a timeout.
+        """
         return configured_s if self is MembershipPolicy.ABORT else min(configured_s, estimated_s)
 
     @property
@@ -47,7 +58,10 @@ class MembershipPolicy(Enum):
 
     @property
     def shards_checkpoints(self) -> bool:
-        """Whether every rank writes a checkpoint shard. If ranks can be lost, the leader writes one file for all."""
+        """Whether every rank writes a checkpoint shard.
+
+        If ranks can be lost, the leader writes one file for all.
+        """
         return self is MembershipPolicy.ABORT
 
     @property

@@ -1,9 +1,10 @@
 """Finds the rank, the world size and the authenticated store of a run from torchrun's environment variables.
 
-`lasgd train` hosts the store and passes its address and secret in LASGD_STORE and LASGD_SECRET. Otherwise rank 0 hosts
-it and publishes the address in a bootstrap store: torchrun's TCPStore, one that rank 0 starts at MASTER_PORT, or that
-of the default process group. A TCPStore is not authenticated, so the secret comes from LASGD_SECRET or, on a single
-host, from a file that only the user can read.
+`lasgd train` hosts the store and passes its address and secret in LASGD_STORE and LASGD_SECRET.
+Otherwise rank 0 hosts it and publishes the address in a bootstrap store: torchrun's TCPStore, one
+that rank 0 starts at MASTER_PORT, or that of the default process group. A TCPStore is not
+authenticated, so the secret comes from LASGD_SECRET or, on a single host, from a file that only the
+user can read.
 """
 
 from __future__ import annotations
@@ -25,20 +26,29 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import ADDRESS, decode_text, require
-from lasgd.library.communication.network.interfaces import LOOPBACK, configured_interface, is_loopback, local_address
+from lasgd.library.communication.network.interfaces import (
+    LOOPBACK,
+    configured_interface,
+    is_loopback,
+    local_address,
+)
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
 from lasgd.library.communication.network.store_client import SharedStore, StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
-from lasgd.library.communication.transport.failure_reports import STORE_ERRORS, STORE_TIMEOUT_S, call_with_timeout
+from lasgd.library.communication.transport.failure_reports import (
+    STORE_ERRORS,
+    STORE_TIMEOUT_S,
+    call_with_timeout,
+)
 from lasgd.library.communication.transport.gloo_process_group import first_line
 from lasgd.library.communication.transport.selection import TransportSelector
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
-# Stores live until the process exits. Another rank may already have connected to a server for the next run, and C++
-# code may still hold a client.
+# Stores live until the process exits. Another rank may already have connected to a server for the
+# next run, and C++ code may still hold a client.
 _bootstrap_servers: dict[tuple[str, int], dist.TCPStore] = {}
 _servers: dict[Secret, StoreServer] = {}
 _clients: dict[tuple[str, Secret], SharedStore] = {}
@@ -57,7 +67,10 @@ class RendezvousInfo(NamedTuple):
 
 
 def wait_transport(timeout_s: float, factory: TransportFactory | None = None) -> Transport:
-    """Returns a transport over all ranks that the environment defines. Raises ConfigurationError or PeerError."""
+    """Returns a transport over all ranks that the environment defines.
+
+    Raises ConfigurationError or PeerError.
+    """
     rank, world_size, store, hosts_store, relay = wait_rendezvous(timeout_s)
     return (factory or TransportSelector())(
         store, rank, world_size, timeout_s, TransportOptions(hosts_store, relay=relay)
@@ -65,27 +78,44 @@ def wait_transport(timeout_s: float, factory: TransportFactory | None = None) ->
 
 
 def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
-    """Finds the other ranks from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Without them there is a single rank.
+    """Finds the other ranks from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT.
 
-    Each call returns a store with a new key prefix. Raises ConfigurationError if the variables are inconsistent or a
-    multi-host run has no secret, and PeerError if another rank does not respond.
+    Without them there is a single rank.
+
+    Each call returns a store with a new key prefix. Raises ConfigurationError if the variables are
+    inconsistent or a multi-host run has no secret, and PeerError if another rank does not respond.
     """
     prefix = f"lasgd/{next(_call_numbers)}"
-    rank, world_size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else _rank_and_world_size()
+    rank, world_size = (
+        (dist.get_rank(), dist.get_world_size())
+        if dist.is_initialized()
+        else _rank_and_world_size()
+    )
     if world_size == 1:
         return RendezvousInfo(rank, world_size, dist.HashStore(), False)
     if address := os.environ.get("LASGD_STORE"):
-        secret, hosts_store = Secret.from_environment(), False
+        secret = Secret.from_environment()
+        hosts_store = False
         if secret is None:
-            raise ConfigurationError(f"LASGD_STORE={address} is set, LASGD_SECRET is not; set both, or neither")
+            raise ConfigurationError(
+                f"LASGD_STORE={address} is set, LASGD_SECRET is not; set both, or neither"
+            )
     else:
         bootstrap = dist.PrefixStore(prefix, _connect_bootstrap_store(rank, world_size, timeout_s))
-        address, secret = _StoreDiscovery(bootstrap, rank, world_size, timeout_s).wait_address_and_secret()
+        address, secret = _StoreDiscovery(
+            bootstrap, rank, world_size, timeout_s
+        ).wait_address_and_secret()
         hosts_store = rank == 0
     if (address, secret) not in _clients:
-        _clients[address, secret] = SharedStore(StoreClient(address, secret, waits_for_restart=False))
+        _clients[address, secret] = SharedStore(
+            StoreClient(address, secret, waits_for_restart=False)
+        )
     return RendezvousInfo(
-        rank, world_size, dist.PrefixStore(prefix, _clients[address, secret]), hosts_store, (address, secret)
+        rank,
+        world_size,
+        dist.PrefixStore(prefix, _clients[address, secret]),
+        hosts_store,
+        (address, secret),
     )
 
 
@@ -100,8 +130,10 @@ class _StoreDiscovery:
 
     def wait_address_and_secret(self) -> tuple[str, Secret]:
         """Returns the address and the secret of the authenticated store. Collective."""
-        interface, master = configured_interface(), os.environ.get("MASTER_ADDR", "")
-        single_host, last_rank = is_single_host(self.world_size), self.world_size - 1
+        interface = configured_interface()
+        master = os.environ.get("MASTER_ADDR", "")
+        single_host = is_single_host(self.world_size)
+        last_rank = self.world_size - 1
         if not single_host:
             self._publish(f"hostname/{self.rank}", socket.gethostname())
             if self.rank == last_rank:
@@ -109,8 +141,15 @@ class _StoreDiscovery:
         secret = Secret.from_environment() or self._wait_default_secret()
         if self.rank:
             address, _, published = self._wait_value("store", 0, _is_listening).partition(" ")
-            require(ADDRESS.fullmatch(address), "rank 0", "the address of its store", "it is not HOST:PORT")
-            return address, secret or Secret(published, "the secret that rank 0 published (set LASGD_SECRET here too)")
+            require(
+                ADDRESS.fullmatch(address),
+                "rank 0",
+                "the address of its store",
+                "it is not HOST:PORT",
+            )
+            return address, secret or Secret(
+                published, "the secret that rank 0 published (set LASGD_SECRET here too)"
+            )
         host = LOOPBACK if single_host and not interface else local_address(master, interface)
         if is_loopback(host) and not single_host:
             host = local_address(self._wait_value("remote address", last_rank))
@@ -119,8 +158,9 @@ class _StoreDiscovery:
             secret = Secret.generate()
             published = secret.environment()["LASGD_SECRET"]
             logging.getLogger("lasgd").warning(
-                f"LASGD_INSECURE=1: anyone who can reach torch's store on {master or 'rank 0'} can join this run, "
-                "change its model and stop it. Set LASGD_SECRET instead; see docs/security.md"
+                f"LASGD_INSECURE=1: anyone who can reach torch's store on {master or 'rank 0'} can "
+                "join this run, change its model and stop it. Set LASGD_SECRET instead; see "
+                "docs/security.md"
             )
         if secret not in _servers:
             _servers[secret] = StoreServer(host, 0, secret)
@@ -133,27 +173,39 @@ class _StoreDiscovery:
             return Secret.from_user_file()
         if os.environ.get("LASGD_INSECURE") == "1":
             return None
-        # Launchers other than torchrun do not say how many ranks are local. A forged host name reveals nothing.
+        # Launchers other than torchrun do not say how many ranks are local. A forged host name
+        # reveals nothing.
         hostnames = (self._wait_value(f"hostname/{rank}", rank) for rank in range(self.world_size))
-        if "LOCAL_WORLD_SIZE" not in os.environ and all(name == socket.gethostname() for name in hostnames):
+        if "LOCAL_WORLD_SIZE" not in os.environ and all(
+            name == socket.gethostname() for name in hostnames
+        ):
             return Secret.from_user_file()
         raise ConfigurationError(
-            f"rank {self.rank} of {self.world_size}: a run on several hosts needs a shared secret. Run "
-            "`export LASGD_SECRET=$(openssl rand -hex 32)` on one host and set the same value on the others. To run "
-            "without authentication on a trusted network, set LASGD_INSECURE=1 on all hosts"
+            f"rank {self.rank} of {self.world_size}: a run on several hosts needs a shared secret. "
+            "Run `export LASGD_SECRET=$(openssl rand -hex 32)` on one host and set the same value "
+            "on the others. To run without authentication on a trusted network, set "
+            "LASGD_INSECURE=1 on all hosts"
         )
 
     def _publish(self, key: str, value: str) -> None:
-        with contextlib.suppress(*STORE_ERRORS):  # the rank that waits for the key reports the failure
+        # the rank that waits for the key reports the failure
+        with contextlib.suppress(*STORE_ERRORS):
             call_with_timeout(lambda: self.bootstrap.set(key, value), STORE_TIMEOUT_S)
 
     def _wait_value(self, key: str, writer: int, is_valid: Callable[[str], bool] = bool) -> str:
-        """Returns the value that rank `writer` sets for `key`. Polls, because `Store.wait` logs a timeout warning."""
-        begin_s, context = time.monotonic(), f"rank {self.rank} of {self.world_size}: joining"
+        """Returns the value that rank `writer` sets for `key`.
+
+        Polls, because `Store.wait` logs a timeout warning.
+        """
+        begin_s = time.monotonic()
+        context = f"rank {self.rank} of {self.world_size}: joining"
         try:
             while (elapsed_s := time.monotonic() - begin_s) < self.timeout_s:
-                # This reads in one round trip instead of three. A missing key yields the expected value.
-                payload = call_with_timeout(lambda: self.bootstrap.compare_set(key, "?", "?"), STORE_TIMEOUT_S)
+                # This reads in one round trip instead of three. A missing key yields the expected
+                # value.
+                payload = call_with_timeout(
+                    lambda: self.bootstrap.compare_set(key, "?", "?"), STORE_TIMEOUT_S
+                )
                 value = decode_text(payload)
                 if value != "?" and is_valid(value):
                     return value
@@ -161,7 +213,8 @@ class _StoreDiscovery:
         except STORE_ERRORS as error:
             raise PeerError(
                 f"{context}: the host of torch's store, rank 0 or its launcher, does not answer "
-                f"({first_line(error)}); silent: 0. Check that its process and its machine are running"
+                f"({first_line(error)}); silent: 0. Check that its process and its machine are "
+                "running"
             ) from error
         raise PeerError(
             f"{context}: nothing from rank {writer} after {elapsed_s:.3g} s. "
@@ -184,7 +237,8 @@ def _is_listening(entry: str) -> bool:
     try:
         socket.create_connection(parse_address(entry.partition(" ")[0]), STORE_TIMEOUT_S).close()
     except (OSError, OverflowError, ValueError) as error:
-        return not isinstance(error, ConnectionRefusedError)  # the store client reports other errors
+        # the store client reports other errors
+        return not isinstance(error, ConnectionRefusedError)
     return True
 
 
@@ -192,51 +246,71 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
     """Returns the store of the default process group, or else the TCPStore at MASTER_ADDR and MASTER_PORT."""
     if dist.is_initialized():
         return dist.distributed_c10d._get_default_store()
-    host, port = os.environ.get("MASTER_ADDR", ""), _int_from_environment("MASTER_PORT", 0)
+    host = os.environ.get("MASTER_ADDR", "")
+    port = _int_from_environment("MASTER_PORT", 0)
     if not host or not 0 < port < 2**16:
         raise ConfigurationError(
-            f"WORLD_SIZE is {world_size}, but MASTER_ADDR={host} and MASTER_PORT={os.environ.get('MASTER_PORT', '')} "
-            "do not say where rank 0 is; start with torchrun"
+            f"WORLD_SIZE is {world_size}, but MASTER_ADDR={host} and "
+            f"MASTER_PORT={os.environ.get('MASTER_PORT', '')} do not say where rank 0 is; start "
+            "with torchrun"
         )
     uses_agent_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     is_server = rank == 0 and not uses_agent_store
 
     def connect() -> dist.TCPStore:
-        listener = _listen(host, port) if is_server and (host, port) not in _bootstrap_servers else None
-        fd, timeout = listener and listener.detach(), timedelta(seconds=timeout_s)
+        listener = (
+            _listen(host, port) if is_server and (host, port) not in _bootstrap_servers else None
+        )
+        fd = listener and listener.detach()
+        timeout = timedelta(seconds=timeout_s)
         return dist.TCPStore(
-            host, port, world_size, is_server, timeout, wait_for_workers=False, multi_tenant=True, master_listen_fd=fd
+            host,
+            port,
+            world_size,
+            is_server,
+            timeout,
+            wait_for_workers=False,
+            multi_tenant=True,
+            master_listen_fd=fd,
         )
 
     try:
-        # TCPStore's timeout has no effect if another program accepts the connection and never responds.
+        # TCPStore's timeout has no effect if another program accepts the connection and never
+        # responds.
         store = call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
     except (*STORE_ERRORS, ValueError) as error:
         if "EADDRINUSE" in str(error) or "address already in use" in str(error).lower():
             raise ConfigurationError(
-                f"rank {rank} of {world_size}: port {port} on {host} is in use by another program, or by another "
-                "process with RANK=0; choose another MASTER_PORT (torchrun: --master-port), or let torchrun "
-                "--standalone choose"
+                f"rank {rank} of {world_size}: port {port} on {host} is in use by another program, "
+                "or by another process with RANK=0; choose another MASTER_PORT (torchrun: "
+                "--master-port), or let torchrun --standalone choose"
             ) from error
         if is_server:
             raise ConfigurationError(
-                f"rank 0 of {world_size}: cannot reach its own store at {host}:{port}; MASTER_ADDR should be an "
-                "address of rank 0's machine that all ranks can reach"
+                f"rank 0 of {world_size}: cannot reach its own store at {host}:{port}; MASTER_ADDR "
+                "should be an address of rank 0's machine that all ranks can reach"
             ) from error
-        owner, process = ("the launcher's", "torchrun on rank 0's host") if uses_agent_store else ("rank 0's", "rank 0")
+        owner, process = (
+            ("the launcher's", "torchrun on rank 0's host")
+            if uses_agent_store
+            else ("rank 0's", "rank 0")
+        )
         raise PeerError(
-            f"rank {rank} of {world_size}: no answer from {owner} store at {host}:{port} within {timeout_s:g} s. "
-            f"Is {process} running, with the same WORLD_SIZE and MASTER_PORT, and is the port reachable from here?"
+            f"rank {rank} of {world_size}: no answer from {owner} store at {host}:{port} within "
+            f"{timeout_s:g} s. Is {process} running, with the same WORLD_SIZE and MASTER_PORT, and "
+            "is the port reachable from here?"
         ) from error
     if is_server:
-        _bootstrap_servers.setdefault((host, port), store)  # later stores at this address share its server
+        # later stores at this address share its server
+        _bootstrap_servers.setdefault((host, port), store)
     return store
 
 
 def _listen(host: str, port: int) -> socket.socket | None:
     """Returns a socket bound to MASTER_ADDR, so that TCPStore does not listen on all interfaces.
 
-    Returns None if `host` is not a local IP address, because a name may resolve differently on other machines.
+    Returns None if `host` is not a local IP address, because a name may resolve differently on
+    other machines.
     """
     try:
         address = ipaddress.ip_address(LOOPBACK if host == "localhost" else host)
@@ -249,15 +323,24 @@ def _listen(host: str, port: int) -> socket.socket | None:
 
 
 def _rank_and_world_size() -> tuple[int, int]:
-    rank, world_size = _int_from_environment("RANK", 0), _int_from_environment("WORLD_SIZE", 1)
+    rank = _int_from_environment("RANK", 0)
+    world_size = _int_from_environment("WORLD_SIZE", 1)
     if os.environ.get("RANK") and not os.environ.get("WORLD_SIZE"):
-        raise ConfigurationError(f"RANK={rank} is set, WORLD_SIZE is not; set both, or neither to train on one rank")
+        raise ConfigurationError(
+            f"RANK={rank} is set, WORLD_SIZE is not; set both, or neither to train on one rank"
+        )
     if world_size > 1 and not os.environ.get("RANK"):
-        raise ConfigurationError(f"WORLD_SIZE={world_size} is set, RANK is not; each rank needs its own")
+        raise ConfigurationError(
+            f"WORLD_SIZE={world_size} is set, RANK is not; each rank needs its own"
+        )
     if world_size < 1:
-        raise ConfigurationError(f"WORLD_SIZE={world_size} should be at least 1, the number of ranks")
+        raise ConfigurationError(
+            f"WORLD_SIZE={world_size} should be at least 1, the number of ranks"
+        )
     if not 0 <= rank < world_size:
-        raise ConfigurationError(f"RANK={rank} is not one of 0 to {world_size - 1}, for WORLD_SIZE={world_size}")
+        raise ConfigurationError(
+            f"RANK={rank} is not one of 0 to {world_size - 1}, for WORLD_SIZE={world_size}"
+        )
     return rank, world_size
 
 
@@ -266,4 +349,6 @@ def _int_from_environment(name: str, default: int) -> int:
     try:
         return int(value)
     except ValueError:
-        raise ConfigurationError(f"the environment variable {name} should be an integer, got {value!r}") from None
+        raise ConfigurationError(
+            f"the environment variable {name} should be an integer, got {value!r}"
+        ) from None

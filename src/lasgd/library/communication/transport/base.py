@@ -1,9 +1,10 @@
 """The interfaces that a transport implements.
 
-A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` creates one after each membership change.
-One thread uses it at a time. Its `wait_...` methods are collectives: all ranks call them in the same order, and they
-raise a PeerError that names the unresponsive ranks after `timeout_s`, which a transport may count from the latest
-progress. Returned times come from `time.monotonic()`.
+A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` creates one after each
+membership change. One thread uses it at a time. Its `wait_...` methods are collectives: all ranks
+call them in the same order, and they raise a PeerError that names the unresponsive ranks after
+`timeout_s`, which a transport may count from the latest progress. Returned times come from
+`time.monotonic()`.
 """
 
 from __future__ import annotations
@@ -20,26 +21,34 @@ from lasgd.library.communication.network.messenger import Contact, LinkStatus, M
 from lasgd.library.communication.network.secret import Secret
 
 Rows = Tensor | Sequence[Tensor]
-"""One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and be empty."""
+"""One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and
+be empty."""
 
 
 class Segment(NamedTuple):
-    """An independent part of `RankGroup.wait_scatter_gather`. Rows are uint8, and segments share no memory."""
+    """An independent part of `RankGroup.wait_scatter_gather`.
+
+    Rows are uint8, and segments share no memory.
+    """
 
     outgoing: Rows
     """Row k goes to member k."""
     incoming: Rows
     """Row j is filled from member j."""
     reduce: Callable[[], Tensor]
-    """Returns this member's reduced row, given the summed header and `incoming`. May raise PeerError."""
+    """Returns this member's reduced row, given the summed header and `incoming`. May raise
+    PeerError."""
     gathered: Rows
-    """Row j is filled with the reduced row of member j. It is not accessed before `reduce` has returned."""
+    """Row j is filled with the reduced row of member j. It is not accessed before `reduce` has
+    returned."""
 
 
 def check_row(sender: int, row: Tensor, target: Tensor) -> Tensor:
     """Returns `row`. Raises PeerError if it does not have the size of `target`."""
     if row.nbytes != target.nbytes:
-        raise PeerError(f"rank {sender} has sent {row.nbytes:,} bytes, and {target.nbytes:,} were expected")
+        raise PeerError(
+            f"rank {sender} has sent {row.nbytes:,} bytes, and {target.nbytes:,} were expected"
+        )
     return row
 
 
@@ -48,15 +57,19 @@ class TransportOptions:
     """The settings that a rendezvous passes to a transport factory."""
 
     hosts_store: bool = False
-    """Whether the store's server runs in this process. Leaving then waits briefly for the other ranks."""
+    """Whether the store's server runs in this process. Leaving then waits briefly for the other
+    ranks."""
     fail_fast: bool = False
-    """Whether to test connectivity before connecting, and to raise errors without waiting for peers' diagnoses."""
+    """Whether to test connectivity before connecting, and to raise errors without waiting for
+    peers' diagnoses."""
     route_to: str | None = None
     """A host whose route selects the local address. The default is MASTER_ADDR."""
     cores: int | None = None
-    """The CPU cores that the ranks of this transport share on this host. The default is all usable cores."""
+    """The CPU cores that the ranks of this transport share on this host. The default is all usable
+    cores."""
     relay: tuple[str, Secret] | None = None
-    """In a static run, the address and the secret of the store's server, which can relay messages."""
+    """In a static run, the address and the secret of the store's server, which can relay messages.
+    """
     messenger: Messenger | None = None
     """In an elastic run, this process's messenger, which outlives the transport."""
     contacts: Sequence[Contact] = ()
@@ -79,18 +92,26 @@ class Transport(Protocol):
         """The payload bytes that this rank has sent for averaging."""
         ...
 
-    def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Sums a status header and a vector over all ranks, in place and bit-identically. An empty vector is not sent.
+    def wait_all_reduce(
+        self, header: Tensor, vector: Tensor, timeout_s: float
+    ) -> tuple[float, float]:
+        """Sums a status header and a vector over all ranks, in place and bit-identically.
 
-        In a header of shape (world_size, columns), each rank may fill only its own row. Returns the times at which
-        the header and the vector were complete. The header is never complete before all ranks have made this call.
+        An empty vector is not sent.
+
+        In a header of shape (world_size, columns), each rank may fill only its own row. Returns the
+        times at which the header and the vector were complete. The header is never complete before
+        all ranks have made this call.
         """
         ...
 
-    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float, /) -> tuple[float, float]:
+    def wait_all_to_all(
+        self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float, /
+    ) -> tuple[float, float]:
         """Sends row k of `chunks` to rank k and fills row j of `received` from rank j.
 
-        Both are uint8. The status header is summed concurrently. Returns when it and `received` were complete.
+        Both are uint8. The status header is summed concurrently. Returns when it and `received`
+        were complete.
         """
         ...
 
@@ -103,7 +124,10 @@ class Transport(Protocol):
         ...
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
-        """All-gathers a short byte string and returns the values in rank order. Each `topic` can be used once."""
+        """All-gathers a short byte string and returns the values in rank order.
+
+        Each `topic` can be used once.
+        """
         ...
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
@@ -111,7 +135,10 @@ class Transport(Protocol):
         ...
 
     def wait_gradient_group(self, timeout_s: float) -> DDPProcessGroup:
-        """Opens a process group for DDP, which `leave` closes. Raises ConfigurationError if that is not supported."""
+        """Opens a process group for DDP, which `leave` closes.
+
+        Raises ConfigurationError if that is not supported.
+        """
         ...
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
@@ -119,11 +146,17 @@ class Transport(Protocol):
         ...
 
     def links(self) -> dict[int, LinkStatus]:
-        """Returns the state of the link to each other rank, if the transport measures it. Thread-safe."""
+        """Returns the state of the link to each other rank, if the transport measures it.
+
+        Thread-safe.
+        """
         ...
 
     def abort(self) -> None:
-        """Makes a blocked collective raise PeerError, because a peer is known to be lost. Thread-safe."""
+        """Makes a blocked collective raise PeerError, because a peer is known to be lost.
+
+        Thread-safe.
+        """
         ...
 
     def leave(self, reason: str | None = None) -> None:
@@ -132,13 +165,15 @@ class Transport(Protocol):
 
 
 TransportFactory = Callable[[dist.Store, int, int, float, TransportOptions], Transport]
-"""Creates a connected transport from (store, rank, world_size, timeout_s, options), or raises PeerError."""
+"""Creates a connected transport from (store, rank, world_size, timeout_s, options), or raises
+PeerError."""
 
 
 class DDPProcessGroup(Protocol):
     """A second process group over the same ranks, for the gradient all-reduces of DistributedDataParallel.
 
-    The training thread starts the all-reduces in the same order on all ranks, and another thread waits for them.
+    The training thread starts the all-reduces in the same order on all ranks, and another thread
+    waits for them.
     """
 
     @property
@@ -156,7 +191,10 @@ class DDPProcessGroup(Protocol):
         ...
 
     def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> Any:
-        """Starts an in-place sum and returns its handle. Only payload counts as bytes sent. Raises PeerError."""
+        """Starts an in-place sum and returns its handle.
+
+        Only payload counts as bytes sent. Raises PeerError.
+        """
         ...
 
     def wait_all_reduce(self, handle: Any, /) -> None:
@@ -189,19 +227,34 @@ class P2PMessage:
     weight: float
     tag: int
     due_s: float = 0.0
-    """The `time.time()` at which the message leaves the sender's emulated link, or 0 without emulation."""
+    """The `time.time()` at which the message leaves the sender's emulated link, or 0 without
+    emulation."""
 
 
 class P2PTransport(Protocol):
-    """Point-to-point messaging. Each rank has numbered channels. One thread reads a channel; any thread may send."""
+    """Point-to-point messaging.
+
+    Each rank has numbered channels. One thread reads a channel; any thread may send.
+    """
 
     @property
     def bytes_sent(self) -> int:
         """The message bytes that this rank has sent to other ranks, without protocol overhead."""
         ...
 
-    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
-        """Queues a copy of `values` without blocking. Messages from one sender to one channel arrive in order."""
+    def send(
+        self,
+        peer: int,
+        channel: int,
+        values: Tensor | None,
+        weight: float,
+        tag: int,
+        due_s: float = 0.0,
+    ) -> None:
+        """Queues a copy of `values` without blocking.
+
+        Messages from one sender to one channel arrive in order.
+        """
         ...
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:

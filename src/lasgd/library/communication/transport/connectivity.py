@@ -1,7 +1,7 @@
 """Checks that every pair of ranks can open a TCP connection, before Gloo tries to connect them.
 
-Gloo itself takes a long time to detect an unreachable peer, and it crashes the process if a connection completes after
-the wait for it has timed out.
+Gloo itself takes a long time to detect an unreachable peer, and it crashes the process if a
+connection completes after the wait for it has timed out.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from lasgd.library.common.protocol import Address, Rank, decode_all, encode, req
 from lasgd.library.communication.network.sockets import format_address, parse_address
 
 CONNECT_TIMEOUT_S = 2.5
-"""Timeout of a connection attempt. It allows for the kernel's retransmission of a lost packet after one second."""
+"""Timeout of a connection attempt. It allows for the kernel's retransmission of a lost packet after
+one second."""
 
 
 def wait_unreachable_pairs(
@@ -26,7 +27,8 @@ def wait_unreachable_pairs(
 ) -> list[tuple[int, int]]:
     """Returns the pairs of ranks that cannot connect to each other. This is a collective call.
 
-    `exchange(topic, value)` all-gathers a value through the store. `address` is this rank's IP address.
+    `exchange(topic, value)` all-gathers a value through the store. `address` is this rank's IP
+    address.
     """
     with socket.create_server((address, 0), family=_family(address), backlog=1024) as listener:
         payloads = exchange("open", encode(format_address(address, listener.getsockname()[1])))
@@ -34,24 +36,38 @@ def wait_unreachable_pairs(
         endpoints = decode_all(payloads, ranks, "its address", schema=Address)
         payloads = exchange("unreached", encode(_probe_peers(endpoints, rank)))
     pairs = set()
-    for source, peers in enumerate(decode_all(payloads, ranks, "unreachable ranks", schema=list[Rank])):
-        require(all(peer in ranks for peer in peers), f"rank {source}", "unreachable ranks", "one does not exist")
+    for source, peers in enumerate(
+        decode_all(payloads, ranks, "unreachable ranks", schema=list[Rank])
+    ):
+        require(
+            all(peer in ranks for peer in peers),
+            f"rank {source}",
+            "unreachable ranks",
+            "one does not exist",
+        )
         pairs |= {(min(source, peer), max(source, peer)) for peer in peers}
     return sorted(pairs)
 
 
 def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
     """Connects to all other ranks concurrently and returns those for which the attempt fails or times out."""
-    deadline_s, unreachable = time.monotonic() + CONNECT_TIMEOUT_S, set(range(len(endpoints))) - {rank}
+    deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
+    unreachable = set(range(len(endpoints))) - {rank}
     with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
         for peer in unreachable:
             host, port = parse_address(endpoints[peer])
             probe = stack.enter_context(socket.socket(_family(host), socket.SOCK_STREAM))
             probe.setblocking(False)
-            with contextlib.suppress(OSError, ValueError):  # a peer without a valid IP address stays unreachable
-                if probe.connect_ex((str(ipaddress.ip_address(host)), port)) in (0, errno.EINPROGRESS):
+            # a peer without a valid IP address stays unreachable
+            with contextlib.suppress(OSError, ValueError):
+                if probe.connect_ex((str(ipaddress.ip_address(host)), port)) in (
+                    0,
+                    errno.EINPROGRESS,
+                ):
                     selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
-        while selector.get_map() and (ready := selector.select(max(0.0, deadline_s - time.monotonic()))):
+        while selector.get_map() and (
+            ready := selector.select(max(0.0, deadline_s - time.monotonic()))
+        ):
             for key, _ in ready:
                 peer, probe = key.data
                 selector.unregister(probe)

@@ -9,10 +9,13 @@ from collections.abc import Iterable
 from typing import Any
 
 
-def ring_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
+def ring_all_reduce_s(
+    n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
+) -> float:
     """Returns the duration of a ring all-reduce of `n_bytes` over `world_size` equal links.
 
-    2(n-1) messages of n_bytes/n each, one after another: 2(n-1) latency + 2 (n-1)/n n_bytes/bandwidth.
+    2(n-1) messages of n_bytes/n each, one after another: 2(n-1) latency + 2 (n-1)/n
+    n_bytes/bandwidth.
     Source: Patarasuk & Yuan (2009), J. Parallel Distrib. Comput. 69(2).
     """
     _check(world_size, bandwidth_bytes_per_s)
@@ -25,14 +28,15 @@ def halving_doubling_all_reduce_s(
 ) -> float:
     """Returns the duration of an all-reduce of `n_bytes` by recursive halving and doubling on equal links.
 
-    Reduce-scatter by recursive halving, all-gather by recursive doubling (Rabenseifner): for n = 2^k
-    2k exchanges, of 1/2, 1/4, ... 1/n of the bytes and back: 2 log2 n latency + 2 (n-1)/n n_bytes/bandwidth.
+    Reduce-scatter by recursive halving, all-gather by recursive doubling (Rabenseifner): for n =
+    2^k 2k exchanges, of 1/2, 1/4, ... 1/n of the bytes and back: 2 log2 n latency + 2 (n-1)/n
+    n_bytes/bandwidth.
 
-    For other n, let p be the largest power of two below n. First, n - p ranks send their whole vectors to neighbours,
-    which add them to their own; p ranks proceed as above; the neighbours send the result back. That costs another
-    2 latency + 2 n_bytes/bandwidth.
-    Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1); for other n, their code in
-    MPICH.
+    For other n, let p be the largest power of two below n. First, n - p ranks send their whole
+    vectors to neighbours, which add them to their own; p ranks proceed as above; the neighbours
+    send the result back. That costs another 2 latency + 2 n_bytes/bandwidth.
+    Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1); for
+    other n, their code in MPICH.
     """
     _check(world_size, bandwidth_bytes_per_s)
     exchanges = world_size.bit_length() - 1
@@ -42,21 +46,27 @@ def halving_doubling_all_reduce_s(
     return (2 * exchanges + folds) * latency_s + n_vectors * n_bytes / bandwidth_bytes_per_s
 
 
-def tree_all_reduce_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
+def tree_all_reduce_s(
+    n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
+) -> float:
     """Returns the duration of an all-reduce of `n_bytes` by a binomial-tree reduce and broadcast on equal links.
 
-    ceil(log2 n) messages of all the bytes each way, one after another: 2 ceil(log2 n) (latency + n_bytes/bandwidth).
+    ceil(log2 n) messages of all the bytes each way, one after another: 2 ceil(log2 n) (latency +
+    n_bytes/bandwidth).
     Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1).
     """
     _check(world_size, bandwidth_bytes_per_s)
     return 2 * (world_size - 1).bit_length() * (latency_s + n_bytes / bandwidth_bytes_per_s)
 
 
-def broadcast_s(n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float) -> float:
+def broadcast_s(
+    n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
+) -> float:
     """Returns the minimum duration of a broadcast of `n_bytes` from one rank to all others.
 
-    The bytes cross every receiver's link once, and within one latency the number of ranks that have received something
-    can at most double: ceil(log2 n) latency + n_bytes/bandwidth. For one rank it is 0.
+    The bytes cross every receiver's link once, and within one latency the number of ranks that have
+    received something can at most double: ceil(log2 n) latency + n_bytes/bandwidth. For one rank it
+    is 0.
     """
     _check(world_size, bandwidth_bytes_per_s)
     if world_size == 1:

@@ -1,7 +1,8 @@
 """Propagates failures between ranks through the store.
 
-Gloo reports errors only on a rank's own connections, and closes none while a collective is pending. A rank that detects
-a failure therefore writes a report to the store, and waiting ranks poll for reports. Losing the store is a failure too.
+Gloo reports errors only on a rank's own connections, and closes none while a collective is pending.
+A rank that detects a failure therefore writes a report to the store, and waiting ranks poll for
+reports. Losing the store is a failure too.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ STORE_ERRORS = (dist.DistError, RuntimeError, OSError, StoreRequestError, Malfor
 """The exceptions that a store raises when a request fails. OSError includes TimeoutError."""
 STORE_TIMEOUT_S = 3.0
 DIAGNOSIS_S = 2.0
-"""The time that other ranks get to report a failure before an error message lists them as silent."""
+"""The time that other ranks get to report a failure before an error message lists them as silent.
+"""
 LINGER_S = 2.0
 """The maximum time for which the rank that hosts the store waits for the other ranks to leave."""
 
@@ -32,11 +34,22 @@ LINGER_S = 2.0
 class FailureReports:
     """Writes this rank's failure reports to the store and reads those of the other ranks."""
 
-    def __init__(self, store: dist.Store, rank: int, world_size: int, hosts_store: bool, fail_fast: bool = False):
-        self._store, self._rank, self._ranks = store, rank, range(world_size)
-        self._hosts_store, self._diagnosis_s = hosts_store, 0.0 if fail_fast else DIAGNOSIS_S
+    def __init__(
+        self,
+        store: dist.Store,
+        rank: int,
+        world_size: int,
+        hosts_store: bool,
+        fail_fast: bool = False,
+    ):
+        self._store = store
+        self._rank = rank
+        self._ranks = range(world_size)
+        self._hosts_store = hosts_store
+        self._diagnosis_s = 0.0 if fail_fast else DIAGNOSIS_S
         self.is_aborted = False
-        """Whether a failure is known from another source, such as a missed heartbeat. Any thread may set it."""
+        """Whether a failure is known from another source, such as a missed heartbeat. Any thread
+        may set it."""
 
     def has_failure(self) -> bool:
         """Returns whether any rank has reported a failure or the store's process has exited."""
@@ -47,22 +60,33 @@ class FailureReports:
 
     def diagnose(self) -> str:
         """Reports a failure and returns a sentence that says which ranks left and why, or which are silent."""
-        return _or_default(self._diagnose, "The host of the store, rank 0 or its launcher, does not answer; silent: 0.")
+        return _or_default(
+            self._diagnose,
+            "The host of the store, rank 0 or its launcher, does not answer; silent: 0.",
+        )
 
     def exit_reasons(self) -> str:
         """Returns one sentence for each rank that has left with a reason."""
         return _or_default(self._exit_reasons, "")
 
     def has_keys(self, *keys: str, timeout_s: float = STORE_TIMEOUT_S) -> bool | None:
-        """Returns whether the store has all `keys`, or None on a timeout. Raises STORE_ERRORS if it has exited."""
-        return _or_default(lambda: self._store.check(list(keys)), None, min(timeout_s, STORE_TIMEOUT_S))
+        """Returns whether the store has all `keys`, or None on a timeout.
+
+        Raises STORE_ERRORS if it has exited.
+        """
+        return _or_default(
+            lambda: self._store.check(list(keys)), None, min(timeout_s, STORE_TIMEOUT_S)
+        )
 
     def missing_ranks(self, topic: str) -> list[int] | None:
         """Returns the ranks that have not written a value for `topic`, or None if the store does not respond."""
         return _or_default(lambda: self._missing_ranks(topic), None)
 
     def leave(self, reason: str | None) -> None:
-        """Reports that this rank is leaving. If it hosts the store, waits briefly for the other ranks to leave."""
+        """Reports that this rank is leaving.
+
+        If it hosts the store, waits briefly for the other ranks to leave.
+        """
         _or_default(lambda: self._leave(reason), None)
 
     def _leave(self, reason: str | None) -> None:

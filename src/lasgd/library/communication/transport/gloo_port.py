@@ -1,7 +1,7 @@
 """Creates Gloo devices and blocks their listening ports once all ranks have connected (Linux only).
 
-Gloo accepts and keeps unauthenticated connections for as long as its process group exists. A few hundred of them
-exhaust the file descriptors, and Gloo then aborts the process.
+Gloo accepts and keeps unauthenticated connections for as long as its process group exists. A few
+hundred of them exhaust the file descriptors, and Gloo then aborts the process.
 """
 
 from __future__ import annotations
@@ -24,25 +24,40 @@ def listen(
 ) -> tuple[list[Any], Callable[[], None]]:
     """Creates `count` Gloo devices on `address` or, if it is None, on each of the network `interfaces`.
 
-    Returns the devices and a function that blocks new connections to their ports, or logs a warning if it cannot.
+    Returns the devices and a function that blocks new connections to their ports, or logs a warning
+    if it cannot.
     """
-    # Gloo does not expose its sockets, so they are identified as the listeners that appear during this block.
+    # Gloo does not expose its sockets, so they are identified as the listeners that appear during
+    # this block.
     with _creation_lock:
         existing = sockets.find_listeners()
-        bindings = [{"interface": name} for name in interfaces] if address is None else [{"hostname": address}]
-        devices = [dist.ProcessGroupGloo.create_device(**binding) for binding in bindings for _ in range(count)]
+        bindings = (
+            [{"interface": name} for name in interfaces]
+            if address is None
+            else [{"hostname": address}]
+        )
+        devices = [
+            dist.ProcessGroupGloo.create_device(**binding)
+            for binding in bindings
+            for _ in range(count)
+        ]
         listeners = sockets.find_listeners().items() - existing.items()
-    if len(listeners) > len(devices) and retries:  # another thread has opened a port at the same time
+    # another thread has opened a port at the same time
+    if len(listeners) > len(devices) and retries:
         return listen(address, interfaces, count, retries - 1)
 
     def block_ports() -> None:
         try:
             if len(listeners) != len(devices) and sys.platform == "linux":
-                raise OSError(f"found {len(listeners)} new listening sockets, expected {len(devices)}")
+                raise OSError(
+                    f"found {len(listeners)} new listening sockets, expected {len(devices)}"
+                )
             for descriptor, _ in listeners:
                 with sockets.borrow(descriptor) as listener:
                     sockets.block_connections(listener)
         except OSError as error:
-            logging.getLogger("lasgd").warning(f"Gloo's ports stay open to any client ({error}); use a firewall")
+            logging.getLogger("lasgd").warning(
+                f"Gloo's ports stay open to any client ({error}); use a firewall"
+            )
 
     return devices, block_ports

@@ -20,7 +20,11 @@ from torch import Tensor
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.transport import gloo_port
 from lasgd.library.communication.transport.cost import ring_bytes_sent
-from lasgd.library.communication.transport.failure_reports import STORE_TIMEOUT_S, FailureReports, call_with_timeout
+from lasgd.library.communication.transport.failure_reports import (
+    STORE_TIMEOUT_S,
+    FailureReports,
+    call_with_timeout,
+)
 
 T = TypeVar("T")
 
@@ -31,10 +35,12 @@ EXIT_TIMEOUT_S = 10.0
 """The maximum time to wait at process exit for a pending collective of a closed group."""
 
 POLL_INTERVAL_S = 0.5
-"""How often a rank that waits for a collective checks whether another rank has reported a failure."""
+"""How often a rank that waits for a collective checks whether another rank has reported a failure.
+"""
 
 MAX_CONNECTIONS = 4
-"""The maximum number of parallel connections to a peer. It is an estimate (docs/results/wide_links.md)."""
+"""The maximum number of parallel connections to a peer. It is an estimate
+(docs/results/wide_links.md)."""
 
 MIN_CHUNK_BYTES = 8 << 20
 """The minimum chunk size when a tensor is split over several connections."""
@@ -45,7 +51,10 @@ def connections_per_peer(hosts: Sequence[str], cores: Sequence[int]) -> int:
 
     One connection saturates one core at each end, at about 1 GB/s.
     """
-    return min(max(1, min(MAX_CONNECTIONS, n // hosts.count(host))) for host, n in zip(hosts, cores, strict=True))
+    return min(
+        max(1, min(MAX_CONNECTIONS, n // hosts.count(host)))
+        for host, n in zip(hosts, cores, strict=True)
+    )
 
 
 class GlooProcessGroup:
@@ -63,8 +72,8 @@ class GlooProcessGroup:
     ):
         """Opens `num_connections` connections to each rank, which Gloo uses in turn. Collective.
 
-        Listens on `address`, or without one on each interface in GLOO_SOCKET_IFNAME. Raises RuntimeError or
-        TimeoutError if a rank is missing.
+        Listens on `address`, or without one on each interface in GLOO_SOCKET_IFNAME. Raises
+        RuntimeError or TimeoutError if a rank is missing.
         """
         self.failure_reports = failure_reports
         self._has_left = False
@@ -80,7 +89,9 @@ class GlooProcessGroup:
             close_ports()
             return connected
 
-        self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
+        self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(
+            connect, timeout_s + STORE_TIMEOUT_S
+        )
         """The underlying process group, or None after it has been closed."""
 
     def authenticate_peers(self, keys: list[bytes], rank: int, timeout_s: float) -> bool:
@@ -89,7 +100,9 @@ class GlooProcessGroup:
         `keys` contains one random key per rank, exchanged through the authenticated store.
         """
         sent = torch.tensor([[*_proof(key, rank)] for key in keys], dtype=torch.uint8)
-        expected = torch.tensor([[*_proof(keys[rank], other)] for other in range(len(keys))], dtype=torch.uint8)
+        expected = torch.tensor(
+            [[*_proof(keys[rank], other)] for other in range(len(keys))], dtype=torch.uint8
+        )
         options = dist.AllToAllOptions()
         options.timeout = timedelta(seconds=timeout_s)
         for _ in range(self._devices):
@@ -120,8 +133,13 @@ class GlooProcessGroup:
         except RuntimeError as error:
             raise self.failure(error, operation, time.monotonic() - begin_s, timeout_s) from error
 
-    def wait_all(self, works: list[dist.Work], operation: str, begin_s: float, timeout_s: float) -> list[float]:
-        """Waits for the collectives and returns the `time.monotonic()` at which each completed. Raises PeerError."""
+    def wait_all(
+        self, works: list[dist.Work], operation: str, begin_s: float, timeout_s: float
+    ) -> list[float]:
+        """Waits for the collectives and returns the `time.monotonic()` at which each completed.
+
+        Raises PeerError.
+        """
         done_s = []
         try:
             for work in works:
@@ -131,19 +149,24 @@ class GlooProcessGroup:
             raise self.failure(error, operation, time.monotonic() - begin_s, timeout_s) from error
         return done_s
 
-    def failure(self, error: Exception, operation: str, elapsed_s: float, timeout_s: float) -> PeerError:
+    def failure(
+        self, error: Exception, operation: str, elapsed_s: float, timeout_s: float
+    ) -> PeerError:
         """Closes the connections, which are out of sync after a Gloo error, and returns a PeerError to raise."""
         if self._has_left:  # the training thread caused the error by closing the group
             return PeerError(f"{operation}: this rank has left the group")
         self._abort()
         return PeerError(
             f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)}). "
-            f"{self.failure_reports.diagnose()} "
-            f"Raise timeout_s (now {timeout_s:g}) if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
+            f"{self.failure_reports.diagnose()} Raise timeout_s (now {timeout_s:g}) if the link is "
+            "slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
     def wait_done(self, work: dist.Work) -> None:
-        """Waits for one collective. Raises RuntimeError if it times out or another rank reports a failure."""
+        """Waits for one collective.
+
+        Raises RuntimeError if it times out or another rank reports a failure.
+        """
         while True:
             try:
                 work.wait(timedelta(seconds=POLL_INTERVAL_S))
@@ -161,12 +184,13 @@ class GlooProcessGroup:
         self._abort()
 
     def _abort(self) -> None:
-        gloo, self.gloo = self.gloo, None
+        gloo = self.gloo
+        self.gloo = None
         if gloo is None:
             return
-        # Closing the connections unblocks the ranks that wait for this one. If the training thread leaves while the
-        # communicator is in a collective, torch waits for the collective to end, in `abort` or in the destructor.
-        # So another thread must hold the last reference.
+        # Closing the connections unblocks the ranks that wait for this one. If the training thread
+        # leaves while the communicator is in a collective, torch waits for the collective to end,
+        # in `abort` or in the destructor. So another thread must hold the last reference.
         references = [gloo]
         del gloo
         release_process_group(references, abort=True)
@@ -180,11 +204,13 @@ def _proof(key: bytes, sender: int) -> bytes:
 def release_process_group(references: list[Any], abort: bool = False) -> None:
     """Destroys a process group on a helper thread, and waits for that for at most a second.
 
-    `references` contains all references to the group, with the ProcessGroupGloo first so that it is released last. Its
-    destructor joins Gloo's threads, which need the GIL. Torch releases the GIL only if the ProcessGroupGloo is the last
-    reference; if DDP's Reducer were, the threads would deadlock.
+    `references` contains all references to the group, with the ProcessGroupGloo first so that it is
+    released last. Its destructor joins Gloo's threads, which need the GIL. Torch releases the GIL
+    only if the ProcessGroupGloo is the last reference; if DDP's Reducer were, the threads would
+    deadlock.
 
-    The helper thread is joined at exit, because a thread that returns to a finalized interpreter can cause SIGABRT.
+    The helper thread is joined at exit, because a thread that returns to a finalized interpreter
+    can cause SIGABRT.
     """
 
     def release() -> None:
@@ -231,10 +257,20 @@ class PendingAllReduce:
 class GlooDDPProcessGroup:
     """Exposes a Gloo process group to DistributedDataParallel and converts its errors to PeerError."""
 
-    def __init__(self, connections: GlooProcessGroup, store: dist.Store, rank: int, world_size: int, timeout_s: float):
+    def __init__(
+        self,
+        connections: GlooProcessGroup,
+        store: dist.Store,
+        rank: int,
+        world_size: int,
+        timeout_s: float,
+    ):
         self.bytes_sent = 0
-        """The gradient bytes that this rank has sent. The thread that waits for the all-reduces updates it."""
-        self._connections, self._world_size, self._timeout_s = connections, world_size, timeout_s
+        """The gradient bytes that this rank has sent. The thread that waits for the all-reduces
+        updates it."""
+        self._connections = connections
+        self._world_size = world_size
+        self._timeout_s = timeout_s
         self._context = f"rank {rank} of {world_size}"
         self._backend = connections.gloo
         self._group: dist.ProcessGroup | None = dist.ProcessGroup(store, rank, world_size)
@@ -263,12 +299,16 @@ class GlooDDPProcessGroup:
         if (gloo := self._connections.gloo) is not None:
             gloo.set_timeout(timedelta(seconds=timeout_s))
 
-    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> PendingAllReduce:
+    def start_all_reduce(
+        self, tensor: Tensor, timeout_s: float, is_payload: bool = True
+    ) -> PendingAllReduce:
         """Starts summing the tensor over all ranks, in place, and returns a handle."""
         options = with_timeout(dist.AllreduceOptions(), timeout_s)
         begin_s = time.monotonic()
         work = self._connections.start(
-            lambda gloo: gloo.allreduce([tensor], options), f"all-reduce of {megabytes(tensor)}", timeout_s
+            lambda gloo: gloo.allreduce([tensor], options),
+            f"all-reduce of {megabytes(tensor)}",
+            timeout_s,
         )
         return PendingAllReduce(work, tensor, begin_s, timeout_s, is_payload)
 
@@ -290,7 +330,9 @@ class GlooDDPProcessGroup:
         """Closes the group and raises PeerError if another rank has reported a failure."""
         if self._connections.failure_reports.has_failure():
             self.leave()
-            raise PeerError(f"another rank has failed. {self._connections.failure_reports.diagnose()}")
+            raise PeerError(
+                f"another rank has failed. {self._connections.failure_reports.diagnose()}"
+            )
 
     def leave(self) -> None:
         """Closes the group. The connections stay open until DDP has released its reference too."""

@@ -1,7 +1,7 @@
 """The transport within a host or cluster, which runs torch.distributed's Gloo backend on CPU memory.
 
-Each transport has its own Gloo process group and key prefix in the store. Gloo matches collectives by their order, so
-the background thread must never share a process group with the user's code.
+Each transport has its own Gloo process group and key prefix in the store. Gloo matches collectives
+by their order, so the background thread must never share a process group with the user's code.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ _Key = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 
 
 class GlooTransport:
-    """Implements `Transport` with a dedicated Gloo process group. The class itself is a `TransportFactory`."""
+    """Implements `Transport` with a dedicated Gloo process group.
+
+    The class itself is a `TransportFactory`.
+    """
 
     def __init__(
         self,
@@ -59,24 +62,27 @@ class GlooTransport:
         options: TransportOptions | None = None,
         registered: StoreExchange | None = None,
     ):
-        """Connects to all other ranks. Raises PeerError, or ConfigurationError if rank or world size conflict.
+        """Connects to all other ranks.
+
+        Raises PeerError, or ConfigurationError if rank or world size conflict.
 
         Pass `registered` if this rank has already registered in the store.
         """
         options = options or TransportOptions()
-        self.rank, self.world_size = rank, world_size
+        self.rank = rank
+        self.world_size = world_size
         exchange = registered or StoreExchange(store, rank, world_size, options)
-        self.failure_reports, self.wait_exchange, self.publish = (
-            exchange.failure_reports,
-            exchange.wait_exchange,
-            exchange.publish,
-        )
+        self.failure_reports = exchange.failure_reports
+        self.wait_exchange = exchange.wait_exchange
+        self.publish = exchange.publish
         self.address = interfaces.LOOPBACK
         """The IP address at which the other ranks reach this one."""
         self.is_local = True
         """Whether all ranks are connected over loopback."""
-        self._store, self._context = store, f"rank {rank} of {world_size}"
-        self._bytes_sent, self._num_connections = 0, 1
+        self._store = store
+        self._context = f"rank {rank} of {world_size}"
+        self._bytes_sent = 0
+        self._num_connections = 1
         self._has_left = False
         self._gradient_group: GlooDDPProcessGroup | None = None
         with exchange.reporting_errors():
@@ -91,17 +97,32 @@ class GlooTransport:
     def _wait_addresses(self, options: TransportOptions, timeout_s: float) -> None:
         """Exchanges IP addresses, authentication keys and core counts, and chooses the address to listen on."""
         interface = interfaces.configured_interface()
-        local = interfaces.local_address(options.route_to or os.environ.get("MASTER_ADDR", ""), interface)
+        local = interfaces.local_address(
+            options.route_to or os.environ.get("MASTER_ADDR", ""), interface
+        )
         payload = encode([local, secrets.token_hex(16), options.cores or usable_cores()])
         payloads = self.wait_exchange("joined", payload, timeout_s)
-        rows = decode_all(payloads, range(self.world_size), "its address", schema=tuple[Label, _Key, PositiveCount])
+        rows = decode_all(
+            payloads,
+            range(self.world_size),
+            "its address",
+            schema=tuple[Label, _Key, PositiveCount],
+        )
         hosts, keys, cores = zip(*rows, strict=True)
-        self._keys, self.is_local = list(map(bytes.fromhex, keys)), all(map(interfaces.is_loopback, hosts))
+        self._keys, self.is_local = (
+            list(map(bytes.fromhex, keys)),
+            all(map(interfaces.is_loopback, hosts)),
+        )
         self._num_connections = connections_per_peer(hosts, list(cores))
         self.address = local if interface else interfaces.advertised_address(local, hosts)
         if len(set(hosts)) > 1:
-            label = f"{self.address} ({interfaces.interface_of(self.address) or 'unknown interface'})"
-            labels = [decode_text(value) for value in self.wait_exchange("address", label.encode(), timeout_s)]
+            label = (
+                f"{self.address} ({interfaces.interface_of(self.address) or 'unknown interface'})"
+            )
+            labels = [
+                decode_text(value)
+                for value in self.wait_exchange("address", label.encode(), timeout_s)
+            ]
             if self.rank == 0 and not interface:
                 summary = interfaces.format_rank_addresses(labels)
                 logging.getLogger("lasgd").warning(f"the ranks run on several hosts: {summary}")
@@ -111,7 +132,9 @@ class GlooTransport:
         if pairs := wait_unreachable_pairs(exchange, self.rank, self.address):
             summary = ", ".join(f"{a} and {b}" for a, b in pairs)
             error = PeerError(f"{self._context}: ranks cannot connect to each other: {summary}")
-            error.unreachable_ranks = tuple(b if a == self.rank else a for a, b in pairs if self.rank in (a, b))
+            error.unreachable_ranks = tuple(
+                b if a == self.rank else a for a, b in pairs if self.rank in (a, b)
+            )
             raise error
 
     def _wait_process_group(self, name: str, timeout_s: float) -> GlooProcessGroup:
@@ -121,18 +144,30 @@ class GlooTransport:
             store = dist.PrefixStore(f"{name}/{attempt}", self._store)
             try:
                 group = GlooProcessGroup(
-                    store, self.rank, self.world_size, timeout_s, self.failure_reports, address, self._num_connections
+                    store,
+                    self.rank,
+                    self.world_size,
+                    timeout_s,
+                    self.failure_reports,
+                    address,
+                    self._num_connections,
                 )
             except (RuntimeError, TimeoutError) as error:
                 raise PeerError(
                     f"{self._context}: no Gloo connection to the other ranks: {first_line(error)}. "
-                    f"{self.failure_reports.diagnose()} "
-                    "Ranks on several hosts must reach each other; GLOO_SOCKET_IFNAME names the interface to use"
+                    f"{self.failure_reports.diagnose()} Ranks on several hosts must reach each "
+                    "other; GLOO_SOCKET_IFNAME names the interface to use"
                 ) from error
             if self.world_size == 1:
                 return group
-            is_authentic = group.authenticate_peers(self._keys, self.rank, min(timeout_s, AUTHENTICATION_TIMEOUT_S))
-            if all(self.wait_exchange(f"authenticated/{name}/{attempt}", b"1" if is_authentic else b"", timeout_s)):
+            is_authentic = group.authenticate_peers(
+                self._keys, self.rank, min(timeout_s, AUTHENTICATION_TIMEOUT_S)
+            )
+            if all(
+                self.wait_exchange(
+                    f"authenticated/{name}/{attempt}", b"1" if is_authentic else b"", timeout_s
+                )
+            ):
                 return group
             group.leave()
         raise PeerError(
@@ -140,13 +175,21 @@ class GlooTransport:
             f"{MAX_CONNECT_ATTEMPTS} times. See docs/security.md"
         )
 
-    def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
-        """Sums the status header and the vector over all ranks, in place. Returns the completion time of each."""
+    def wait_all_reduce(
+        self, header: Tensor, vector: Tensor, timeout_s: float
+    ) -> tuple[float, float]:
+        """Sums the status header and the vector over all ranks, in place.
+
+        Returns the completion time of each.
+        """
         chunks = self._process_group.split(vector) if vector.numel() else ()
         options = with_timeout(dist.AllreduceOptions(), timeout_s)
 
         def start(gloo: Any) -> list[dist.Work]:
-            return [self._start_header(gloo, header, timeout_s), *[gloo.allreduce([c], options) for c in chunks]]
+            return [
+                self._start_header(gloo, header, timeout_s),
+                *[gloo.allreduce([c], options) for c in chunks],
+            ]
 
         times_s = self._wait_collectives(
             start, f"all-reduce of {megabytes(vector) if chunks else 'a header'}", timeout_s
@@ -154,17 +197,25 @@ class GlooTransport:
         self._bytes_sent += ring_bytes_sent(vector.nbytes + header.nbytes, self.world_size)
         return times_s[0], times_s[-1]
 
-    def wait_all_to_all(self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
+    def wait_all_to_all(
+        self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
+    ) -> tuple[float, float]:
         """Sends one chunk to each rank, receives one from each, and sums the per-rank status header."""
         header_s, arrived_s = self._wait_rows(header, chunks, received, timeout_s)
         self._bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
         return header_s, arrived_s
 
-    def _wait_rows(self, header: Tensor | None, chunks: Rows, received: Rows, timeout_s: float) -> list[float]:
+    def _wait_rows(
+        self, header: Tensor | None, chunks: Rows, received: Rows, timeout_s: float
+    ) -> list[float]:
         """Runs an all-to-all. Gloo needs contiguous buffers, so lists of rows are copied."""
         options = with_timeout(dist.AllToAllOptions(), timeout_s)
-        output, sent = (r.view(-1) if isinstance(r, Tensor) else torch.cat(list(r)) for r in (received, chunks))
-        sizes = [[] if isinstance(r, Tensor) else [len(row) for row in r] for r in (received, chunks)]
+        output, sent = (
+            r.view(-1) if isinstance(r, Tensor) else torch.cat(list(r)) for r in (received, chunks)
+        )
+        sizes = [
+            [] if isinstance(r, Tensor) else [len(row) for row in r] for r in (received, chunks)
+        ]
 
         def start(gloo: Any) -> list[dist.Work]:
             works = [] if header is None else [self._start_header(gloo, header, timeout_s)]
@@ -179,12 +230,15 @@ class GlooTransport:
     def _start_header(self, gloo: Any, header: Tensor, timeout_s: float) -> dist.Work:
         """Starts summing the header, a table with one row of status values per rank, over all ranks.
 
-        If each rank fills only its own row, an all-to-all computes the sum in one step instead of 2(n-1).
+        If each rank fills only its own row, an all-to-all computes the sum in one step instead of
+        2(n-1).
         """
         if header.dim() != 2 or len(header) != self.world_size:
             return gloo.allreduce([header], with_timeout(dist.AllreduceOptions(), timeout_s))
         local_rows = header[self.rank].expand_as(header).contiguous()
-        return gloo.alltoall_base(header, local_rows, [], [], with_timeout(dist.AllToAllOptions(), timeout_s))
+        return gloo.alltoall_base(
+            header, local_rows, [], [], with_timeout(dist.AllToAllOptions(), timeout_s)
+        )
 
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every rank's chunk into `received` on all ranks. Returns the completion time."""
@@ -202,22 +256,35 @@ class GlooTransport:
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Copies the tensor of rank `source` to all ranks."""
         options = with_timeout(dist.BroadcastOptions(), timeout_s)
-        options.rootRank, options.rootTensor = source, 0
+        options.rootRank = source
+        options.rootTensor = 0
         operation = f"broadcast of {megabytes(tensor)}"
-        self._wait_collectives(lambda gloo: [gloo.broadcast([tensor], options)], operation, timeout_s)
+        self._wait_collectives(
+            lambda gloo: [gloo.broadcast([tensor], options)], operation, timeout_s
+        )
 
-    def _wait_collectives(self, start: Callable[[Any], list[dist.Work]], name: str, timeout_s: float) -> list[float]:
+    def _wait_collectives(
+        self, start: Callable[[Any], list[dist.Work]], name: str, timeout_s: float
+    ) -> list[float]:
         begin_s = time.monotonic()
-        return self._process_group.wait_all(self._process_group.start(start, name, timeout_s), name, begin_s, timeout_s)
+        return self._process_group.wait_all(
+            self._process_group.start(start, name, timeout_s), name, begin_s, timeout_s
+        )
 
     def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
         """Opens a second process group for DDP's gradient all-reduces."""
-        store, group = dist.PrefixStore("gradients", self._store), self._wait_process_group("gradients", timeout_s)
-        self._gradient_group = GlooDDPProcessGroup(group, store, self.rank, self.world_size, timeout_s)
+        store = dist.PrefixStore("gradients", self._store)
+        group = self._wait_process_group("gradients", timeout_s)
+        self._gradient_group = GlooDDPProcessGroup(
+            group, store, self.rank, self.world_size, timeout_s
+        )
         return self._gradient_group
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
-        """Opens encrypted point-to-point channels. Raises ConfigurationError without the extra `gossip`."""
+        """Opens encrypted point-to-point channels.
+
+        Raises ConfigurationError without the extra `gossip`.
+        """
         require("gossip", "an algorithm with point-to-point messages")
         payloads = self.wait_exchange("p2p secret", secrets.token_hex(32).encode(), timeout_s)
         secret = Secret(decode_text(payloads[0]), "the secret of rank 0")
@@ -237,14 +304,19 @@ class GlooTransport:
     @property
     def bytes_sent(self) -> int:
         """The payload bytes that this rank has sent for averaging, including DDP's gradients."""
-        return self._bytes_sent + (self._gradient_group.bytes_sent if self._gradient_group is not None else 0)
+        return self._bytes_sent + (
+            self._gradient_group.bytes_sent if self._gradient_group is not None else 0
+        )
 
     def abort(self) -> None:
         """Makes a blocked collective raise PeerError at its next poll. Thread-safe."""
         self.failure_reports.is_aborted = True
 
     def leave(self, reason: str | None = None) -> None:
-        """Closes the connections. The rank that hosts the store waits up to two seconds for the others to finish."""
+        """Closes the connections.
+
+        The rank that hosts the store waits up to two seconds for the others to finish.
+        """
         if self._has_left:
             return
         self._has_left = True

@@ -35,11 +35,13 @@ class ScriptedNetwork:
         """The reason that each rank gave when it left the group."""
         self._changed = threading.Condition()
         self._joined: dict[int, Any] = {}
-        self._arrived: set[int] = set()  # ranks that joined the current collective, even if they timed out
+        # ranks that joined the current collective, even if they timed out
+        self._arrived: set[int] = set()
         self._result: Any = None
         self._error: Exception | None = None
         self._departed: set[int] = set()
-        self._queues: dict[tuple[int, int], list[P2PMessage]] = {}  # FIFO queues by rank and channel
+        # FIFO queues by rank and channel
+        self._queues: dict[tuple[int, int], list[P2PMessage]] = {}
 
     def group(self, rank: int) -> ScriptedTransport:
         """Returns the transport through which `rank` uses this fake network."""
@@ -49,7 +51,9 @@ class ScriptedNetwork:
         """Waits until every rank has joined the next collective. Raises TimeoutError."""
         with self._changed:
             if not self._changed.wait_for(lambda: len(self._joined) == self.world_size, timeout_s):
-                raise TimeoutError(f"only ranks {sorted(self._joined)} have joined after {timeout_s:g} s")
+                raise TimeoutError(
+                    f"only ranks {sorted(self._joined)} have joined after {timeout_s:g} s"
+                )
 
     def deliver(self) -> None:
         """Waits until every rank has joined the next collective, and lets it succeed."""
@@ -66,19 +70,24 @@ class ScriptedNetwork:
         self._error = error
         if error is None:
             _, combine, _ = next(iter(self._joined.values()))
-            self._result = combine({rank: value for rank, (_, _, value) in sorted(self._joined.items())})
+            self._result = combine(
+                {rank: value for rank, (_, _, value) in sorted(self._joined.items())}
+            )
         self._joined.clear()
         self._arrived.clear()
         self.collectives += 1
         self._changed.notify_all()
 
-    def _wait_collective(self, rank: int, operation: str, combine: Callable, value: Any, timeout_s: float) -> Any:
+    def _wait_collective(
+        self, rank: int, operation: str, combine: Callable, value: Any, timeout_s: float
+    ) -> Any:
         with self._changed:
             index = self.collectives
             others = {name for name, _, _ in self._joined.values()} - {operation}
             if others:
                 raise PeerError(
-                    f"rank {rank} is in {operation!r}, others are in {sorted(others)}: collectives out of order"
+                    f"rank {rank} is in {operation!r}, others are in {sorted(others)}: collectives "
+                    "out of order"
                 )
             self._joined[rank] = (operation, combine, value)
             self._arrived.add(rank)
@@ -91,8 +100,12 @@ class ScriptedNetwork:
                 if remaining_s <= 0 or self._departed:
                     silent = sorted(set(range(self.world_size)) - self._arrived)
                     self._joined.pop(rank, None)
-                    reasons = "".join(f" Rank {r} left: {text}." for r, text in sorted(self.reasons.items()))
-                    raise PeerError(f"{operation} not finished (scripted network). Silent: {silent}.{reasons}")
+                    reasons = "".join(
+                        f" Rank {r} left: {text}." for r, text in sorted(self.reasons.items())
+                    )
+                    raise PeerError(
+                        f"{operation} not finished (scripted network). Silent: {silent}.{reasons}"
+                    )
                 self._changed.wait(remaining_s)
             if self._error is not None:
                 raise self._error
@@ -111,15 +124,27 @@ class ScriptedP2PTransport:
 
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.bytes_sent = 0
-        self._rank, self._queues, self._changed = rank, network._queues, network._changed
+        self._rank = rank
+        self._queues = network._queues
+        self._changed = network._changed
 
-    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
+    def send(
+        self,
+        peer: int,
+        channel: int,
+        values: Tensor | None,
+        weight: float,
+        tag: int,
+        due_s: float = 0.0,
+    ) -> None:
         """Appends a message with a copy of `values` to the queue of rank `peer`."""
         if peer != self._rank and values is not None:
             self.bytes_sent += values.nbytes
         copy = None if values is None else values.clone()
         with self._changed:
-            self._queues.setdefault((peer, channel), []).append(P2PMessage(self._rank, copy, weight, tag, due_s))
+            self._queues.setdefault((peer, channel), []).append(
+                P2PMessage(self._rank, copy, weight, tag, due_s)
+            )
             self._changed.notify_all()
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
@@ -140,7 +165,10 @@ class ScriptedP2PTransport:
 
 
 class ScriptedTransport:
-    """One rank's fake transport for tests. Its collectives block until the `ScriptedNetwork` completes them."""
+    """One rank's fake transport for tests.
+
+    Its collectives block until the `ScriptedNetwork` completes them.
+    """
 
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.rank = rank
@@ -149,7 +177,9 @@ class ScriptedTransport:
         self.bytes_sent = 0
         self._network = network
 
-    def wait_all_reduce(self, header: Tensor, vector: Tensor, timeout_s: float) -> tuple[float, float]:
+    def wait_all_reduce(
+        self, header: Tensor, vector: Tensor, timeout_s: float
+    ) -> tuple[float, float]:
         """Sums the status header and the vector over all ranks, in place and in the order of ranks."""
 
         def sum_tensors(values: dict[int, tuple[Tensor, Tensor]]) -> list:
@@ -163,13 +193,19 @@ class ScriptedTransport:
         now_s = time.monotonic()
         return now_s, now_s
 
-    def wait_all_to_all(self, header: Tensor, pieces: Rows, received: Rows, timeout_s: float) -> tuple[float, float]:
+    def wait_all_to_all(
+        self, header: Tensor, pieces: Rows, received: Rows, timeout_s: float
+    ) -> tuple[float, float]:
         """Sends one piece to each rank, receives one from each, and sums the per-rank status header."""
 
         def combine(values: dict[int, tuple[Tensor, Rows]]) -> tuple:
-            return sum(header for header, _ in values.values()), [rows for _, rows in values.values()]
+            return sum(header for header, _ in values.values()), [
+                rows for _, rows in values.values()
+            ]
 
-        total, rows = self._wait("all-to-all", combine, (header.clone(), [row.clone() for row in pieces]), timeout_s)
+        total, rows = self._wait(
+            "all-to-all", combine, (header.clone(), [row.clone() for row in pieces]), timeout_s
+        )
         header.copy_(total)
         for rank, row in enumerate(received):
             row.copy_(check_row(rank, rows[rank][self.rank], row).view_as(row))
@@ -180,7 +216,9 @@ class ScriptedTransport:
 
     def wait_all_gather(self, piece: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers one tensor from every rank into `received` and returns the completion time."""
-        pieces = self._wait(f"all-gather of {total_bytes(received)} bytes", dict, piece.clone(), timeout_s)
+        pieces = self._wait(
+            f"all-gather of {total_bytes(received)} bytes", dict, piece.clone(), timeout_s
+        )
         for rank, row in enumerate(received):
             row.copy_(check_row(rank, pieces[rank], row).view_as(row))
         self.bytes_sent += (self.world_size - 1) * piece.nbytes
@@ -188,7 +226,9 @@ class ScriptedTransport:
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Copies the tensor of rank `source` to all ranks."""
-        tensor.copy_(self._wait("broadcast", lambda values: values[source], tensor.clone(), timeout_s))
+        tensor.copy_(
+            self._wait("broadcast", lambda values: values[source], tensor.clone(), timeout_s)
+        )
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         """All-gathers one byte string per rank and returns them in rank order."""
@@ -204,7 +244,9 @@ class ScriptedTransport:
 
     def wait_gradient_group(self, timeout_s: float) -> NoReturn:
         """Raises ConfigurationError, because DDP needs a real process group."""
-        raise ConfigurationError("ddp=True needs a transport with a process group, not the scripted one")
+        raise ConfigurationError(
+            "ddp=True needs a transport with a process group, not the scripted one"
+        )
 
     def links(self) -> dict[int, Any]:
         """Returns an empty dict, because nothing is measured."""

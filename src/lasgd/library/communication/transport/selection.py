@@ -25,7 +25,8 @@ from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 
 TRANSPORTS = ("auto", "gloo", "zeromq")
 MAX_CLUSTER_ROUND_TRIP_S = 0.005
-"""A rank whose requests to the store take longer than this is not in the same cluster as the store."""
+"""A rank whose requests to the store take longer than this is not in the same cluster as the store.
+"""
 FAR_ROUND_TRIP_S = 0.15
 """After a request that takes this long, no more are timed, because they would delay the start."""
 MAX_PEER_PORTS = 64
@@ -35,57 +36,93 @@ _logged: set[str] = set()
 
 @dataclass(frozen=True)
 class TransportSelector:
-    """The default `TransportFactory`. All ranks choose the same transport, and one log line names it.
+    """The default `TransportFactory`.
 
-    "auto" chooses Gloo if all ranks are on one host, or if a static run is inside a cluster: its ranks have private
-    addresses, reach each other, and are close to the store. In every other case the traffic is encrypted.
+    All ranks choose the same transport, and one log line names it.
+
+    "auto" chooses Gloo if all ranks are on one host, or if a static run is inside a cluster: its
+    ranks have private addresses, reach each other, and are close to the store. In every other case
+    the traffic is encrypted.
     """
 
     name: str = "auto"
 
     def __call__(
-        self, store: dist.Store, rank: int, world_size: int, timeout_s: float, options: TransportOptions
+        self,
+        store: dist.Store,
+        rank: int,
+        world_size: int,
+        timeout_s: float,
+        options: TransportOptions,
     ) -> Transport:
-        """Connects to the other ranks. Raises PeerError, or ConfigurationError if the ranks' settings conflict."""
+        """Connects to the other ranks.
+
+        Raises PeerError, or ConfigurationError if the ranks' settings conflict.
+        """
         if options.contacts:
             is_local = len({contact.host for contact in options.contacts}) == 1
             if self.name == "zeromq" or (self.name == "auto" and not is_local):
-                _log_choice("zeromq", is_local, rank if is_local else 0, world_size)  # each machine has its own log
+                # each machine has its own log
+                _log_choice("zeromq", is_local, rank if is_local else 0, world_size)
                 return ZmqTransport(rank, options)
             _log_choice("gloo", is_local, rank, world_size)
             return GlooTransport(store, rank, world_size, timeout_s, options)
         exchange = StoreExchange(store, rank, world_size, options)
         with exchange.reporting_errors(), contextlib.ExitStack() as unused:
-            # It connects to the relay during the registration and the choice, which saves five round trips.
+            # It connects to the relay during the registration and the choice, which saves five
+            # round trips.
             if messenger := options.relay and create_messenger(*options.relay):
                 unused.callback(messenger.close, flush=False)
             exchange.wait_registered(timeout_s)
             relay = options.relay[0] if options.relay else ""
-            if messenger and (contacts := self._wait_zeromq_contacts(exchange, messenger.contact, relay, timeout_s)):
+            if messenger and (
+                contacts := self._wait_zeromq_contacts(
+                    exchange, messenger.contact, relay, timeout_s
+                )
+            ):
                 unused.pop_all()
-                return ZmqTransport(rank, replace(options, messenger=messenger, contacts=contacts), owns_messenger=True)
+                return ZmqTransport(
+                    rank,
+                    replace(options, messenger=messenger, contacts=contacts),
+                    owns_messenger=True,
+                )
         return GlooTransport(store, rank, world_size, timeout_s, options, exchange)
 
     def _wait_zeromq_contacts(
         self, exchange: StoreExchange, own: Contact, relay: str, timeout_s: float
     ) -> list[Contact]:
         """Returns the contacts of all ranks if they choose ZeroMQ, and an empty list if they choose Gloo."""
-        address = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
+        address = interfaces.local_address(
+            parse_address(relay)[0], interfaces.configured_interface()
+        )
         is_near = self.name == "auto" and ipaddress.ip_address(address).is_private
-        is_near = is_near and exchange.round_trip_s < FAR_ROUND_TRIP_S and any(_is_fast(exchange) for _ in range(3))
-        blocks_s = 3.0 * (exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address))
+        is_near = (
+            is_near
+            and exchange.round_trip_s < FAR_ROUND_TRIP_S
+            and any(_is_fast(exchange) for _ in range(3))
+        )
+        blocks_s = 3.0 * (
+            exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address)
+        )
         row = encode([self.name, is_near, own])
         rows = exchange.wait_exchange("joining the run", row, timeout_s, blocks_s)
-        rows = decode_all(rows, range(exchange.world_size), "its contact", schema=tuple[Label, bool, Contact])
+        rows = decode_all(
+            rows, range(exchange.world_size), "its contact", schema=tuple[Label, bool, Contact]
+        )
         names, are_near, contacts = map(list, zip(*rows, strict=True))
         if len(set(names)) > 1:
-            raise ConfigurationError(f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all")
-        is_local, name = len({contact.host for contact in contacts}) == 1, self.name
+            raise ConfigurationError(
+                f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all"
+            )
+        is_local = len({contact.host for contact in contacts}) == 1
+        name = self.name
         if name == "auto":
             is_cluster = is_local or (
                 all(are_near)
                 and not wait_unreachable_pairs(
-                    lambda topic, value: exchange.wait_exchange(topic, value, timeout_s), exchange.rank, address
+                    lambda topic, value: exchange.wait_exchange(topic, value, timeout_s),
+                    exchange.rank,
+                    address,
                 )
             )
             name = "gloo" if is_cluster else "zeromq"
@@ -102,7 +139,11 @@ def _is_fast(exchange: StoreExchange) -> bool:
 def _log_choice(name: str, is_local: bool, rank: int, world_size: int) -> None:
     text = "ZeroMQ, encrypted and authenticated" if name == "zeromq" else "Gloo, not encrypted"
     if name == "gloo":
-        text += ", on loopback" if is_local else ". Outside a trusted network, set LASGD_TRANSPORT=zeromq"
+        text += (
+            ", on loopback"
+            if is_local
+            else ". Outside a trusted network, set LASGD_TRANSPORT=zeromq"
+        )
     if world_size > 1 and rank == 0 and text not in _logged:
         _logged.add(text)
         logging.getLogger("lasgd.transport").warning(f"transport: {text}")
@@ -111,15 +152,19 @@ def _log_choice(name: str, is_local: bool, rank: int, world_size: int) -> None:
 def create_messenger(relay: str, secret: Secret) -> Messenger:
     """Returns a messenger that uses the store server at `relay`, and listens on the address of the route to it.
 
-    It listens on the first free port from LASGD_PEER_PORT on, if that is set. LASGD_PEER_ADDRESS is the HOST:PORT that
-    is mapped to LASGD_PEER_PORT, and likewise for the following ports. Raises ConfigurationError.
+    It listens on the first free port from LASGD_PEER_PORT on, if that is set. LASGD_PEER_ADDRESS is
+    the HOST:PORT that is mapped to LASGD_PEER_PORT, and likewise for the following ports. Raises
+    ConfigurationError.
     """
-    port, address = os.environ.get("LASGD_PEER_PORT", ""), os.environ.get("LASGD_PEER_ADDRESS", "")
+    port = os.environ.get("LASGD_PEER_PORT", "")
+    address = os.environ.get("LASGD_PEER_ADDRESS", "")
     try:
-        first, public = int(port) if port or address else 0, parse_address(address) if address else None
+        first = int(port) if port or address else 0
+        public = parse_address(address) if address else None
     except ValueError:
         raise ConfigurationError(
-            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} and {address!r}"
+            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} "
+            f"and {address!r}"
         ) from None
     try:
         host = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())

@@ -14,12 +14,24 @@ from typing import Any
 import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
-from lasgd.library.common.protocol import PROTOCOL_VERSION, Count, Rank, check_protocol, decode, decode_text
+from lasgd.library.common.protocol import (
+    PROTOCOL_VERSION,
+    Count,
+    Rank,
+    check_protocol,
+    decode,
+    decode_text,
+)
 from lasgd.library.communication.transport.base import TransportOptions
-from lasgd.library.communication.transport.failure_reports import STORE_ERRORS, FailureReports, call_with_timeout
+from lasgd.library.communication.transport.failure_reports import (
+    STORE_ERRORS,
+    FailureReports,
+    call_with_timeout,
+)
 from lasgd.library.communication.transport.gloo_process_group import POLL_INTERVAL_S
 
-KEYS_PER_REQUEST, MIN_POLL_INTERVAL_S = 16, 0.002
+KEYS_PER_REQUEST = 16
+MIN_POLL_INTERVAL_S = 0.002
 MAX_STORE_OUTAGE_S = 10.0
 """An exchange fails early if the store does not respond for this long."""
 
@@ -28,11 +40,16 @@ class StoreExchange:
     """One rank's collective operations on a store."""
 
     def __init__(self, store: dist.Store, rank: int, world_size: int, options: TransportOptions):
-        self.rank, self.world_size = rank, world_size
-        self.failure_reports = FailureReports(store, rank, world_size, options.hosts_store, options.fail_fast)
+        self.rank = rank
+        self.world_size = world_size
+        self.failure_reports = FailureReports(
+            store, rank, world_size, options.hosts_store, options.fail_fast
+        )
         self.round_trip_s = 0.0
         """The duration of one request during the registration."""
-        self._store, self._context, self._is_surplus = store, f"rank {rank} of {world_size}", False
+        self._store = store
+        self._context = f"rank {rank} of {world_size}"
+        self._is_surplus = False
 
     @contextlib.contextmanager
     def reporting_errors(self) -> Iterator[None]:
@@ -45,9 +62,12 @@ class StoreExchange:
             raise
 
     def wait_registered(self, timeout_s: float) -> None:
-        """Claims this rank in the store. Raises ConfigurationError if it is taken or ranks disagree.
+        """Claims this rank in the store.
 
-        A surplus process reports no failure, because the other ranks may be complete and training already.
+        Raises ConfigurationError if it is taken or ranks disagree.
+
+        A surplus process reports no failure, because the other ranks may be complete and training
+        already.
         """
         identity = f"process {os.getpid()} on {socket.gethostname()} {os.urandom(8).hex()}"
         begin_s = time.monotonic()
@@ -68,26 +88,35 @@ class StoreExchange:
         if holder != identity.encode():
             self._is_surplus = True
             raise ConfigurationError(
-                f"{self._context}: RANK={self.rank} is taken by {decode_text(holder).rsplit(' ', 1)[0]}. "
-                "Each process needs its own RANK, and each run its own MASTER_PORT"
+                f"{self._context}: RANK={self.rank} is taken by "
+                f"{decode_text(holder).rsplit(' ', 1)[0]}. Each process needs its own RANK, and "
+                "each run its own MASTER_PORT"
             )
-        version, world_size, first_rank = decode(first, "a rank", "its world size", schema=tuple[Count, Count, Rank])
+        version, world_size, first_rank = decode(
+            first, "a rank", "its world size", schema=tuple[Count, Count, Rank]
+        )
         check_protocol(version, f"rank {first_rank}")
         if world_size != self.world_size:
             self._is_surplus = self.rank >= world_size
             raise ConfigurationError(
-                f"ranks disagree on WORLD_SIZE: rank {first_rank} has {world_size}, rank {self.rank} has "
-                f"{self.world_size}. Start all ranks with the same WORLD_SIZE"
+                f"ranks disagree on WORLD_SIZE: rank {first_rank} has {world_size}, rank "
+                f"{self.rank} has {self.world_size}. Start all ranks with the same WORLD_SIZE"
             )
 
-    def wait_exchange(self, topic: str, value: bytes, timeout_s: float, blocks_s: float = 0.0) -> list[bytes]:
-        """All-gathers a short byte string through the store. Polls, because TCPStore's `wait` logs a timeout warning.
+    def wait_exchange(
+        self, topic: str, value: bytes, timeout_s: float, blocks_s: float = 0.0
+    ) -> list[bytes]:
+        """All-gathers a short byte string through the store.
 
-        With `blocks_s`, each poll first waits in the store for that long. That saves traffic, but delays errors.
+        Polls, because TCPStore's `wait` logs a timeout warning.
+
+        With `blocks_s`, each poll first waits in the store for that long. That saves traffic, but
+        delays errors.
         """
         keys = [f"{topic}/{rank}" for rank in range(self.world_size)]
         begin_s = responded_s = time.monotonic()
-        deadline_s, interval_s = begin_s + timeout_s, MIN_POLL_INTERVAL_S
+        deadline_s = begin_s + timeout_s
+        interval_s = MIN_POLL_INTERVAL_S
         self.publish(topic, value, timeout_s)
         try:
             while True:
@@ -95,12 +124,17 @@ class StoreExchange:
                     if blocks_s:
                         self._store.wait(keys, timedelta(seconds=min(blocks_s, timeout_s)))
                         break
-                if is_complete := self.failure_reports.has_keys(*keys, timeout_s=deadline_s - time.monotonic()):
+                if is_complete := self.failure_reports.has_keys(
+                    *keys, timeout_s=deadline_s - time.monotonic()
+                ):
                     break
                 now_s = time.monotonic()
                 if is_complete is not None:
                     responded_s = now_s
-                has_failed = interval_s + blocks_s > MIN_POLL_INTERVAL_S and self.failure_reports.has_failure()
+                has_failed = (
+                    interval_s + blocks_s > MIN_POLL_INTERVAL_S
+                    and self.failure_reports.has_failure()
+                )
                 if has_failed or now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S):
                     raise self._exchange_error(topic, begin_s)
                 time.sleep(interval_s)
@@ -110,11 +144,21 @@ class StoreExchange:
             raise self._exchange_error(topic, begin_s) from error
 
     def _read_values(self, keys: list[str]) -> list[bytes]:
-        batches = (keys[begin : begin + KEYS_PER_REQUEST] for begin in range(0, len(keys), KEYS_PER_REQUEST))
-        return [b"" if value == b"-" else value for batch in batches for value in self._store.multi_get(batch)]
+        batches = (
+            keys[begin : begin + KEYS_PER_REQUEST]
+            for begin in range(0, len(keys), KEYS_PER_REQUEST)
+        )
+        return [
+            b"" if value == b"-" else value
+            for batch in batches
+            for value in self._store.multi_get(batch)
+        ]
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
-        """Writes this rank's value for `topic` to the store, without waiting for other ranks. Raises PeerError."""
+        """Writes this rank's value for `topic` to the store, without waiting for other ranks.
+
+        Raises PeerError.
+        """
         begin_s = time.monotonic()
         stored: Any = value or b"-"
         try:
@@ -123,14 +167,19 @@ class StoreExchange:
             raise self._exchange_error(topic, begin_s) from error
 
     def _exchange_error(self, topic: str, begin_s: float) -> PeerError:
-        context, after = f"{self._context}: {topic}", f"after {time.monotonic() - begin_s:.3g} s"
+        context = f"{self._context}: {topic}"
+        after = f"after {time.monotonic() - begin_s:.3g} s"
         store_host = "the host of the store, rank 0 or its launcher,"
         missing = self.failure_reports.missing_ranks(topic)
         if missing is None:
-            return PeerError(f"{context}: {store_host} does not answer {after}; silent: 0. Check that it is running")
+            return PeerError(
+                f"{context}: {store_host} does not answer {after}; silent: 0. Check that it is "
+                "running"
+            )
         if self.rank in missing:  # not even this rank's own value was stored
             return PeerError(f"{context}: {store_host} has ended; its log may show the reason")
         return PeerError(
-            f"{context}: nothing from {format_ranks(missing)} {after}.{self.failure_reports.exit_reasons()} "
-            "Start all ranks, with the same WORLD_SIZE and MASTER_ADDR, within the timeout"
+            f"{context}: nothing from {format_ranks(missing)} "
+            f"{after}.{self.failure_reports.exit_reasons()} Start all ranks, with the same "
+            "WORLD_SIZE and MASTER_ADDR, within the timeout"
         )

@@ -1,7 +1,7 @@
 """Point-to-point tensor messages between ranks, for gossip and parameter servers, over a `Messenger`.
 
-A message consists of a fixed header and the raw tensor bytes, so nothing is unpickled. This module does not detect
-failed ranks.
+A message consists of a fixed header and the raw tensor bytes, so nothing is unpickled. This module
+does not detect failed ranks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.transport.base import P2PMessage
 
 MAX_QUEUED_MESSAGES = 1000
-"""Maximum number of messages that wait to be sent to a rank. Algorithms wait for replies, so one or two are typical."""
+"""Maximum number of messages that wait to be sent to a rank. Algorithms wait for replies, so one or
+two are typical."""
 
 _HEADER = struct.Struct("<qdqd")  # dtype, weight, tag, due_s
 _DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.uint8)
@@ -31,33 +32,67 @@ _DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16, to
 class ZmqP2PTransport:
     """Sends and receives encrypted point-to-point tensor messages between ranks."""
 
-    def __init__(self, messenger: Messenger, contacts: Sequence[Contact], channel: str, owns_messenger: bool = False):
-        """`contacts` lists all ranks. `channel` must be equal on all of them, and otherwise unused."""
-        self.bytes_sent, self._contacts, names = 0, contacts, [contact.name for contact in contacts]
-        self._messenger, self._names, self._channel, self._owns_messenger = messenger, names, channel, owns_messenger
-        self._rank = names.index(messenger.contact.name)
-        self._queued: list[deque[threading.Event]] = [deque(maxlen=MAX_QUEUED_MESSAGES) for _ in names]
-        self._send_lock, self._has_left = threading.Lock(), False
+    def __init__(
+        self,
+        messenger: Messenger,
+        contacts: Sequence[Contact],
+        channel: str,
+        owns_messenger: bool = False,
+    ):
+        """`contacts` lists all ranks.
 
-    def send(self, peer: int, channel: int, values: Tensor | None, weight: float, tag: int, due_s: float = 0.0) -> None:
-        """Queues a copy of `values` for rank `peer` without blocking. Raises PeerError if the send queue is full."""
-        header = _HEADER.pack(0 if values is None else _DTYPES.index(values.dtype), weight, tag, due_s)
+        `channel` must be equal on all of them, and otherwise unused.
+        """
+        self.bytes_sent = 0
+        self._contacts = contacts
+        names = [contact.name for contact in contacts]
+        self._messenger = messenger
+        self._names = names
+        self._channel = channel
+        self._owns_messenger = owns_messenger
+        self._rank = names.index(messenger.contact.name)
+        self._queued: list[deque[threading.Event]] = [
+            deque(maxlen=MAX_QUEUED_MESSAGES) for _ in names
+        ]
+        self._send_lock = threading.Lock()
+        self._has_left = False
+
+    def send(
+        self,
+        peer: int,
+        channel: int,
+        values: Tensor | None,
+        weight: float,
+        tag: int,
+        due_s: float = 0.0,
+    ) -> None:
+        """Queues a copy of `values` for rank `peer` without blocking.
+
+        Raises PeerError if the send queue is full.
+        """
+        header = _HEADER.pack(
+            0 if values is None else _DTYPES.index(values.dtype), weight, tag, due_s
+        )
         content = header if values is None else b"".join([header, as_bytes(values.contiguous())])
         with self._send_lock:
             queued = self._queued[peer]
             if len(queued) == queued.maxlen and not queued[0].is_set():
                 raise PeerError(
-                    f"rank {self._rank}: rank {peer} has not read the last {len(queued)} messages sent to it"
+                    f"rank {self._rank}: rank {peer} has not read the last {len(queued)} messages "
+                    "sent to it"
                 )
             if not self._has_left:
                 if not queued:  # connects only to the ranks that the topology uses
                     self._messenger.add(self._contacts[peer])
                 self.bytes_sent += len(content) if peer != self._rank else 0
-                queued.append(self._messenger.send(self._names[peer], self._channel, str(channel), content))
+                queued.append(
+                    self._messenger.send(self._names[peer], self._channel, str(channel), content)
+                )
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """Returns the next message on `channel` from rank `peer` (any rank if None), or None after the timeout."""
-        deadline_s, source = time.monotonic() + timeout_s, None if peer is None else self._names[peer]
+        deadline_s = time.monotonic() + timeout_s
+        source = None if peer is None else self._names[peer]
         while message := self._messenger.wait_receive(
             self._channel, str(channel), deadline_s - time.monotonic(), source
         ):
@@ -71,13 +106,18 @@ class ZmqP2PTransport:
             return None
         content = torch.empty(message.size, dtype=torch.uint8)
         message.copy_to(as_bytes(content))
-        (dtype_index, weight, tag, due_s), content = _HEADER.unpack_from(as_bytes(content)), content[_HEADER.size :]
+        (dtype_index, weight, tag, due_s), content = (
+            _HEADER.unpack_from(as_bytes(content)),
+            content[_HEADER.size :],
+        )
         if not (0 <= dtype_index < len(_DTYPES) and math.isfinite(weight) and math.isfinite(due_s)):
             return None
         dtype = _DTYPES[dtype_index]
         if len(content) % dtype.itemsize if dtype else len(content):
             return None
-        return P2PMessage(self._names.index(message.source), dtype and content.view(dtype), weight, tag, due_s)
+        return P2PMessage(
+            self._names.index(message.source), dtype and content.view(dtype), weight, tag, due_s
+        )
 
     def leave(self) -> None:
         """Drops the queued messages. Idempotent."""
@@ -90,4 +130,8 @@ class ZmqP2PTransport:
 
 def as_bytes(tensor: Tensor) -> memoryview:
     """Returns a writable view of the bytes of a contiguous CPU tensor."""
-    return tensor.detach().view(-1).view(torch.uint8).numpy().data if tensor.numel() else memoryview(bytearray())
+    return (
+        tensor.detach().view(-1).view(torch.uint8).numpy().data
+        if tensor.numel()
+        else memoryview(bytearray())
+    )

@@ -24,7 +24,8 @@ Batch = TypeVar("Batch")
 
 WARN_AFTER_BATCHES = 1000
 POLL_INTERVAL_S = 0.002
-"""How often a rank that has trained on all its samples checks whether the run has ended or has more for it."""
+"""How often a rank that has trained on all its samples checks whether the run has ended or has more
+for it."""
 
 
 class BatchIterator:
@@ -43,31 +44,43 @@ class BatchIterator:
     ):
         """`on_batch` is called with each batch before it is yielded, and `wait_end` when the run has finished.
 
-        Without `shared`, as for algorithms whose ranks take equally many steps, shared loaders have fixed shards.
+        Without `shared`, as for algorithms whose ranks take equally many steps, shared loaders have
+        fixed shards.
         """
-        self._run_state, self._counters, self._on_batch, self._wait_end = run_state, counters, on_batch, wait_end
+        self._run_state = run_state
+        self._counters = counters
+        self._on_batch = on_batch
+        self._wait_end = wait_end
         self.shared = shared
         self.shard: Callable[[], tuple[int, int]] = lambda: (0, 1)
         """Returns the index of this rank among all ranks, and their number."""
         self.on_idle: Callable[[], None] = lambda: None
-        """Called repeatedly while this rank has no samples. It starts the rounds and raises background errors."""
+        """Called repeatedly while this rank has no samples. It starts the rounds and raises
+        background errors."""
         self.step_callbacks: list[Callable[[], None]] = []
-        """Called between two iterations of the loop if the first of them has stepped the optimizer."""
+        """Called between two iterations of the loop if the first of them has stepped the optimizer.
+        """
         self.end_callbacks: list[Callable[[], None]] = []
         self.is_used = False
         """Whether the training loop gets its batches from this object."""
         self._epochs_done = self._resumed_epochs = 0
         self._is_within_epoch = False
         self._epoch: tuple[int, int] | None = None  # the samples per epoch, as a fraction
-        self._epoch_ends_at = self._epoch_end = math.inf  # as a fraction of the budget, and as a position
-        self._cycles: list[LocalLoaderCycle] = []  # one for each loader that is iterated at the same time
+        # as a fraction of the budget, and as a position
+        self._epoch_ends_at = self._epoch_end = math.inf
+        # one for each loader that is iterated at the same time
+        self._cycles: list[LocalLoaderCycle] = []
         self._active: list[Any] = []  # the datasets of these loaders
-        self._exhausted: list[Any] = []  # the dataset whose loop has ended the current epoch, or the run
+        # the dataset whose loop has ended the current epoch, or the run
+        self._exhausted: list[Any] = []
         self._wrapped: dict[int, tuple[Any, SharedLoader | None]] = {}
 
     def close(self) -> None:
         """Stops the worker processes of the loaders. The position remains available."""
-        for each in (*self._cycles, *(wrapped for _, wrapped in self._wrapped.values() if wrapped is not None)):
+        for each in (
+            *self._cycles,
+            *(wrapped for _, wrapped in self._wrapped.values() if wrapped is not None),
+        ):
             each.close()
 
     def state(self) -> dict[str, Any]:
@@ -89,10 +102,17 @@ class BatchIterator:
         return [cycle.state() for cycle in self._cycles]
 
     def epochs(self, n: int, budget: int | None = None) -> Iterator[int]:
-        """Yields the remaining epoch numbers below `n`. Each epoch covers 1/n of the `budget` of samples."""
+        """Yields the remaining epoch numbers below `n`.
+
+        Each epoch covers 1/n of the `budget` of samples.
+        """
         if not isinstance(n, int) or isinstance(n, bool) or n < 1:
             raise ConfigurationError(f"epochs takes an integer of at least 1, got {n!r}")
-        if self._epochs_done == self._resumed_epochs == n and self._run_state.progress < 1 and not self._is_over:
+        if (
+            self._epochs_done == self._resumed_epochs == n
+            and self._run_state.progress < 1
+            and not self._is_over
+        ):
             self._epochs_done -= 1  # resumed from a run that was stopped in its last epoch
         # After an early stop, the shared progress makes all ranks end in the same epoch.
         while (
@@ -109,27 +129,42 @@ class BatchIterator:
     def _within_epoch(self, number: int, epochs: int, budget: int | None) -> Iterator[None]:
         """Context manager in which `batches` ends with epoch `number`, where `epochs` epochs share the `budget`."""
         fraction = (number + 1) / epochs
-        self._epoch, self._exhausted = (budget, epochs) if budget else None, []
+        self._epoch = (budget, epochs) if budget else None
+        self._exhausted = []
         # The last epoch ends with the run, so that its evaluation sees the final average.
         if fraction < 1:
-            self._epoch_ends_at, self._epoch_end = fraction, (number + 1) * budget // epochs if budget else math.inf
+            self._epoch_ends_at, self._epoch_end = (
+                fraction,
+                (number + 1) * budget // epochs if budget else math.inf,
+            )
         try:
             yield
         finally:
-            self._epoch, self._epoch_ends_at, self._epoch_end, self._exhausted = None, math.inf, math.inf, []
+            self._epoch, self._epoch_ends_at, self._epoch_end, self._exhausted = (
+                None,
+                math.inf,
+                math.inf,
+                [],
+            )
 
     def batches(self, loader: Iterable[Batch]) -> Generator[Batch, None, None]:
         """Yields batches from `loader`, restarting it as needed, until the current epoch or the run ends."""
-        bar: Any = loader if hasattr(loader, "iterable") and hasattr(loader, "update") else None  # tqdm(loader)
+        # tqdm(loader)
+        bar: Any = loader if hasattr(loader, "iterable") and hasattr(loader, "update") else None
         loader = loader if bar is None else bar.iterable
         inner = find_wrapped(loader)
-        dataset, self.is_used = getattr(inner, "dataset", inner), True
-        # An iterator over the same dataset has been abandoned rather than being used at the same time.
-        slot = next((i for i, other in enumerate(self._active) if other is dataset), len(self._active))
+        dataset = getattr(inner, "dataset", inner)
+        self.is_used = True
+        # An iterator over the same dataset has been abandoned rather than being used at the same
+        # time.
+        slot = next(
+            (i for i, other in enumerate(self._active) if other is dataset), len(self._active)
+        )
         if not slot and self._exhausted:
             self._report_exhausted(is_other_data=self._exhausted[0] is not dataset)
         self._active[slot : slot + 1] = [dataset]
-        without_step, steps = 0, self._counters.local_steps
+        without_step = 0
+        steps = self._counters.local_steps
         try:
             with contextlib.closing(self._source(loader, inner, slot)) as source:
                 for batch in source:
@@ -142,9 +177,10 @@ class BatchIterator:
                         callback()
                     if without_step == WARN_AFTER_BATCHES:
                         warnings.warn(
-                            f"{without_step:,} batches without a step of the optimizer that lasgd.attach was given, so "
-                            "the run never ends. Attach the optimizer whose step() your loop calls. One that takes "
-                            "over later needs an attach and a budget of its own",
+                            f"{without_step:,} batches without a step of the optimizer that "
+                            "lasgd.attach was given, so the run never ends. Attach the optimizer "
+                            "whose step() your loop calls. One that takes over later needs an "
+                            "attach and a budget of its own",
                             stacklevel=2,
                         )
             self._exhausted = [dataset]
@@ -164,11 +200,15 @@ class BatchIterator:
         return self._is_over or not self.shared.has_batch(self._epoch_end)
 
     def _report_exhausted(self, is_other_data: bool) -> None:
-        """Reports a loop that gets no batch. It is only a warning once the model is trained, which must not be lost."""
+        """Reports a loop that gets no batch.
+
+        It is only a warning once the model is trained, which must not be lost.
+        """
         message = (
-            "this loop over averaging.batches gets no batch, because the previous one has used all samples of the "
-            "epoch or the run. Write the outer loop as `for epoch in averaging.epochs(n)`, with one loop over batches "
-            "in each epoch. To train on several datasets, concatenate them or zip their averaging.batches"
+            "this loop over averaging.batches gets no batch, because the previous one has used all "
+            "samples of the epoch or the run. Write the outer loop as `for epoch in "
+            "averaging.epochs(n)`, with one loop over batches in each epoch. To train on several "
+            "datasets, concatenate them or zip their averaging.batches"
         )
         if is_other_data and not self._is_over:
             raise ConfigurationError(message)
@@ -184,9 +224,15 @@ class BatchIterator:
         wrapper = None if inner is loader else loader
         is_new = slot not in self._wrapped or self._wrapped[slot][0] is not inner
         if is_new:
-            # A DistributedSampler is taken over only if samples can be rebalanced, and if it spans the run. In an
-            # elastic run it cannot, and would give every machine the same batches.
-            world_size = 0 if shared is None else None if shared.schedule or shared.is_elastic else self.shard()[1]
+            # A DistributedSampler is taken over only if samples can be rebalanced, and if it spans
+            # the run. In an elastic run it cannot, and would give every machine the same batches.
+            world_size = (
+                0
+                if shared is None
+                else None
+                if shared.schedule or shared.is_elastic
+                else self.shard()[1]
+            )
             if (previous := self._wrapped.get(slot, (None, None))[1]) is not None:
                 previous.close()
             self._wrapped[slot] = inner, SharedLoader.find(inner, world_size)
@@ -199,12 +245,14 @@ class BatchIterator:
                 return self._shared_batches(shared, wrapper)
         elif shared is not None and shared.schedule is not None:
             raise ConfigurationError(
-                "this run divides one dataset among its ranks, so every training loader needs that sampler: "
-                "DataLoader(dataset, sampler=lasgd.ElasticSampler(dataset), ...)"
+                "this run divides one dataset among its ranks, so every training loader needs that "
+                "sampler: DataLoader(dataset, sampler=lasgd.ElasticSampler(dataset), ...)"
             )
         self._cycles += [LocalLoaderCycle() for _ in range(len(self._cycles), slot + 1)]
         if wrapped is None or wrapper is not None:
-            return self._local_batches(self._cycles[slot].iterator(loader), is_new, could_share=shared is not None)
+            return self._local_batches(
+                self._cycles[slot].iterator(loader), is_new, could_share=shared is not None
+            )
         return self._local_batches(self._cycles[slot].iterator(wrapped))
 
     def _warn_if_not_shared(self, loader: Any) -> None:
@@ -214,19 +262,24 @@ class BatchIterator:
             return
         if self.shared is not None:
             logging.getLogger("lasgd").warning(
-                "the optimizer has stepped before the first batch of averaging.batches, so every rank keeps a fixed "
-                "shard, of which fast ranks repeat samples and slow ranks omit some. Take such steps before attach"
+                "the optimizer has stepped before the first batch of averaging.batches, so every "
+                "rank keeps a fixed shard, of which fast ranks repeat samples and slow ranks omit "
+                "some. Take such steps before attach"
             )
         elif shareable.has_own_batches:
             logging.getLogger("lasgd").warning(
-                "this run cannot rebalance samples, so it counts every step as batch_size samples, whatever the sizes "
-                "of the batch sampler's batches. Its epochs are therefore only approximately passes over the dataset"
+                "this run cannot rebalance samples, so it counts every step as batch_size samples, "
+                "whatever the sizes of the batch sampler's batches. Its epochs are therefore only "
+                "approximately passes over the dataset"
             )
 
     def _local_batches(
         self, cycle: Iterator[Batch], checks: bool = False, could_share: bool = False
     ) -> Iterator[Batch]:
-        """Yields batches from `cycle` until the epoch ends. With `checks`, it inspects the source of the first."""
+        """Yields batches from `cycle` until the epoch ends.
+
+        With `checks`, it inspects the source of the first.
+        """
         while not self._is_epoch_over:
             batch = next(cycle)
             if checks:
@@ -238,13 +291,19 @@ class BatchIterator:
     def _check_sharding(self, cycle: Iterator[Any], could_share: bool) -> None:
         """Reports a loader that divides a dataset among the ranks in a way that this run cannot take over."""
         for source in find_hidden_sharding(cycle):
-            name, shards = type(source).__name__, count_shards(source)
+            name = type(source).__name__
+            shards = count_shards(source)
             if isinstance(source, ElasticSampler | SharedLoader):
-                raise ConfigurationError(f"averaging.batches cannot reach the {name} of this loader. {REMEDY}")
+                raise ConfigurationError(
+                    f"averaging.batches cannot reach the {name} of this loader. {REMEDY}"
+                )
             if not could_share or shards == 1:
                 continue
             spans_run = shards == self.shard()[1]
-            remedy = "Use lasgd.ElasticSampler, or build the sampler for one rank and pass lasgd.SharedLoader(loader)"
+            remedy = (
+                "Use lasgd.ElasticSampler, or build the sampler for one rank and pass "
+                "lasgd.SharedLoader(loader)"
+            )
             if spans_run and is_plain_distributed(source):
                 remedy = REMEDY
             message = (
@@ -261,25 +320,33 @@ class BatchIterator:
             return self._is_epoch_over if self._epoch_end == math.inf else self._is_over
 
         while not is_over() and self._wait_position(shared) < self._epoch_end:
-            with contextlib.closing(shared.batches(self._epoch_end, self._on_batch, wrapper)) as batches:
+            with contextlib.closing(
+                shared.batches(self._epoch_end, self._on_batch, wrapper)
+            ) as batches:
                 for batch in batches:
                     yield batch
                     if is_over():
                         break
 
     def _wait_position(self, shared: SharedData) -> float:
-        """Returns this rank's next position. If it has none, waits until it gets one or the run ends (infinity).
+        """Returns this rank's next position.
 
-        This happens only when a rank joins, and at the end of the run, while the other ranks finish their last steps.
+        If it has none, waits until it gets one or the run ends (infinity).
+
+        This happens only when a rank joins, and at the end of the run, while the other ranks finish
+        their last steps.
         """
         assert shared.cursor is not None
-        begin_s, has_waited = time.monotonic(), False
+        begin_s = time.monotonic()
+        has_waited = False
         while (position := shared.cursor.next_position()) is None and not self._is_over:
             self.on_idle()
             time.sleep(POLL_INTERVAL_S)
             has_waited = True
         if has_waited and position is not None:
-            self._counters.waited_s += time.monotonic() - begin_s if self._counters.local_steps else 0.0
+            self._counters.waited_s += (
+                time.monotonic() - begin_s if self._counters.local_steps else 0.0
+            )
             self._counters.start_clock(time.monotonic())
         return math.inf if position is None else position
 

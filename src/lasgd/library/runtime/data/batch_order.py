@@ -1,7 +1,8 @@
 """Maps sample positions to the batches of a batch sampler, whose sizes and number may differ between passes.
 
-Positions count samples, so that budgets, progress and checkpoints mean the same as with any other loader. The sample
-schedule may cut through a batch. The whole batch then belongs to the rank that has its first position.
+Positions count samples, so that budgets, progress and checkpoints mean the same as with any other
+loader. The sample schedule may cut through a batch. The whole batch then belongs to the rank that
+has its first position.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ class BatchOrder:
     def __init__(self, batches: Sequence[Any], positions: int | None = None):
         """Spreads the batches over `positions`, by default one per sample.
 
-        All passes have the same number of positions, although a sampler that drops incomplete buckets yields a few
-        samples more in one pass than in another.
+        All passes have the same number of positions, although a sampler that drops incomplete
+        buckets yields a few samples more in one pass than in another.
         """
         self.batches = [batch for batch in batches if len(batch)]
         *offsets, samples = accumulate(map(len, self.batches), initial=0)
         self.positions = positions or samples
         self._starts = [offset * self.positions // samples for offset in offsets]
-        self.max_positions = max((end - start for start, end in pairwise([*self._starts, self.positions])), default=0)
+        self.max_positions = max(
+            (end - start for start, end in pairwise([*self._starts, self.positions])), default=0
+        )
         """The positions of the largest batch."""
 
     def __len__(self) -> int:

@@ -12,7 +12,8 @@ import numpy as np
 import torch
 
 TOLERANCE = 1e-3
-"""The relative difference up to which two summaries count as equal, as decoders may differ between machines."""
+"""The relative difference up to which two summaries count as equal, as decoders may differ between
+machines."""
 
 
 def summarize(sample: Any) -> list[float]:
@@ -23,13 +24,17 @@ def summarize(sample: Any) -> list[float]:
         return [zlib.crc32(sample.encode() if isinstance(sample, str) else sample)]
     if isinstance(sample, Mapping):
         return summarize(list(sample.values()))
-    if isinstance(sample, list | tuple) and not all(isinstance(item, int | float) for item in sample):
+    if isinstance(sample, list | tuple) and not all(
+        isinstance(item, int | float) for item in sample
+    ):
         return [number for item in sample for number in summarize(item)]
     try:
         values = sample if isinstance(sample, torch.Tensor) else torch.as_tensor(np.array(sample))
         values = values.detach().cpu().flatten().double().abs().nan_to_num(0.0, 0.0)
         # Unequal weights tell apart sequences that have the same sum.
-        return [float(values @ (torch.arange(1, len(values) + 1, dtype=torch.float64) * math.e % 1))]
+        return [
+            float(values @ (torch.arange(1, len(values) + 1, dtype=torch.float64) * math.e % 1))
+        ]
     except (TypeError, ValueError, RuntimeError):
         return []
 

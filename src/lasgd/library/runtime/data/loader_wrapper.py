@@ -17,12 +17,14 @@ from lasgd.library.runtime.data.sampler_tree import sharding_samplers
 from lasgd.library.runtime.data.shared_loader import LoadedBatch, SharedLoader
 
 MAX_NESTED_WRAPPERS = 4
-MAX_SEARCH_DEPTH, MAX_REFERENTS = 10, 200
-"""The search for hidden loaders follows this many references in a row, and skips objects with more, which are data."""
+MAX_SEARCH_DEPTH = 10
+MAX_REFERENTS = 200
+"""The search for hidden loaders follows this many references in a row, and skips objects with more,
+which are data."""
 
 REMEDY = (
-    "Pass the DataLoader itself, which averaging.batches restarts as needed, and put the wrapper around the result, "
-    "as in enumerate(averaging.batches(loader))"
+    "Pass the DataLoader itself, which averaging.batches restarts as needed, and put the wrapper "
+    "around the result, as in enumerate(averaging.batches(loader))"
 )
 
 
@@ -46,11 +48,14 @@ def _loader_attributes(wrapper: Any, depth: int = 0) -> Iterator[tuple[dict[str,
             yield from _loader_attributes(value, depth + 1)
 
 
-def through_wrapper(wrapper: Iterable[Any], batches: Iterator[LoadedBatch]) -> Generator[LoadedBatch, None, None]:
+def through_wrapper(
+    wrapper: Iterable[Any], batches: Iterator[LoadedBatch]
+) -> Generator[LoadedBatch, None, None]:
     """Iterates over `wrapper` while its loader yields `batches`, and returns its results with their sample counts.
 
-    The wrapper may read ahead, also on another thread. Raises ConfigurationError unless it yields exactly one result
-    for each batch, because nothing else tells which samples a step has trained on.
+    The wrapper may read ahead, also on another thread. Raises ConfigurationError unless it yields
+    exactly one result for each batch, because nothing else tells which samples a step has trained
+    on.
     """
     holders = list(_loader_attributes(wrapper))
     feed = _Feed(holders[0][2], batches, type(wrapper).__name__)
@@ -59,7 +64,10 @@ def through_wrapper(wrapper: Iterable[Any], batches: Iterator[LoadedBatch]) -> G
     try:
         for result in wrapper:
             if not feed.pending:
-                raise feed.error("yields more batches than it reads from its loader, or has started the loader early")
+                raise feed.error(
+                    "yields more batches than it reads from its loader, or has started the loader "
+                    "early"
+                )
             yield LoadedBatch(result, *feed.pending.popleft())
         if feed.pending or not feed.is_exhausted:
             raise feed.error("yields fewer batches than its loader")
@@ -69,10 +77,15 @@ def through_wrapper(wrapper: Iterable[Any], batches: Iterator[LoadedBatch]) -> G
 
 
 class _Feed:
-    """Replaces the loader of a wrapper for one pass. All other attributes are those of the loader."""
+    """Replaces the loader of a wrapper for one pass.
+
+    All other attributes are those of the loader.
+    """
 
     def __init__(self, loader: Any, batches: Iterator[LoadedBatch], wrapper_name: str):
-        self.wrapped_loader, self._batches, self._wrapper_name = loader, batches, wrapper_name
+        self.wrapped_loader = loader
+        self._batches = batches
+        self._wrapper_name = wrapper_name
         self.pending: deque[tuple[int, int]] = deque()
         """The positions and the samples of each batch that the wrapper has read and not yielded."""
         self.is_exhausted = False
@@ -93,19 +106,21 @@ class _Feed:
 
     def error(self, problem: str) -> ConfigurationError:
         return ConfigurationError(
-            f"the {self._wrapper_name} around the DataLoader {problem}, so the ranks cannot divide the samples among "
-            f"them. {REMEDY}"
+            f"the {self._wrapper_name} around the DataLoader {problem}, so the ranks cannot divide "
+            f"the samples among them. {REMEDY}"
         )
 
 
 def find_hidden_sharding(iterator: Any) -> list[Any]:
     """Returns the sharding samplers and the SharedLoaders from which a started `iterator` takes its batches.
 
-    Generators and objects such as `enumerate` have no attribute that leads to their source, so this follows the
-    references that the garbage collector knows.
+    Generators and objects such as `enumerate` have no attribute that leads to their source, so this
+    follows the references that the garbage collector knows.
     """
-    level, visited = [iterator], set()
-    running, reachable = [], []
+    level = [iterator]
+    visited = set()
+    running = []
+    reachable = []
     for _ in range(MAX_SEARCH_DEPTH):
         next_level = []
         for each in level:
@@ -120,11 +135,15 @@ def find_hidden_sharding(iterator: Any) -> list[Any]:
             else:
                 next_level += _referents(each)
         level = next_level
-    # A loader that is only reachable may be that of the validation. It counts if the real source is out of reach,
-    # because it runs on another thread.
+    # A loader that is only reachable may be that of the validation. It counts if the real source is
+    # out of reach, because it runs on another thread.
     sharding = []
     for source in running or reachable:
-        sharding += [source] if isinstance(source, SharedLoader) else sharding_samplers(source._index_sampler)
+        sharding += (
+            [source]
+            if isinstance(source, SharedLoader)
+            else sharding_samplers(source._index_sampler)
+        )
     return sharding
 
 

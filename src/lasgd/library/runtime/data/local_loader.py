@@ -19,8 +19,9 @@ from lasgd.library.runtime.data.random_state import get_random_state, use_random
 class LocalLoaderCycle:
     """An endless sequence of passes over one rank's loader, with a position that checkpoints can store.
 
-    A loader with `state_dict` and `load_state_dict`, such as torchdata's StatefulDataLoader, stores its own position.
-    Any other loader repeats the interrupted pass with the same random state and skips the batches that were done.
+    A loader with `state_dict` and `load_state_dict`, such as torchdata's StatefulDataLoader, stores
+    its own position. Any other loader repeats the interrupted pass with the same random state and
+    skips the batches that were done.
     """
 
     def __init__(self, saved: dict[str, Any] | None = None):
@@ -29,7 +30,8 @@ class LocalLoaderCycle:
         self._passes = 0  # completed or abandoned
         self._batches = 0  # yielded in the current pass
         self._random: dict[str, Any] | None = None  # at the start of the current pass
-        self._has_stages = False  # the script has changed its dataset, so another size is no mistake
+        # the script has changed its dataset, so another size is no mistake
+        self._has_stages = False
         self._loader: Any = None
         self._iterator: Generator[Any, None, None] | None = None
 
@@ -80,10 +82,15 @@ class LocalLoaderCycle:
         sizes = saved.get("size"), _dataset_size(loader)
         if None not in sizes and sizes[0] != sizes[1]:
             raise DataError(
-                f"the checkpoint was saved with a dataset of {sizes[0]:,} samples, and this one has {sizes[1]:,}. "
-                "Resume with the original data, or start a new run in another folder"
+                f"the checkpoint was saved with a dataset of {sizes[0]:,} samples, and this one "
+                f"has {sizes[1]:,}. Resume with the original data, or start a new run in another "
+                "folder"
             )
-        self._passes, self._batches, self._random = saved["passes"], saved["batches"], saved.get("random")
+        self._passes, self._batches, self._random = (
+            saved["passes"],
+            saved["batches"],
+            saved.get("random"),
+        )
         set_epoch(loader, self._passes)
         if "loader" in saved and hasattr(loader, "load_state_dict"):
             loader.load_state_dict(saved["loader"])
@@ -91,19 +98,28 @@ class LocalLoaderCycle:
         if hasattr(loader, "shard_batch"):  # a SharedLoader
             loader.skip = self._batches
             return _start(loader)
-        for generator, state in zip(_generators(loader), (self._random or {}).get("generators", ()), strict=False):
+        for generator, state in zip(
+            _generators(loader), (self._random or {}).get("generators", ()), strict=False
+        ):
             generator.set_state(state)
         with use_random_state(dict(self._random)) if self._random else contextlib.nullcontext():
             if type(loader) is not DataLoader or isinstance(loader.dataset, IterableDataset):
                 return _start(loader, skip=self._batches)
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            shortened = replace_in_loader(loader, **{name: _Skipping(getattr(loader, name), self._batches)})
-            if loader.persistent_workers and self._passes:  # only their first pass draws a seed for the workers
-                shortened.generator = torch.Generator().manual_seed(torch.initial_seed() + self._passes)
+            shortened = replace_in_loader(
+                loader, **{name: _Skipping(getattr(loader, name), self._batches)}
+            )
+            # only their first pass draws a seed for the workers
+            if loader.persistent_workers and self._passes:
+                shortened.generator = torch.Generator().manual_seed(
+                    torch.initial_seed() + self._passes
+                )
             return _start(shortened)
 
 
-def estimate_states(saved: Sequence[Sequence[dict[str, Any]]], ratio: float) -> list[dict[str, Any]]:
+def estimate_states(
+    saved: Sequence[Sequence[dict[str, Any]]], ratio: float
+) -> list[dict[str, Any]]:
     """Returns loader positions for a rank without saved ones, given those of other ranks and old / new world size.
 
     They are exact for equally fast ranks that take every n-th sample of the same order.
@@ -121,20 +137,27 @@ class _Skipping:
     """A sampler without its first `n` items, which are then not loaded."""
 
     def __init__(self, sampler: Iterable[Any], n: int):
-        self._sampler, self._n = sampler, n
+        self._sampler = sampler
+        self._n = n
 
     def __iter__(self) -> Iterator[Any]:
         return islice(self._sampler, self._n, None)
 
 
 def _start(loader: Iterable[Any], skip: int = 0) -> tuple[list[Any], Iterator[Any]]:
-    """Starts a pass. Returns a list of its first batch after `skip` batches, if there is one, and the iterator."""
+    """Starts a pass.
+
+    Returns a list of its first batch after `skip` batches, if there is one, and the iterator.
+    """
     batches = iter(loader)
     return list(islice(batches, skip, skip + 1)), batches
 
 
 def replace_in_loader(loader: DataLoader[Any], **attributes: Any) -> Any:
-    """Returns a shallow copy of `loader` with other `attributes`. Unlike a new DataLoader, it keeps the subclass."""
+    """Returns a shallow copy of `loader` with other `attributes`.
+
+    Unlike a new DataLoader, it keeps the subclass.
+    """
     result = copy.copy(loader)
     vars(result).update(attributes, _iterator=None)
     return result
@@ -143,8 +166,14 @@ def replace_in_loader(loader: DataLoader[Any], **attributes: Any) -> Any:
 def _components(loader: Any) -> list[Any]:
     """Returns the loader, its samplers and its dataset, each once."""
     batch_sampler = getattr(loader, "batch_sampler", None)
-    samplers = (getattr(loader, "sampler", None), batch_sampler, getattr(batch_sampler, "sampler", None))
-    return list({id(each): each for each in (loader, *samplers, getattr(loader, "dataset", None))}.values())
+    samplers = (
+        getattr(loader, "sampler", None),
+        batch_sampler,
+        getattr(batch_sampler, "sampler", None),
+    )
+    return list(
+        {id(each): each for each in (loader, *samplers, getattr(loader, "dataset", None))}.values()
+    )
 
 
 def _generators(loader: Any) -> list[torch.Generator]:
@@ -153,12 +182,18 @@ def _generators(loader: Any) -> list[torch.Generator]:
 
 
 def _random_state(loader: Any) -> dict[str, Any]:
-    return get_random_state() | {"generators": [generator.get_state() for generator in _generators(loader)]}
+    return get_random_state() | {
+        "generators": [generator.get_state() for generator in _generators(loader)]
+    }
 
 
 def _dataset_size(loader: Any) -> int | None:
     dataset = getattr(loader, "dataset", loader)
-    return len(dataset) if isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset) else None
+    return (
+        len(dataset)
+        if isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
+        else None
+    )
 
 
 def set_epoch(loader: Any, number: int) -> None:
@@ -173,9 +208,10 @@ def empty_loader_error(loader: Iterable[Any]) -> ConfigurationError:
     kind = type(loader).__name__
     if isinstance(loader, Iterator):
         return ConfigurationError(
-            f"the data has ended, and a {kind} cannot be restarted. Give averaging.batches something that can be "
-            "iterated repeatedly, such as a DataLoader or a list"
+            f"the data has ended, and a {kind} cannot be restarted. Give averaging.batches "
+            "something that can be iterated repeatedly, such as a DataLoader or a list"
         )
     return ConfigurationError(
-        f"the {kind} holds no batch. With drop_last=True it needs at least as many samples as a batch, on every rank"
+        f"the {kind} holds no batch. With drop_last=True it needs at least as many samples as a "
+        "batch, on every rank"
     )

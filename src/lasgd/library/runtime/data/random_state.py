@@ -23,7 +23,11 @@ def seeded_random_state(seed: int) -> dict[str, Any]:
     state: Any = np.random.RandomState(seed % 2**32).get_state()
     numpy = state[0], torch.from_numpy(state[1].astype(np.int64)), *state[2:]
     generator = torch.Generator().manual_seed(seed)
-    return {"torch": generator.get_state(), "python": random.Random(seed).getstate(), "numpy": numpy}
+    return {
+        "torch": generator.get_state(),
+        "python": random.Random(seed).getstate(),
+        "numpy": numpy,
+    }
 
 
 def set_random_state(state: dict[str, Any]) -> None:

@@ -19,12 +19,14 @@ class ElasticSampler(DistributedSampler):
         for x, y in averaging.batches(loader):
             ...
 
-    Each epoch is one permutation, of which faster ranks take a larger part. The samples of a lost rank go to the other
-    ranks, and checkpoints record which samples are done, so that any number of ranks can resume within an epoch. Every
-    rank must have the same dataset. Batch sizes may differ, and `set_epoch` need not be called. No sample is skipped,
-    but a lost rank or an unusually late round may cause a few batches to be repeated.
+    Each epoch is one permutation, of which faster ranks take a larger part. The samples of a lost
+    rank go to the other ranks, and checkpoints record which samples are done, so that any number of
+    ranks can resume within an epoch. Every rank must have the same dataset. Batch sizes may differ,
+    and `set_epoch` need not be called. No sample is skipped, but a lost rank or an unusually late
+    round may cause a few batches to be repeated.
 
-    Outside of `Averaging.batches`, it behaves like a DistributedSampler over the ranks that torchrun has started.
+    Outside of `Averaging.batches`, it behaves like a DistributedSampler over the ranks that
+    torchrun has started.
 
     Args:
         dataset: The map-style dataset.
@@ -35,12 +37,15 @@ class ElasticSampler(DistributedSampler):
     def __init__(self, dataset: Any, shuffle: bool = True, seed: int = 0):
         if not isinstance(dataset, Sized):
             raise DataError(
-                f"ElasticSampler needs a dataset with a length, got {type(dataset).__name__}. Give each rank its own "
-                "part of a stream, and pass its DataLoader to averaging.batches without a sampler"
+                f"ElasticSampler needs a dataset with a length, got {type(dataset).__name__}. Give "
+                "each rank its own part of a stream, and pass its DataLoader to averaging.batches "
+                "without a sampler"
             )
-        rank, ranks = int(os.environ.get("RANK") or 0), int(os.environ.get("WORLD_SIZE") or 1)
+        rank = int(os.environ.get("RANK") or 0)
+        ranks = int(os.environ.get("WORLD_SIZE") or 1)
         if dist.is_initialized():
-            rank, ranks = dist.get_rank(), dist.get_world_size()
+            rank = dist.get_rank()
+            ranks = dist.get_world_size()
         super().__init__(dataset, ranks, rank % ranks, shuffle, seed)  # pyright: ignore[reportArgumentType]
 
     def __iter__(self) -> Iterator[int]:

@@ -18,12 +18,15 @@ Counters = dict[tuple[int, str], int | float]
 class SamplerPasses:
     """Iterates over copies of a sampler, and carries over the numbers that it counts from one pass to the next.
 
-    A sampler without `set_epoch` may count its own epochs, or remember an offset. Every earlier pass of such a sampler
-    is evaluated once. Any other sampler is evaluated only for its first pass and for the requested ones.
+    A sampler without `set_epoch` may count its own epochs, or remember an offset. Every earlier
+    pass of such a sampler is evaluated once. Any other sampler is evaluated only for its first pass
+    and for the requested ones.
     """
 
     def __init__(self, sampler: Any, dataset: Any, seed: int):
-        self._sampler, self._dataset, self._seed = sampler, dataset, seed
+        self._sampler = sampler
+        self._dataset = dataset
+        self._seed = seed
         self._counters: list[Counters] = [{}]  # at the start of each pass
         self._is_counting = True  # until a pass leaves the counters as they were
 
@@ -34,7 +37,8 @@ class SamplerPasses:
         return self._evaluate(number)
 
     def _evaluate(self, number: int) -> list[Any]:
-        seed, latest = self._seed + number, len(self._counters) - 1
+        seed = self._seed + number
+        latest = len(self._counters) - 1
         counters = self._counters[min(number, latest)]
         with use_random_state(seeded_random_state(seed)):
             samplers = nested_samplers(copy_for_pass(self._sampler, self._dataset, number, seed))
@@ -43,7 +47,9 @@ class SamplerPasses:
             before = _numbers(samplers)
             items = [_copy_batch(item) for item in samplers[0]]
         if self._is_counting and number == latest:
-            changed = {key: value for key, value in _numbers(samplers).items() if before.get(key) != value}
+            changed = {
+                key: value for key, value in _numbers(samplers).items() if before.get(key) != value
+            }
             self._is_counting = bool(changed)
             self._counters.append(counters | changed)
         return items

@@ -14,7 +14,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampl
 from lasgd.library.runtime.data.sampler import ElasticSampler
 
 SHARD_COUNT_ATTRIBUTES = ("num_replicas", "world_size", "num_processes")
-"""The names under which the samplers of PyTorch and of other libraries store the number of ranks."""
+"""The names under which the samplers of PyTorch and of other libraries store the number of ranks.
+"""
 
 
 def index_sampler(loader: DataLoader[Any]) -> Any:
@@ -29,7 +30,10 @@ def index_sampler(loader: DataLoader[Any]) -> Any:
 
 def is_plain_distributed(sampler: Any) -> bool:
     """Returns whether the sampler is a DistributedSampler or an ElasticSampler whose order is unchanged."""
-    return getattr(type(sampler), "__iter__", None) in (DistributedSampler.__iter__, ElasticSampler.__iter__)
+    return getattr(type(sampler), "__iter__", None) in (
+        DistributedSampler.__iter__,
+        ElasticSampler.__iter__,
+    )
 
 
 def count_shards(sampler: Any) -> int:
@@ -45,7 +49,9 @@ def is_replaceable(sampler: Any) -> bool:
 
 def sharding_samplers(sampler: Any) -> list[Any]:
     """Returns those of `sampler` and the samplers inside it that are made to give each rank a shard."""
-    return [each for each in nested_samplers(sampler) if is_replaceable(each) or count_shards(each) > 1]
+    return [
+        each for each in nested_samplers(sampler) if is_replaceable(each) or count_shards(each) > 1
+    ]
 
 
 def nested_samplers(sampler: Any) -> list[Any]:
@@ -64,8 +70,9 @@ def nested_samplers(sampler: Any) -> list[Any]:
 def copy_for_pass(sampler: Any, dataset: Any, number: int, seed: int) -> Any:
     """Returns a copy of `sampler` that yields pass `number` for all ranks together, whatever was iterated before.
 
-    Ranks evaluate different passes, and some of them twice. The copy therefore shares nothing that iterating may
-    change, such as a list that is shuffled in place, and its random number generators are seeded with `seed`.
+    Ranks evaluate different passes, and some of them twice. The copy therefore shares nothing that
+    iterating may change, such as a list that is shuffled in place, and its random number generators
+    are seeded with `seed`.
     """
     generator = torch.Generator().manual_seed(seed)
     copies: dict[int, Any] = {id(dataset): dataset}
@@ -100,7 +107,8 @@ def copy_for_pass(sampler: Any, dataset: Any, number: int, seed: int) -> Any:
         attributes = _attributes(result)
         attributes.update({name: copy_value(name, value) for name, value in attributes.items()})
         if is_replaceable(result):
-            result.num_replicas, result.rank = 1, 0
+            result.num_replicas = 1
+            result.rank = 0
             result.num_samples = result.total_size = len(result.dataset)
         if callable(set_epoch := getattr(result, "set_epoch", None)):
             set_epoch(number)
@@ -114,10 +122,17 @@ def _attributes(value: Any) -> dict[str, Any]:
 
 
 def _is_sampler(name: str, value: Any) -> bool:
-    """Returns whether an attribute holds a sampler. Many samplers are plain classes, which only the name reveals."""
+    """Returns whether an attribute holds a sampler.
+
+    Many samplers are plain classes, which only the name reveals.
+    """
     if isinstance(value, Sampler):
         return True
-    return "sampler" in name and isinstance(value, Iterable) and type(value).__module__ not in ("builtins", "torch")
+    return (
+        "sampler" in name
+        and isinstance(value, Iterable)
+        and type(value).__module__ not in ("builtins", "torch")
+    )
 
 
 def _is_sampler_list(value: Any) -> bool:

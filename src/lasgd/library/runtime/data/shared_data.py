@@ -22,10 +22,12 @@ from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 
 WINDOW_STEPS = 8
-"""Streams and orders that are not plain shuffles are divided among the ranks in windows of this many steps."""
+"""Streams and orders that are not plain shuffles are divided among the ranks in windows of this
+many steps."""
 
 REREADS = 6
-"""Samples that differ from a checkpoint's are read this often again, to rule out random augmentation."""
+"""Samples that differ from a checkpoint's are read this often again, to rule out random
+augmentation."""
 
 REMEDY = "Resume with the original data and seed, or start a new run in another folder"
 
@@ -33,8 +35,9 @@ REMEDY = "Resume with the original data and seed, or start a new run in another 
 class SharedData:
     """This rank's access to the dataset that all ranks share. The training thread owns it.
 
-    A loader may prefetch on a thread of its own. That thread only draws from the cursor, and only during `batches`.
-    `_lock` keeps it apart from the training thread, and is never held while data is loaded.
+    A loader may prefetch on a thread of its own. That thread only draws from the cursor, and only
+    during `batches`. `_lock` keeps it apart from the training thread, and is never held while data
+    is loaded.
     """
 
     def __init__(
@@ -45,19 +48,28 @@ class SharedData:
         is_elastic: bool = False,
         node: MultiGpuNode | None = None,
     ):
-        """`batch_sizes` has the samples per optimizer step of each initial member. A `node` divides its batches."""
-        self.is_elastic, self._node = is_elastic, node
+        """`batch_sizes` has the samples per optimizer step of each initial member.
+
+        A `node` divides its batches.
+        """
+        self.is_elastic = is_elastic
+        self._node = node
         self.has_begun: Callable[[], bool] = lambda: False
-        """Returns whether the first round may have started, after which it is too late to create a schedule."""
+        """Returns whether the first round may have started, after which it is too late to create a
+        schedule."""
         self.cursor: SampleCursor | None = None
         """None until the first shared loader is used. The communicator reads it for its reports."""
-        self._run_state, self._counters, self._batch_sizes = run_state, counters, batch_sizes
+        self._run_state = run_state
+        self._counters = counters
+        self._batch_sizes = batch_sizes
         self._loader: SharedLoader | None = None
         self._summaries: list[list[float]] | None = None
         self._saved: Mapping[str, Any] = {}
-        self._yielded = self._yielded_samples = 0  # the positions and the samples since the latest optimizer step
+        # the positions and the samples since the latest optimizer step
+        self._yielded = self._yielded_samples = 0
         self._lock = threading.Lock()
-        self._training_thread = self._loop_thread = threading.get_ident()  # the latter iterates over `batches`
+        # the latter iterates over `batches`
+        self._training_thread = self._loop_thread = threading.get_ident()
 
     @property
     def schedule(self) -> SampleSchedule | None:
@@ -70,20 +82,26 @@ class SharedData:
         return self.schedule is None and self.has_begun()
 
     def bind(self, loader: SharedLoader, epoch: tuple[int, int] | None) -> None:
-        """Makes `loader` the source of the samples. `epoch` is the length of the loop's epochs, as a fraction.
+        """Makes `loader` the source of the samples.
 
-        The first call precedes the first round. It raises DataError if the dataset does not fit the run.
+        `epoch` is the length of the loop's epochs, as a fraction.
+
+        The first call precedes the first round. It raises DataError if the dataset does not fit the
+        run.
         """
         if self.cursor is None:
             self._check_saved(loader)
-            dataset, run_state = (loader.size, loader.order_hash), self._run_state
+            dataset = (loader.size, loader.order_hash)
+            run_state = self._run_state
             if 0 < loader.size < run_state.world_size:
                 raise DataError(
                     f"the dataset has {format_count(loader.size, 'sample')}, fewer than the run's "
                     f"{run_state.world_size} ranks. Use more data or fewer ranks"
                 )
             if (schedule := self.schedule) is not None:
-                check_datasets({"the running job": schedule.dataset, f"rank {self._counters.rank}": dataset})
+                check_datasets(
+                    {"the running job": schedule.dataset, f"rank {self._counters.rank}": dataset}
+                )
             else:
                 window = 0 if loader.is_shuffled else WINDOW_STEPS * sum(self._batch_sizes.values())
                 run_state.sample_schedule = SampleSchedule.create(
@@ -96,8 +114,13 @@ class SharedData:
                 )
             self.cursor = SampleCursor(self._counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
         if (node := self._node) is not None:
-            loader.part, topic = (node.local_rank, len(node.ranks)), f"a batch of {loader.batch_size}"
-            self.cursor.agree = lambda ranges: tuple(map(tuple, node.wait_gathered(topic, ranges)[0]))
+            loader.part, topic = (
+                (node.local_rank, len(node.ranks)),
+                f"a batch of {loader.batch_size}",
+            )
+            self.cursor.agree = lambda ranges: tuple(
+                map(tuple, node.wait_gathered(topic, ranges)[0])
+            )
         if self._loader is not None and self._loader.dataset is not loader.dataset:
             self._summaries = None
         self._loader = loader
@@ -107,9 +130,12 @@ class SharedData:
     ) -> Generator[Any, None, None]:
         """Yields this rank's batches below position `end`, but no further than the end of the current epoch.
 
-        They pass through `wrapper`, if the loader has one. Raises ConfigurationError if that loses track of them.
+        They pass through `wrapper`, if the loader has one. Raises ConfigurationError if that loses
+        track of them.
         """
-        loader, cursor, schedule = self._loader, self.cursor, self.schedule
+        loader = self._loader
+        cursor = self.cursor
+        schedule = self.schedule
         assert loader is not None and cursor is not None and schedule is not None
         if not self._counters.local_steps:  # a batch that the script has only looked at comes again
             self._yielded = self._yielded_samples = 0
@@ -121,17 +147,21 @@ class SharedData:
         self._loop_thread = loop_thread = threading.get_ident()
         # The ranks of a node draw collectively, and a stream borrows the global random state.
         needs_one_thread = self._node is not None or not loader.size
-        is_open, has_wrong_thread = True, False
+        is_open = True
+        has_wrong_thread = False
 
         def draw(positions: int) -> Ranges:
-            nonlocal has_wrong_thread  # an exception on the prefetcher's thread could leave the loop waiting
+            # an exception on the prefetcher's thread could leave the loop waiting
+            nonlocal has_wrong_thread
             has_wrong_thread |= needs_one_thread and threading.get_ident() != loop_thread
             with self._lock:
                 return cursor.draw(positions, end) if is_open and not has_wrong_thread else ()
 
         loaded = loader.batches(draw, self._oldest_position)
         try:
-            with contextlib.closing(loaded if wrapper is None else through_wrapper(wrapper, loaded)) as batches:
+            with contextlib.closing(
+                loaded if wrapper is None else through_wrapper(wrapper, loaded)
+            ) as batches:
                 for batch, positions, samples in batches:
                     on_batch(batch)
                     self._yielded += positions
@@ -139,27 +169,30 @@ class SharedData:
                     yield batch
             if has_wrong_thread:
                 raise ConfigurationError(
-                    "the loader prefetches on another thread, which is not supported for a stream or on a multi-GPU "
-                    "node. Prefetch with the DataLoader's num_workers instead"
+                    "the loader prefetches on another thread, which is not supported for a stream "
+                    "or on a multi-GPU node. Prefetch with the DataLoader's num_workers instead"
                 )
         except BaseException:
             with self._lock:
                 is_open = False
                 cursor.rewind(keep=self._yielded)
             raise
-        # No step may follow for the rest: it was dropped by drop_last, or began an incomplete gradient accumulation.
+        # No step may follow for the rest: it was dropped by drop_last, or began an incomplete
+        # gradient accumulation.
         self._counters.samples += self._yielded_samples
         self._yielded = self._yielded_samples = 0
         cursor.mark_trained(cursor.untrained)
 
     def has_batch(self, end: float) -> bool:
         """Returns whether this rank has another batch below position `end`, as of the latest round."""
-        loader, cursor = self._loader, self.cursor
+        loader = self._loader
+        cursor = self.cursor
         assert loader is not None and cursor is not None
         wanted = loader.draw_size
         while True:  # the next batch of a batch sampler may start far ahead
             with self._lock:
-                prefetched, queued = cursor.untrained_after(self._yielded), cursor.peek(wanted, end)
+                prefetched = cursor.untrained_after(self._yielded)
+                queued = cursor.peek(wanted, end)
             if loader.holds_batch(prefetched + queued):
                 return True
             if count(queued) < wanted:
@@ -169,14 +202,16 @@ class SharedData:
     def step_done(self, skipped: int) -> None:
         """Marks the batches that were yielded since the previous optimizer step as trained.
 
-        It replaces the full batch that the step has counted, minus `skipped` ones, by their actual size.
+        It replaces the full batch that the step has counted, minus `skipped` ones, by their actual
+        size.
         """
         if self.cursor is None:
             return
         if threading.get_ident() == self._training_thread != self._loop_thread:
             raise ConfigurationError(
-                "averaging.batches is iterated on another thread than the one that steps the optimizer. Put a "
-                "prefetcher around the loader instead, as in averaging.batches(Prefetcher(loader))"
+                "averaging.batches is iterated on another thread than the one that steps the "
+                "optimizer. Put a prefetcher around the loader instead, as in "
+                "averaging.batches(Prefetcher(loader))"
             )
         with self._lock:
             self.cursor.mark_trained(self._yielded)
@@ -188,7 +223,10 @@ class SharedData:
         """Returns this rank's header columns for a round. Called by the communicator."""
         if (schedule := self.schedule) is None:
             return ()
-        identity = schedule.dataset[0], zlib.crc32(repr((schedule.dataset, schedule.epoch)).encode()) + 1
+        identity = (
+            schedule.dataset[0],
+            zlib.crc32(repr((schedule.dataset, schedule.epoch)).encode()) + 1,
+        )
         return *identity, *(SamplerReport() if self.cursor is None else self.cursor.report(now_s))
 
     def _oldest_position(self) -> int:
@@ -204,11 +242,18 @@ class SharedData:
         return union(self.schedule.trained + self.cursor.trained)
 
     def state(self) -> dict[str, Any]:
-        """Returns the trained positions that this rank knows of, and a description of the dataset. Fits into JSON."""
+        """Returns the trained positions that this rank knows of, and a description of the dataset.
+
+        Fits into JSON.
+        """
         if self.cursor is None or self.schedule is None or self._loader is None:
             return dict(self._saved)
         self._summaries = self._summaries or self._loader.summaries(0)
-        dataset = {"size": self._loader.size, "order": self._loader.order_hash, "summaries": self._summaries}
+        dataset = {
+            "size": self._loader.size,
+            "order": self._loader.order_hash,
+            "summaries": self._summaries,
+        }
         return dataset | {"trained": [list(each) for each in self.trained]}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
@@ -216,7 +261,10 @@ class SharedData:
         self._saved = state
 
     def _saved_positions(self) -> Ranges:
-        """Returns the trained positions of the checkpoint. Without a record of them, they are the first ones."""
+        """Returns the trained positions of the checkpoint.
+
+        Without a record of them, they are the first ones.
+        """
         trained = union(self._saved.get("trained", [(0, self._run_state.samples)]))
         return subtract(trained, ((self._run_state.budget or math.inf, math.inf),))  # type: ignore[arg-type]
 
@@ -224,12 +272,26 @@ class SharedData:
         if "size" not in (saved := self._saved):
             return
         if saved["size"] != loader.size:
-            sizes = (f"{size:,} samples" if size else "unknown length" for size in (saved["size"], loader.size))
-            raise DataError("the checkpoint was saved with a dataset of {}, not of {}. ".format(*sizes) + REMEDY)
+            sizes = (
+                f"{size:,} samples" if size else "unknown length"
+                for size in (saved["size"], loader.size)
+            )
+            raise DataError(
+                "the checkpoint was saved with a dataset of {}, not of {}. ".format(*sizes) + REMEDY
+            )
         if saved["order"] != loader.order_hash:
             raise DataError(f"the checkpoint was saved with another order of the samples. {REMEDY}")
         self._summaries = loader.summaries(0)
         if not all(map(differs, saved["summaries"], self._summaries)):
             return
-        if all(map(differs, saved["summaries"], self._summaries, *map(loader.summaries, range(1, REREADS + 1)))):
-            raise DataError(f"the checkpoint was saved with another dataset of the same size. {REMEDY}")
+        if all(
+            map(
+                differs,
+                saved["summaries"],
+                self._summaries,
+                *map(loader.summaries, range(1, REREADS + 1)),
+            )
+        ):
+            raise DataError(
+                f"the checkpoint was saved with another dataset of the same size. {REMEDY}"
+            )

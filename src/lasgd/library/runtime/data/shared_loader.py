@@ -13,7 +13,13 @@ from numbers import Integral
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from lasgd.library.common.errors import DataError
@@ -24,7 +30,11 @@ from lasgd.library.runtime.data.local_loader import empty_loader_error, replace_
 from lasgd.library.runtime.data.random_state import seeded_random_state, use_random_state
 from lasgd.library.runtime.data.sampler import ElasticSampler
 from lasgd.library.runtime.data.sampler_passes import SamplerPasses
-from lasgd.library.runtime.data.sampler_tree import index_sampler, is_plain_distributed, sharding_samplers
+from lasgd.library.runtime.data.sampler_tree import (
+    index_sampler,
+    is_plain_distributed,
+    sharding_samplers,
+)
 from lasgd.library.runtime.data.stream_reader import StreamReader
 
 Draw = Callable[[int], Ranges]
@@ -36,28 +46,37 @@ class LoadedBatch(NamedTuple):
 
     batch: Any
     positions: int  # how many of the drawn positions it completes
-    samples: int  # differs from `positions` if the ranges of a rank cut through the batches of a batch sampler
+    # differs from `positions` if the ranges of a rank cut through the batches of a batch sampler
+    samples: int
 
 
 class SharedLoader:
     """Wraps a DataLoader that is not sharded, so that `Averaging.batches` divides its samples among the ranks.
 
-    The loader's sampler or batch sampler defines the order of each pass. It is evaluated with a random state that
-    depends only on `seed` and the number of the pass. A custom batch sampler must be the same on all ranks. Its
-    batches stay intact, and their sizes and their number may vary. Raises DataError for an empty dataset.
+    The loader's sampler or batch sampler defines the order of each pass. It is evaluated with a
+    random state that depends only on `seed` and the number of the pass. A custom batch sampler must
+    be the same on all ranks. Its batches stay intact, and their sizes and their number may vary.
+    Raises DataError for an empty dataset.
     """
 
     def __init__(self, loader: DataLoader[Any], seed: int = 0):
-        self.loader, self.dataset, self._seed = loader, loader.dataset, seed
+        self.loader = loader
+        self.dataset = loader.dataset
+        self._seed = seed
         self.shard: tuple[int, int] = (0, 1)
-        """The index and the number of the fixed shards, for algorithms that cannot rebalance samples."""
+        """The index and the number of the fixed shards, for algorithms that cannot rebalance
+        samples."""
         self.part: tuple[int, int] = (0, 1)
-        """The index and the number of the ranks of a multi-GPU node, which each load one part of every draw."""
+        """The index and the number of the ranks of a multi-GPU node, which each load one part of
+        every draw."""
         self.skip = 0
         """How many batches the next `__iter__` omits without loading them."""
         self._pass = 0
-        self._order = functools.lru_cache(maxsize=2)(self._compute_order)  # a batch may span two passes
-        self._stream = StreamReader(loader, seed) if isinstance(loader.dataset, IterableDataset) else None
+        # a batch may span two passes
+        self._order = functools.lru_cache(maxsize=2)(self._compute_order)
+        self._stream = (
+            StreamReader(loader, seed) if isinstance(loader.dataset, IterableDataset) else None
+        )
         self._sampler: Any = index_sampler(loader)
         batch_sampler: Any = loader.batch_sampler
         self.has_own_batches = batch_sampler is not None and self._sampler is batch_sampler
@@ -68,7 +87,9 @@ class SharedLoader:
         self.size = 0
         """The samples of the first pass, or 0 for a stream."""
         if self._stream is None:
-            if not len(order := self._order(0)) or (self.drop_last and len(order) < self.batch_size):
+            if not len(order := self._order(0)) or (
+                self.drop_last and len(order) < self.batch_size
+            ):
                 raise DataError(str(empty_loader_error(loader)))
             self.size = order.positions if self.has_own_batches else len(order)
             if self.has_own_batches:
@@ -94,11 +115,16 @@ class SharedLoader:
             return is_plain_distributed(sampler) and world_size in (None, sampler.num_replicas)
 
         samplers = sharding_samplers(index_sampler(loader))
-        return cls(loader, samplers[0].seed) if samplers and all(map(can_replace, samplers)) else None
+        return (
+            cls(loader, samplers[0].seed) if samplers and all(map(can_replace, samplers)) else None
+        )
 
     @property
     def batch_size(self) -> int:
-        """The current samples per batch. With a custom batch sampler, it is their rounded mean in the first pass."""
+        """The current samples per batch.
+
+        With a custom batch sampler, it is their rounded mean in the first pass.
+        """
         return self._mean_batch_size or getattr(self.loader.batch_sampler, "batch_size", None) or 1
 
     @property
@@ -116,26 +142,42 @@ class SharedLoader:
 
     @functools.cached_property
     def order_hash(self) -> int:
-        """A hash of the beginning of the first pass. It differs between ranks with different seeds or streams."""
+        """A hash of the beginning of the first pass.
+
+        It differs between ranks with different seeds or streams.
+        """
         if self._stream is not None:
-            head = [self.loader.num_workers, [f"{value:.2g}" for sample in self.summaries(0) for value in sample]]
+            head = [
+                self.loader.num_workers,
+                [f"{value:.2g}" for sample in self.summaries(0) for value in sample],
+            ]
         else:
-            head = [item.tolist() if hasattr(item, "tolist") else item for item in self._items(0)[:64]]
+            head = [
+                item.tolist() if hasattr(item, "tolist") else item for item in self._items(0)[:64]
+            ]
         return zlib.crc32(json.dumps(head, default=str).encode())
 
     def summaries(self, seed: int) -> list[list[float]]:
         """Reads two samples with the random `seed`, and returns numbers that summarize each."""
         if self._stream is not None:
-            return list(map(summarize, StreamReader(self.loader, self._seed + seed).read(((0, 2),), 0)))
+            return list(
+                map(summarize, StreamReader(self.loader, self._seed + seed).read(((0, 2),), 0))
+            )
         items = [self._items(0)[position] for position in (0, -1)]
         if self.has_own_batches and self.loader.batch_sampler is not None:
             items = [batch[0] for batch in items]
         indices = [[_to_index(item)] for item in items]
-        # A worker reads them if the loader has workers, because a dataset may open files that must not be inherited.
-        options = {"num_workers": min(1, self.loader.num_workers), "worker_init_fn": self.loader.worker_init_fn}
+        # A worker reads them if the loader has workers, because a dataset may open files that must
+        # not be inherited.
+        options = {
+            "num_workers": min(1, self.loader.num_workers),
+            "worker_init_fn": self.loader.worker_init_fn,
+        }
         options |= {"multiprocessing_context": self.loader.multiprocessing_context}
         with use_random_state(seeded_random_state(seed)):
-            return list(DataLoader(self.dataset, batch_sampler=indices, collate_fn=summarize, **options))
+            return list(
+                DataLoader(self.dataset, batch_sampler=indices, collate_fn=summarize, **options)
+            )
 
     def prepare(self, position: int) -> int:
         """Evaluates the order of the pass that contains `position`, and returns how many positions a batch may draw.
@@ -145,7 +187,8 @@ class SharedLoader:
         order = self._order(position // self.size)
         if not self.has_own_batches:
             return self.draw_size
-        return order.max_positions * self.part[1] + self.draw_size - 1  # positions are drawn in whole `draw_size`s
+        # positions are drawn in whole `draw_size`s
+        return order.max_positions * self.part[1] + self.draw_size - 1
 
     def holds_batch(self, ranges: Ranges) -> bool:
         """Returns whether drawing the positions in `ranges` yields at least one batch."""
@@ -153,23 +196,33 @@ class SharedLoader:
             return any(self._batches_starting_in(ranges))
         return count(ranges) >= (self.draw_size if self.drop_last else 1)
 
-    def batches(self, draw: Draw, oldest: Callable[[], int] = int) -> Generator[LoadedBatch, None, None]:
+    def batches(
+        self, draw: Draw, oldest: Callable[[], int] = int
+    ) -> Generator[LoadedBatch, None, None]:
         """Yields batches until `draw` returns no position. Workers draw ahead.
 
         `oldest` returns the lowest position that may still be drawn.
         """
         draws = iter(lambda: draw(self.draw_size), ())
-        draws = (ranges for ranges in draws if count(ranges) == self.draw_size or not self.drop_last)
+        draws = (
+            ranges for ranges in draws if count(ranges) == self.draw_size or not self.drop_last
+        )
         if self._stream is not None:
             for ranges in draws:
                 samples = self._stream.read(self._own_part(ranges), oldest())
-                batch = self.loader.collate_fn(samples[0] if self.loader.batch_sampler is None else samples)
+                batch = self.loader.collate_fn(
+                    samples[0] if self.loader.batch_sampler is None else samples
+                )
                 pins = self.loader.pin_memory and torch.cuda.is_available()
-                yield LoadedBatch(pin_memory(batch) if pins else batch, count(ranges), count(ranges))
+                yield LoadedBatch(
+                    pin_memory(batch) if pins else batch, count(ranges), count(ranges)
+                )
         elif self.has_own_batches:
             yield from self._load(self._own_batches(draws))
         else:
-            yield from self._load((self._index(self._own_part(each)), count(each), count(each)) for each in draws)
+            yield from self._load(
+                (self._index(self._own_part(each)), count(each), count(each)) for each in draws
+            )
 
     def _load(self, requests: Iterable[tuple[Any, int, int]]) -> Iterator[LoadedBatch]:
         """Loads the batch of each request, which consists of the indices and the counts of a `LoadedBatch`."""
@@ -185,19 +238,28 @@ class SharedLoader:
             yield LoadedBatch(batch, *counts.popleft())
 
     def _own_batches(self, draws: Iterable[Ranges]) -> Iterator[tuple[Any, int, int]]:
-        """Yields a request for each batch that starts in `draws`. The ranks of a node each take one of a group."""
+        """Yields a request for each batch that starts in `draws`.
+
+        The ranks of a node each take one of a group.
+        """
         index, parts = self.part
         batches = self._batches_with_positions(draws)
         while group := list(islice(batches, parts)):
-            own = group[index if index < len(group) else 0]  # all ranks of a node must take the step
-            yield own[0], sum(positions for _, positions in group), sum(len(batch) for batch, _ in group)
+            # all ranks of a node must take the step
+            own = group[index if index < len(group) else 0]
+            yield (
+                own[0],
+                sum(positions for _, positions in group),
+                sum(len(batch) for batch, _ in group),
+            )
 
     def _batches_with_positions(self, draws: Iterable[Ranges]) -> Iterator[tuple[Any, int]]:
         """Yields each batch that starts in `draws`, and how many more of the drawn positions are done after it."""
         drawn = done = 0
         for ranges in draws:
             batches = list(self._batches_starting_in(ranges))
-            ends = [drawn + offset for offset, _ in batches[1:]]  # each ends where the next one starts
+            # each ends where the next one starts
+            ends = [drawn + offset for offset, _ in batches[1:]]
             drawn += count(ranges)
             for (_, batch), end in zip(batches, [*ends, drawn], strict=False):
                 yield batch, end - done
@@ -209,12 +271,17 @@ class SharedLoader:
         for begin, end in ranges:
             for number in range(begin // self.size, (end - 1) // self.size + 1):
                 first = number * self.size
-                for start, batch in self._order(number).starting_in(begin - first, min(end - first, self.size)):
+                for start, batch in self._order(number).starting_in(
+                    begin - first, min(end - first, self.size)
+                ):
                     yield preceding + first + start - begin, batch
             preceding += end - begin
 
     def _own_part(self, ranges: Ranges) -> Ranges:
-        """Returns this rank's part of a node's positions. If there are too few, it repeats the first part."""
+        """Returns this rank's part of a node's positions.
+
+        If there are too few, it repeats the first part.
+        """
         index, parts = self.part
         size = -(-count(ranges) // parts)
         return split(split(ranges, index * size)[1] or ranges, size)[0]
@@ -231,13 +298,19 @@ class SharedLoader:
         self._pass = number
 
     def __iter__(self) -> Iterator[Any]:
-        """Yields this rank's fixed shard of one pass, in as many batches as every other rank. A stream never ends."""
-        skip, self.skip = self.skip, 0
+        """Yields this rank's fixed shard of one pass, in as many batches as every other rank.
+
+        A stream never ends.
+        """
+        skip = self.skip
+        self.skip = 0
         if self.has_own_batches:
             index, shards = self.shard
             batches = [batch for _, batch in self._order(self._pass).starting_in(0, self.size)]
             steps = range(skip, -(-len(batches) // shards))
-            loaded = self._load((batches[(step * shards + index) % len(batches)], 0, 0) for step in steps)
+            loaded = self._load(
+                (batches[(step * shards + index) % len(batches)], 0, 0) for step in steps
+            )
         else:
             steps = islice(count_from(), skip, self._shard_steps(self.shard[1]) or None)
             ranges = (self._shard_ranges(self.shard, self._pass, step) for step in steps)
@@ -274,22 +347,30 @@ class SharedLoader:
         return self._order(number).batches if self.has_own_batches else self._order(number)
 
     def _compute_order(self, number: int) -> Any:
-        """Returns the indices of a pass, or its `BatchOrder`. Raises DataError if that has an unexpected length."""
-        sampler, seed = self._sampler, self._seed + number
+        """Returns the indices of a pass, or its `BatchOrder`.
+
+        Raises DataError if that has an unexpected length.
+        """
+        sampler = self._sampler
+        seed = self._seed + number
         if self.is_shuffled or type(sampler) is SequentialSampler or is_plain_distributed(sampler):
             source: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler
             if not self.is_shuffled:
                 return range(len(source))
-            return torch.randperm(len(source), generator=torch.Generator().manual_seed(seed)).numpy()
+            return torch.randperm(
+                len(source), generator=torch.Generator().manual_seed(seed)
+            ).numpy()
         items = self._passes.items(number)
         if self.loader.batch_sampler is None and _are_batches(items, self.dataset):
-            self.has_own_batches = True  # DataLoader(dataset, batch_size=None, sampler=BatchSampler(...))
+            # DataLoader(dataset, batch_size=None, sampler=BatchSampler(...))
+            self.has_own_batches = True
         if self.has_own_batches:
             return BatchOrder(items, self.size)
         if self.size not in (0, len(items)):
             raise DataError(
-                f"{type(sampler).__name__} yields {self.size:,} samples in the first pass and {len(items):,} in "
-                f"pass {number + 1}. Ranks can divide only passes of equal length. Yield the same number in each pass"
+                f"{type(sampler).__name__} yields {self.size:,} samples in the first pass and "
+                f"{len(items):,} in pass {number + 1}. Ranks can divide only passes of equal "
+                "length. Yield the same number in each pass"
             )
         return items
 

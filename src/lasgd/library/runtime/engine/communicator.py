@@ -1,6 +1,7 @@
 """The background thread that runs an algorithm's `communicate` coroutine and all-reduces for the training thread.
 
-It owns the group, the round's flat buffer and the run state (the progress and schedule that all ranks share).
+It owns the group, the round's flat buffer and the run state (the progress and schedule that all
+ranks share).
 """
 
 from __future__ import annotations
@@ -31,25 +32,32 @@ from lasgd.library.runtime.lifecycle.component import BackgroundComponent, Reque
 POLL_INTERVAL_S = 1.0
 """How often a thread that waits on a queue checks whether the other thread or a peer has failed."""
 
-HAND_OVER_STEPS, MIN_HAND_OVER_S, MAX_HAND_OVER_S = 3, 2.0, 5.0
-"""At the end of the run, the final average waits this many steps for the training loop to end, within these limits."""
+HAND_OVER_STEPS = 3
+MIN_HAND_OVER_S = 2.0
+MAX_HAND_OVER_S = 5.0
+"""At the end of the run, the final average waits this many steps for the training loop to end,
+within these limits."""
 
 
 class Communicator(BackgroundComponent):
     """The background thread that performs all averaging rounds of one rank."""
 
     def __init__(self, context: RankContext, rounds: RoundExecutor):
-        communicate, self._run_state = context.algorithm.communicate, context.run_state
+        communicate = context.algorithm.communicate
+        self._run_state = context.run_state
         coroutine = communicate(context.replica, context.run_state) if communicate else None
         super().__init__("communicator", coroutine, context.lifecycle)
         self.end_agreed_s: float | None = None
         """The `time.monotonic()` of the round in which the ranks agreed to finish."""
         self.check_peers: Callable[[], None] = lambda: None
-        """Called periodically while no round is requested. It raises PeerError if another rank has failed."""
+        """Called periodically while no round is requested. It raises PeerError if another rank has
+        failed."""
         self.has_loop_ended = threading.Event()
         """Set by the training thread when it will hand over nothing more."""
-        self._context, self._rounds = context, rounds
-        self._is_awake, self._checkpoint = False, 0
+        self._context = context
+        self._rounds = rounds
+        self._is_awake = False
+        self._checkpoint = 0
         self._requests: queue.SimpleQueue[tuple[AllReduceMean, bool] | None] = queue.SimpleQueue()
         self._results: queue.SimpleQueue[AllReduceResult | FailedResponse] = queue.SimpleQueue()
 
@@ -79,14 +87,22 @@ class Communicator(BackgroundComponent):
         return self.wait_result()
 
     def submit(self, request: AllReduceMean, keeps_mean: bool = False) -> None:
-        """Queues an all-reduce; only one may be pending. With `keeps_mean`, its mean is collected for evaluation."""
+        """Queues an all-reduce; only one may be pending.
+
+        With `keeps_mean`, its mean is collected for evaluation.
+        """
         self._requests.put((request, keeps_mean))
 
     def wait_result(self) -> AllReduceResult | FailedResponse:
-        """Waits for the result of the submitted all-reduce. The wait is bounded, because every round has a timeout."""
+        """Waits for the result of the submitted all-reduce.
+
+        The wait is bounded, because every round has a timeout.
+        """
         if not self._results.empty():
             return self._results.get()
-        lifecycle, begin_s, is_training = self._lifecycle, time.monotonic(), self._run_state.end is None
+        lifecycle = self._lifecycle
+        begin_s = time.monotonic()
+        is_training = self._run_state.end is None
         while True:
             try:
                 result = self._results.get(timeout=POLL_INTERVAL_S)
@@ -94,7 +110,8 @@ class Communicator(BackgroundComponent):
             except queue.Empty:
                 if self.ended.is_set() and self._results.empty():
                     return FailedResponse(
-                        lifecycle.failure or InternalError(f"{lifecycle.where}: the communicator has ended")
+                        lifecycle.failure
+                        or InternalError(f"{lifecycle.where}: the communicator has ended")
                     )
         if is_training and lifecycle.failure is None:
             self._context.step_timer.record_wait(begin_s, time.monotonic())
@@ -107,7 +124,8 @@ class Communicator(BackgroundComponent):
             return
         if self._coroutine is not None:
             self._drive(self._coroutine, self._handle)
-        if self._coroutine is None or self._context.algorithm.uses_p2p:  # `compute` requests the final average
+        # `compute` requests the final average
+        if self._coroutine is None or self._context.algorithm.uses_p2p:
             self._check_end()
             while (request := self._wait_request()) is not None:
                 if self._is_active():
@@ -127,7 +145,9 @@ class Communicator(BackgroundComponent):
             return self._wait_hand_over()
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, keeps_mean=True)
-        raise InternalError(f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}")
+        raise InternalError(
+            f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}"
+        )
 
     def _wait_due(self, delay_s: float) -> StopResponse | None:
         if not self._is_awake:
@@ -145,7 +165,9 @@ class Communicator(BackgroundComponent):
         """Waits briefly for the training loop to end, so that a rank that is busy otherwise delays nobody long."""
         replica = self._context.replica
         replica.request_all_copies()
-        timeout_s = min(max(HAND_OVER_STEPS * replica.counters.step_s, MIN_HAND_OVER_S), MAX_HAND_OVER_S)
+        timeout_s = min(
+            max(HAND_OVER_STEPS * replica.counters.step_s, MIN_HAND_OVER_S), MAX_HAND_OVER_S
+        )
         self.has_loop_ended.wait(min(timeout_s, self._context.timeout_s / 3))
 
     def _wait_saved(self) -> None:
@@ -153,11 +175,22 @@ class Communicator(BackgroundComponent):
 
         All shards then hold the same latest mean, so that resuming need not send it.
         """
-        context, counters = self._context, self._context.replica.counters
-        has_changed, self._checkpoint = self._run_state.checkpoint > self._checkpoint, self._run_state.checkpoint
-        if has_changed and self._run_state.wire == "sparse" and context.group.policy.shards_checkpoints:
-            last_step, deadline_s = counters.local_steps + 2, time.monotonic() + context.timeout_s / 3
-            while counters.local_steps < last_step and not counters.has_left and time.monotonic() < deadline_s:
+        context = self._context
+        counters = self._context.replica.counters
+        has_changed = self._run_state.checkpoint > self._checkpoint
+        self._checkpoint = self._run_state.checkpoint
+        if (
+            has_changed
+            and self._run_state.wire == "sparse"
+            and context.group.policy.shards_checkpoints
+        ):
+            last_step = counters.local_steps + 2
+            deadline_s = time.monotonic() + context.timeout_s / 3
+            while (
+                counters.local_steps < last_step
+                and not counters.has_left
+                and time.monotonic() < deadline_s
+            ):
                 if self._closing.wait(min(POLL_INTERVAL_S, max(0.001, counters.step_s / 4))):
                     return
 
@@ -181,6 +214,7 @@ class Communicator(BackgroundComponent):
     def _raise_if_diverged(self) -> None:
         if self._run_state.end is EndReason.DIVERGED:
             raise DivergenceError(
-                f"{self._lifecycle.where}: every rank holds NaN or Inf, so no mean is left to recover from. "
-                "Lower the learning rate, lengthen the warm-up or clip gradients, and resume from an earlier checkpoint"
+                f"{self._lifecycle.where}: every rank holds NaN or Inf, so no mean is left to "
+                "recover from. Lower the learning rate, lengthen the warm-up or clip gradients, "
+                "and resume from an earlier checkpoint"
             )

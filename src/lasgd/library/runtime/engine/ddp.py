@@ -1,11 +1,13 @@
 """Synchronous SGD with DistributedDataParallel (DDP), which all-reduces gradient buckets during the backward pass.
 
-1. The communication hook starts a bucket's all-reduce and returns a future. Hooks run in the same order on all ranks.
-2. A separate thread waits for the all-reduces in that order and completes the futures. The communicator cannot do
-   this, because its own collectives may queue behind a bucket.
-3. DDP ends the backward pass when all futures are complete, so the training thread then sees that thread's writes.
-4. If an all-reduce fails, the failure is recorded and the future is completed anyway. The optimizer's hook raises the
-   failure before the invalid gradients are used.
+1. The communication hook starts a bucket's all-reduce and returns a future. Hooks run in the same
+   order on all ranks.
+2. A separate thread waits for the all-reduces in that order and completes the futures. The
+   communicator cannot do this, because its own collectives may queue behind a bucket.
+3. DDP ends the backward pass when all futures are complete, so the training thread then sees that
+   thread's writes.
+4. If an all-reduce fails, the failure is recorded and the future is completed anyway. The
+   optimizer's hook raises the failure before the invalid gradients are used.
 """
 
 from __future__ import annotations
@@ -25,7 +27,12 @@ from torch.nn.parallel import DistributedDataParallel
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.base import DDPProcessGroup
 from lasgd.library.communication.transport.gloo_process_group import release_process_group
-from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult, FailedResponse
+from lasgd.library.core.algorithm_requests import (
+    AllReduceInput,
+    AllReduceMean,
+    AllReduceResult,
+    FailedResponse,
+)
 from lasgd.library.core.flat_layout import TensorCategory, real_view
 from lasgd.library.core.rank_counters import IntervalCallback
 from lasgd.library.core.replica import Replica
@@ -43,8 +50,12 @@ class GradientSyncedReplica(Replica):
     @torch.no_grad()
     def gradient(self) -> AllReduceInput:
         """Returns an empty all-reduce input, whose weight is 0 if any gradient is NaN or Inf."""
-        parameters = [slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER]
-        gradients = [real_view(each.grad) for each in parameters if each.grad is not None and each.numel()]
+        parameters = [
+            slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER
+        ]
+        gradients = [
+            real_view(each.grad) for each in parameters if each.grad is not None and each.numel()
+        ]
         return AllReduceInput(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
     def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:
@@ -59,7 +70,8 @@ def _is_finite(tensors: list[Tensor]) -> bool:
     if all(tensor.is_cuda for tensor in tensors):
         extremes = torch._foreach_norm(tensors, math.inf)  # few kernels; on a CPU it is slow
     else:
-        extremes = [extreme for tensor in tensors for extreme in torch.aminmax(tensor)]  # propagates NaN
+        # propagates NaN
+        extremes = [extreme for tensor in tensors for extreme in torch.aminmax(tensor)]
     return bool(torch.stack([extreme.double() for extreme in extremes]).isfinite().all())
 
 
@@ -82,14 +94,21 @@ class PendingBucket:
 class BucketWaiter(threading.Thread):
     """The thread that waits for gradient all-reduces in order and completes their futures."""
 
-    def __init__(self, gradient_group: DDPProcessGroup, lifecycle: RunLifecycle, record: IntervalCallback):
+    def __init__(
+        self, gradient_group: DDPProcessGroup, lifecycle: RunLifecycle, record: IntervalCallback
+    ):
         super().__init__(name="lasgd-reducer", daemon=True)
-        self._gradient_group, self._lifecycle, self._record = gradient_group, lifecycle, record
+        self._gradient_group = gradient_group
+        self._lifecycle = lifecycle
+        self._record = record
         self._queue: queue.SimpleQueue[PendingBucket | None] = queue.SimpleQueue()
         self._ended = threading.Event()
 
     def submit(self, bucket: PendingBucket) -> None:
-        """Queues a bucket, starting the thread if necessary. The bucket's future is completed even after an error."""
+        """Queues a bucket, starting the thread if necessary.
+
+        The bucket's future is completed even after an error.
+        """
         self._queue.put(bucket)
         if self.ident is None:
             self.start()
@@ -144,37 +163,42 @@ class DDPGradientSync(RuntimeComponent):
         """Called when a gradient bucket is ready, before its all-reduce starts. It may sleep."""
         self.waited_s = 0.0
         """The total time for which forward and backward passes have blocked on the network."""
-        self._context, self._lifecycle, self._model, self._communicator = (
-            context,
-            context.lifecycle,
-            model,
-            communicator,
-        )
+        self._context = context
+        self._lifecycle = context.lifecycle
+        self._model = model
+        self._communicator = communicator
         self._timeout_s = context.config.start_timeout_s  # until the first step is complete
-        self._gradient_group = gradient_group = context.group.transport.wait_gradient_group(self._timeout_s)
+        self._gradient_group = gradient_group = context.group.transport.wait_gradient_group(
+            self._timeout_s
+        )
         self._waiter = BucketWaiter(gradient_group, context.lifecycle, context.record_interval)
-        context.lifecycle.on_failure, communicator.check_peers = gradient_group.leave, gradient_group.check_peers
-        self._header_request: AllReduceMean | None = None  # submitted again after each optimizer step
+        context.lifecycle.on_failure = gradient_group.leave
+        communicator.check_peers = gradient_group.check_peers
+        # submitted again after each optimizer step
+        self._header_request: AllReduceMean | None = None
         self._waits: list[tuple[float, float]] = []  # since the latest local step
         self._is_reduced = False
         self._forward_begin_s: float | None = None  # set while DDP prepares the forward pass
         self._is_closed = False
         self.module = self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
         self._ddp.broadcast_buffers = context.config.broadcast_buffers
-        # The method carries no annotations because DDP compares them with classes, and here they would be strings.
+        # The method carries no annotations because DDP compares them with classes, and here they
+        # would be strings.
         self._ddp.register_comm_hook(None, self._reduce)
         first = next(parameter for parameter in model.parameters() if parameter.requires_grad)
         self._handles = [
             # Ahead of the model's own hooks, whose errors would be taken for those of DDP.
             model.register_forward_pre_hook(CopySafeHook(self._on_forward), prepend=True),
-            # Detects local gradient accumulation after the all-reduce. For speed, only one parameter is watched.
+            # Detects local gradient accumulation after the all-reduce. For speed, only one
+            # parameter is watched.
             first.register_post_accumulate_grad_hook(CopySafeHook(self._on_accumulate)),
         ]
 
     def request_handlers(self) -> RequestHandlers:
         """Returns a handler that all-reduces only the per-rank status header, because DDP has averaged the gradients.
 
-        The header is sent after an optimizer step and read at the next gradient, so it overlaps with computation.
+        The header is sent after an optimizer step and read at the next gradient, so it overlaps
+        with computation.
         """
         return {AllReduceMean: self._wait_header}
 
@@ -190,13 +214,17 @@ class DDPGradientSync(RuntimeComponent):
             self._communicator.submit(self._header_request)
 
     def gradient_done(self) -> None:
-        """Records the time spent waiting for DDP. Raises ConfigurationError if the gradients were not all-reduced."""
+        """Records the time spent waiting for DDP.
+
+        Raises ConfigurationError if the gradients were not all-reduced.
+        """
         self._lifecycle.raise_failure()  # the gradients are invalid after a failure
         if not self._is_reduced:
             raise ConfigurationError(
-                "this local step's gradients have not been averaged. With ddp=True call averaging.model(x) instead of "
-                "model(x), outside of no_sync() for the last micro-batch, and let every trainable parameter take part "
-                "in the loss (requires_grad_(False) before lasgd.attach excludes a parameter)"
+                "this local step's gradients have not been averaged. With ddp=True call "
+                "averaging.model(x) instead of model(x), outside of no_sync() for the last "
+                "micro-batch, and let every trainable parameter take part in the loss "
+                "(requires_grad_(False) before lasgd.attach excludes a parameter)"
             )
         if self._timeout_s != self._context.timeout_s:
             self._timeout_s = self._context.timeout_s
@@ -205,11 +233,16 @@ class DDPGradientSync(RuntimeComponent):
         for begin_s, end_s in earlier:
             self._context.step_timer.record_wait(begin_s, end_s, before="update")
         self._context.step_timer.record_wait(*last, before="compute")
-        self._waits, self._is_reduced = [], False
+        self._waits = []
+        self._is_reduced = False
 
     def wait_equal_buffers(self) -> None:
         """Broadcasts rank 0's buffers after training, because the last forward pass has changed them on each rank."""
-        buffers = [b for name, b in self._model.named_buffers() if name not in self._context.replica.layout.local]
+        buffers = [
+            b
+            for name, b in self._model.named_buffers()
+            if name not in self._context.replica.layout.local
+        ]
         wait_broadcast(self._context.group, buffers, self._context.timeout_s)
 
     def finish(self) -> None:
@@ -224,7 +257,8 @@ class DDPGradientSync(RuntimeComponent):
         self.finish()
         for handle in self._handles:
             handle.remove()
-        # The connections close with the last reference to the process group, which notifies the other ranks.
+        # The connections close with the last reference to the process group, which notifies the
+        # other ranks.
         release_process_group(self._ddp.pop_references())
 
     def wait_closed(self, timeout_s: float) -> None:
@@ -243,14 +277,19 @@ class DDPGradientSync(RuntimeComponent):
                 raise  # an error in the model, not in the network
             if self._lifecycle.failure is not None:
                 raise self._lifecycle.failure from error
-            failure = self._gradient_group.failure(error, "DDP's broadcast", time.monotonic() - begin_s)
+            failure = self._gradient_group.failure(
+                error, "DDP's broadcast", time.monotonic() - begin_s
+            )
             raise PeerError(f"{self._lifecycle.where}: {failure}") from error
 
     def _on_forward(self, *_: Any) -> None:
-        begin_s, self._forward_begin_s = self._forward_begin_s, None
+        begin_s = self._forward_begin_s
+        self._forward_begin_s = None
         if begin_s is None or not self._ddp.will_sync_module_buffers():
             return
-        self._gradient_group.wait_emulated_broadcast(sum(buffer.nbytes for buffer in self._ddp.modules_buffers))
+        self._gradient_group.wait_emulated_broadcast(
+            sum(buffer.nbytes for buffer in self._ddp.modules_buffers)
+        )
         self._record_wait(begin_s, time.monotonic())
 
     def _on_accumulate(self, _: Tensor) -> None:
@@ -282,15 +321,21 @@ class DDPGradientSync(RuntimeComponent):
 class _ReleasableDDP(DistributedDataParallel):
     """A DistributedDataParallel whose forward pass goes through a callback and whose process group can be released."""
 
-    def __init__(self, model: nn.Module, gradient_group: DDPProcessGroup, forward: Callable[..., Any]):
+    def __init__(
+        self, model: nn.Module, gradient_group: DDPProcessGroup, forward: Callable[..., Any]
+    ):
         super().__init__(
             model, process_group=gradient_group.process_group, init_sync=False
         )  # attach has broadcast the model
-        self._around_forward, self._backend = forward, gradient_group.backend
+        self._around_forward = forward
+        self._backend = gradient_group.backend
 
     def pop_references(self) -> list[Any]:
         """Removes and returns all references that this wrapper holds to its process group."""
-        return [vars(self).pop(name, None) for name in ("_backend", "process_group", "logger", "reducer")]
+        return [
+            vars(self).pop(name, None)
+            for name in ("_backend", "process_group", "logger", "reducer")
+        ]
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         return self._around_forward(super().forward, *inputs, **kwargs)

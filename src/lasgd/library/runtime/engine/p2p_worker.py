@@ -1,7 +1,7 @@
 """Handles point-to-point messages for gossip and parameter-server algorithms.
 
-An algorithm's `compute` coroutine sends and receives on the training thread. Its `exchange` coroutine, if it has one,
-runs on a second background thread. Each of the two reads its own channel.
+An algorithm's `compute` coroutine sends and receives on the training thread. Its `exchange`
+coroutine, if it has one, runs on a second background thread. Each of the two reads its own channel.
 """
 
 from __future__ import annotations
@@ -34,15 +34,21 @@ class P2PWorker(BackgroundComponent):
 
     def __init__(self, context: RankContext, p2p: P2PTransport):
         """Takes ownership of `p2p`."""
-        exchange, self._run_state = context.algorithm.exchange, context.run_state
+        exchange = context.algorithm.exchange
+        self._run_state = context.run_state
         coroutine = exchange(context.replica, context.run_state) if exchange else None
         super().__init__("p2p-worker", coroutine, context.lifecycle)
-        self._context, self._p2p = context, p2p
+        self._context = context
+        self._p2p = p2p
         self._due_s: float | None = None
 
     def request_handlers(self) -> RequestHandlers:
         """Returns the handlers for the training thread's point-to-point requests."""
-        return {Send: self._send, Receive: self._wait_compute_message, WaitGossipEnd: self._wait_ended}
+        return {
+            Send: self._send,
+            Receive: self._wait_compute_message,
+            WaitGossipEnd: self._wait_ended,
+        }
 
     def start(self) -> None:
         """Starts the background thread if the algorithm has an `exchange` coroutine."""
@@ -60,14 +66,21 @@ class P2PWorker(BackgroundComponent):
     def wait_receive(
         self, request: Receive, channel: MessageChannel = MessageChannel.COMPUTE
     ) -> ReceivedMessage | StopResponse:
-        """Waits for a message. Raises PeerError if it has the wrong size, or if a specific peer times out.
+        """Waits for a message.
+
+        Raises PeerError if it has the wrong size, or if a specific peer times out.
 
         Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
         """
-        begin_s, timeout_s = time.monotonic(), self._context.timeout_s
+        begin_s = time.monotonic()
+        timeout_s = self._context.timeout_s
         while True:
-            is_last_poll = self._is_aborted() or (request.until_end and self._run_state.end is not None)
-            message = self._p2p.wait_receive(channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S)
+            is_last_poll = self._is_aborted() or (
+                request.until_end and self._run_state.end is not None
+            )
+            message = self._p2p.wait_receive(
+                channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S
+            )
             if message is not None:
                 if request.has_model:
                     self._check_model(message)
@@ -76,24 +89,27 @@ class P2PWorker(BackgroundComponent):
                 return StopResponse()
             if request.peer is not None and time.monotonic() - begin_s > timeout_s:
                 raise PeerError(
-                    f"{self._lifecycle.where}: no message from rank {request.peer} within {timeout_s:g} s, although it "
-                    "is alive. Raise timeout_s if it is that slow; see docs/how-to/troubleshooting.md#silent-rank"
+                    f"{self._lifecycle.where}: no message from rank {request.peer} within "
+                    f"{timeout_s:g} s, although it is alive. Raise timeout_s if it is that slow; "
+                    "see docs/how-to/troubleshooting.md#silent-rank"
                 )
 
     def _check_model(self, message: P2PMessage) -> None:
-        layout, values = self._context.replica.layout, message.values
+        layout = self._context.replica.layout
+        values = message.values
         count = len(values) if values is not None and values.dtype == layout.dtype else 0
         if count != layout.size:
             raise PeerError(
-                f"{self._lifecycle.where}: rank {message.source} has sent {count:,} values, and the model has "
-                f"{layout.size:,}"
+                f"{self._lifecycle.where}: rank {message.source} has sent {count:,} values, and "
+                f"the model has {layout.size:,}"
             )
 
     def _send(self, request: Send) -> None:
         self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)
 
     def _wait_compute_message(self, request: Receive) -> ReceivedMessage | StopResponse:
-        begin_s, is_training = time.monotonic(), self._run_state.end is None
+        begin_s = time.monotonic()
+        is_training = self._run_state.end is None
         try:
             message = self.wait_receive(request)
         except PeerError as error:
@@ -130,7 +146,9 @@ class P2PWorker(BackgroundComponent):
             return message
         if isinstance(request, WaitNextGossip):
             return self._wait_due(request.not_before_s)
-        raise InternalError(f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}")
+        raise InternalError(
+            f"{self._lifecycle.where}: the p2p-worker cannot answer {type(request).__name__}"
+        )
 
     def _wait_due(self, interval_s: float) -> StopResponse | None:
         now_s = time.monotonic()

@@ -22,7 +22,10 @@ from lasgd.library.runtime.monitoring.stats import RankStatusHistory
 
 
 class HeaderExtension(Protocol):
-    """Adds columns to the status header of every round. Either all ranks have one, or none. Run by the communicator."""
+    """Adds columns to the status header of every round.
+
+    Either all ranks have one, or none. Run by the communicator.
+    """
 
     @property
     def is_urgent(self) -> bool:
@@ -49,7 +52,8 @@ class RankContext:
     replica: Replica
     run_state: SharedRunState
     shared_data: SharedData | None = None
-    """None if ranks take equally many steps or have their own data, so that no samples are rebalanced."""
+    """None if ranks take equally many steps or have their own data, so that no samples are
+    rebalanced."""
     is_follower: bool = False
     """Whether this rank takes no part in rounds, because the leader of its multi-GPU node does."""
     extension: HeaderExtension | None = None
@@ -58,7 +62,9 @@ class RankContext:
     def __post_init__(self) -> None:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
-        self.means = MeanCollector(self.replica.layout.size, self.replica.layout.dtype, self.replica.latest_mean)
+        self.means = MeanCollector(
+            self.replica.layout.size, self.replica.layout.dtype, self.replica.latest_mean
+        )
         self.peer_stats = RankStatusHistory(self.run_state.members)
         self.scalars = ScalarReducer(self.group, self.timeout_s)
         self.interval_callbacks: list[IntervalCallback] = []

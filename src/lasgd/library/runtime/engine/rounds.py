@@ -11,7 +11,12 @@ import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError, format_count
-from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse, RoundPurpose
+from lasgd.library.core.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    FailedResponse,
+    RoundPurpose,
+)
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import HEADER_COLUMNS, check_header
 from lasgd.library.core.timeouts import AdaptiveTimeout
@@ -19,9 +24,11 @@ from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
 
-MIN_TRANSFERS, ROUNDS_BEFORE_WARNING = 0.15, 10
-"""One machine alone tends to learn more if the link carries less than this part of the model during the whole run. That
-limit is an estimate. A warning is logged once it has been the forecast for this many rounds in a row."""
+MIN_TRANSFERS = 0.15
+ROUNDS_BEFORE_WARNING = 10
+"""One machine alone tends to learn more if the link carries less than this part of the model during
+the whole run. That limit is an estimate. A warning is logged once it has been the forecast for this
+many rounds in a row."""
 
 
 class RoundExecutor:
@@ -31,10 +38,12 @@ class RoundExecutor:
         self.membership = membership
         self.arrived_s: float | None = None
         """The `time.monotonic()` at which the latest mean arrived."""
-        self._context, self._averager = context, averager
+        self._context = context
+        self._averager = averager
         self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None
-        self._round_s, self._round_fragments = 0.0, 0
+        self._round_s = 0.0
+        self._round_fragments = 0
         self._low_forecasts = 0
         self._reported_writes: set[str] = set()
 
@@ -45,14 +54,21 @@ class RoundExecutor:
         self._due_s = (self.arrived_s or time.monotonic()) + delay_s
         return self._due_s
 
-    def wait_mean(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult | FailedResponse:
-        """Runs one round and returns its result. With `keeps_mean`, the mean is also collected for evaluation."""
+    def wait_mean(
+        self, request: AllReduceMean, keeps_mean: bool
+    ) -> AllReduceResult | FailedResponse:
+        """Runs one round and returns its result.
+
+        With `keeps_mean`, the mean is also collected for evaluation.
+        """
         lifecycle = self._context.lifecycle
         if lifecycle.failure is not None:
             return FailedResponse(lifecycle.failure)
         try:
             with self._context.replica.fences.side_stream():
-                return self.membership.wait_mean(request, partial(self._run_round, keeps_mean=keeps_mean))
+                return self.membership.wait_mean(
+                    request, partial(self._run_round, keeps_mean=keeps_mean)
+                )
         except PeerError as error:
             lifecycle.fail_by_peer(error)
             return FailedResponse(error)
@@ -63,8 +79,11 @@ class RoundExecutor:
             self.membership.wait_final_confirmed(partial(self._run_round, keeps_mean=False))
 
     def _run_round(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult:
-        context, sent = self._context, request.sent
-        group, replica, run_state = context.group, context.replica, context.run_state
+        context = self._context
+        sent = request.sent
+        group = context.group
+        replica = context.replica
+        run_state = context.run_state
         health = replica.health if sent.weight else replica.health or Health.NOT_FINITE
         replica.counters.scalar = context.scalars.next_entry()
         if context.shared_data is not None:
@@ -73,9 +92,18 @@ class RoundExecutor:
             group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
         )
         extended = self._extend(header)
-        begin_s, is_ordinary = time.monotonic(), sent.purpose is RoundPurpose.ORDINARY
-        kind = replica.layout.size, len(replica.fragments), run_state.codec, request.exact, sent.purpose
-        configured_s = context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
+        begin_s = time.monotonic()
+        is_ordinary = sent.purpose is RoundPurpose.ORDINARY
+        kind = (
+            replica.layout.size,
+            len(replica.fragments),
+            run_state.codec,
+            request.exact,
+            sent.purpose,
+        )
+        configured_s = (
+            context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
+        )
         timeout_s = group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
         context.peer_stats.round_limit_s = timeout_s
         try:
@@ -97,10 +125,14 @@ class RoundExecutor:
             context.record_interval("round", begin_s, arrived_s)
             if keeps_mean and is_ordinary and not request.exact and mean.values is not None:
                 context.means.take(sent.begin, mean.values, run_state)
-        # The duration includes waking up and taking the snapshot. Otherwise every round would start late by that time.
+        # The duration includes waking up and taking the snapshot. Otherwise every round would start
+        # late by that time.
         self.arrived_s, self._round_s = arrived_s, arrived_s - (self._due_s or begin_s)
-        # Sparse rounds omit buffers, so a fragment that consists mostly of them says little about the link.
-        is_typical = is_ordinary and not (mean.is_sparse and sent.begin and 2 * sent.buffers > sent.values.numel())
+        # Sparse rounds omit buffers, so a fragment that consists mostly of them says little about
+        # the link.
+        is_typical = is_ordinary and not (
+            mean.is_sparse and sent.begin and 2 * sent.buffers > sent.values.numel()
+        )
         self._due_s, self._round_fragments = None, len(replica.fragments) if is_typical else 0
         return mean
 
@@ -121,22 +153,30 @@ class RoundExecutor:
         names = [name for name in run_state.partial_writes if name not in self._reported_writes]
         self._reported_writes.update(names)
         if names and self._context.group.rank == run_state.members[0]:
-            others = f" and {format_count(len(names) - 1, 'other tensor')}" if len(names) > 1 else ""
+            others = (
+                f" and {format_count(len(names) - 1, 'other tensor')}" if len(names) > 1 else ""
+            )
             logging.getLogger("lasgd").warning(
-                f"{self._context.lifecycle.where}: only some ranks have written to {names[0]!r}{others} outside of "
-                "optimizer.step(). Parameters continue from the mean of all ranks. If the write is meant for the "
-                "whole run, make it on every rank at the same point of training, such as the end of an epoch"
+                f"{self._context.lifecycle.where}: only some ranks have written to "
+                f"{names[0]!r}{others} outside of optimizer.step(). Parameters continue from the "
+                "mean of all ranks. If the write is meant for the whole run, make it on every rank "
+                "at the same point of training, such as the end of an epoch"
             )
 
     def _warn_if_link_too_slow(self) -> None:
         run_state = self._context.run_state
-        if (transfers := run_state.expected_transfers) >= MIN_TRANSFERS and self._low_forecasts < ROUNDS_BEFORE_WARNING:
+        if (
+            transfers := run_state.expected_transfers
+        ) >= MIN_TRANSFERS and self._low_forecasts < ROUNDS_BEFORE_WARNING:
             self._low_forecasts = 0
             return
         self._low_forecasts += 1
-        if self._low_forecasts == ROUNDS_BEFORE_WARNING and self._context.group.rank == run_state.members[0]:
+        if (
+            self._low_forecasts == ROUNDS_BEFORE_WARNING
+            and self._context.group.rank == run_state.members[0]
+        ):
             logging.getLogger("lasgd").warning(
-                f"the links can carry only {transfers:.0%} of the model's bytes during this run, so the final model "
-                "may be worse than that of one machine alone. Train for longer, train fewer parameters (as with "
-                "LoRA), or use one machine"
+                f"the links can carry only {transfers:.0%} of the model's bytes during this run, "
+                "so the final model may be worse than that of one machine alone. Train for longer, "
+                "train fewer parameters (as with LoRA), or use one machine"
             )

@@ -4,8 +4,8 @@
     hook                          gradient_done()      step_done()
     completed request            ComputeGradient     StepOptimizer
 
-Runtime components, such as the communicator, handle all other requests of the coroutine inside these hooks, and may
-block.
+Runtime components, such as the communicator, handle all other requests of the coroutine inside
+these hooks, and may block.
 """
 
 from __future__ import annotations
@@ -14,7 +14,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from lasgd.library.common.errors import ConfigurationError, InternalError
-from lasgd.library.core.algorithm_requests import AllReduceMean, Answer, ComputeGradient, StepOptimizer
+from lasgd.library.core.algorithm_requests import (
+    AllReduceMean,
+    Answer,
+    ComputeGradient,
+    StepOptimizer,
+)
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 
@@ -24,11 +29,17 @@ class StepDriver:
 
     def __init__(self, context: RankContext, components: Sequence[RuntimeComponent]):
         """If several `components` (such as the communicator) handle one type of request, the first takes precedence."""
-        self._replica, self._run_state, self._lifecycle = context.replica, context.run_state, context.lifecycle
-        self._components, self._timer, self._means = components, context.step_timer, context.means
+        self._replica = context.replica
+        self._run_state = context.run_state
+        self._lifecycle = context.lifecycle
+        self._components = components
+        self._timer = context.step_timer
+        self._means = context.means
         self._coroutine = context.algorithm.compute(context.replica, context.run_state)
         self._handlers = {
-            kind: handler for each in reversed(components) for kind, handler in each.request_handlers().items()
+            kind: handler
+            for each in reversed(components)
+            for kind, handler in each.request_handlers().items()
         }
         self._request: Any = None
         self._is_mean = False  # whether the replica equals the mean of all ranks
@@ -46,8 +57,8 @@ class StepDriver:
         """Advances the algorithm after the backward pass, just before the optimizer steps."""
         if self._request is None and not self._replica.is_frozen:
             raise ConfigurationError(
-                f"{self._lifecycle.where}: a local step after the run has finished, which this algorithm cannot undo. "
-                "Leave the loop when averaging.finished"
+                f"{self._lifecycle.where}: a local step after the run has finished, which this "
+                "algorithm cannot undo. Leave the loop when averaging.finished"
             )
         if isinstance(self._request, ComputeGradient):
             self._timer.has_gradient = True
@@ -55,12 +66,19 @@ class StepDriver:
                 component.begin()
             for component in self._components:
                 component.gradient_done()
-            self.advance()  # to the StepOptimizer request, or to the end if the run has just finished
+            # to the StepOptimizer request, or to the end if the run has just finished
+            self.advance()
         if not isinstance(self._request, StepOptimizer | None):
-            raise InternalError(f"{self._lifecycle.where}: {self._request!r} was asked for between gradient and update")
+            raise InternalError(
+                f"{self._lifecycle.where}: {self._request!r} was asked for between gradient and "
+                "update"
+            )
 
     def step_done(self, now_s: float, skipped: int) -> None:
-        """Advances the algorithm after an optimizer step. `skipped` counts steps that a GradScaler has skipped."""
+        """Advances the algorithm after an optimizer step.
+
+        `skipped` counts steps that a GradScaler has skipped.
+        """
         self._replica.fences.after_training()
         self._timer.step_done(now_s)
         self._replica.counters.samples -= skipped * self._replica.counters.batch_size
@@ -92,7 +110,10 @@ class StepDriver:
 
     def _handle(self, request: Any) -> Answer:
         if type(request) not in self._handlers:
-            raise InternalError(f"{self._lifecycle.where}: the training thread cannot answer {type(request).__name__}")
+            raise InternalError(
+                f"{self._lifecycle.where}: the training thread cannot answer "
+                f"{type(request).__name__}"
+            )
         answer = self._handlers[type(request)](request)
         self._lifecycle.raise_failure()
         if isinstance(request, AllReduceMean):

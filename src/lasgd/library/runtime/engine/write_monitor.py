@@ -1,4 +1,7 @@
-"""Tells the replica's write detector which changes of the model come from an optimizer. Runs on the training thread."""
+"""Tells the replica's write detector which changes of the model come from an optimizer.
+
+Runs on the training thread.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,16 @@ class WriteMonitor:
     """Checks for external writes before optimizer steps, and accepts the model's values after them."""
 
     def __init__(self, context: RankContext, is_enabled: bool, checks_steps: bool = True):
-        """Unless it `is_enabled`, it does nothing. Without `checks_steps`, it checks only before the first step."""
-        self._context, self._replica = context, context.replica
+        """Unless it `is_enabled`, it does nothing.
+
+        Without `checks_steps`, it checks only before the first step.
+        """
+        self._context = context
+        self._replica = context.replica
         self._checks_steps = checks_steps
         self._has_stepped = False
-        self._run_weights: tuple[FlatLayout, Tensor] | None = None  # a CPU copy, from `continue_run` to the first step
+        # a CPU copy, from `continue_run` to the first step
+        self._run_weights: tuple[FlatLayout, Tensor] | None = None
         if is_enabled:
             self._replica.detect_writes()
 
@@ -41,7 +49,10 @@ class WriteMonitor:
             self._replica.writes.check()
 
     def before_step(self, have_rounds_begun: bool) -> None:
-        """Checks for writes at the start of a local step. Before the first one, it synchronizes with the device."""
+        """Checks for writes at the start of a local step.
+
+        Before the first one, it synchronizes with the device.
+        """
         if not self._has_stepped:
             self.undo_initial_writes()
             self._handle_initial_writes(have_rounds_begun)
@@ -71,21 +82,29 @@ class WriteMonitor:
 
         It has an effect only once after `continue_run`.
         """
-        writes, run_weights, self._run_weights = self._replica.writes, self._run_weights, None
+        writes = self._replica.writes
+        run_weights = self._run_weights
+        self._run_weights = None
         if writes is None or run_weights is None:
             return
         changed = writes.wait_changed()
         if not (parameters := _parameters(changed)):
             return
-        problem = f"the script has overwritten {parameters[0].name!r} after this rank had joined or resumed the run"
+        problem = (
+            f"the script has overwritten {parameters[0].name!r} after this rank had joined or "
+            "resumed the run"
+        )
         message = f"{self._context.lifecycle.where}: {problem}"
         if not self._checks_steps:  # the replica holds only a copy of the model
-            raise ConfigurationError(f"{message}, which would roll the run back. Load weights before lasgd.attach")
+            raise ConfigurationError(
+                f"{message}, which would roll the run back. Load weights before lasgd.attach"
+            )
         (layout, weights), names = run_weights, {slot.name for slot in changed}
         self._replica.restore([slot for slot in layout.slots if slot.name in names], weights)
         writes.accept()
         logging.getLogger("lasgd").warning(
-            f"{message}. The run's weights have been restored. Load initial weights before lasgd.attach"
+            f"{message}. The run's weights have been restored. Load initial weights before "
+            "lasgd.attach"
         )
 
     def _handle_initial_writes(self, have_rounds_begun: bool) -> None:

@@ -11,22 +11,30 @@ from lasgd.library.core.algorithm_requests import Answer, Request
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 
 RequestHandlers = Mapping[type, Callable[[Any], Answer]]
-"""Maps each request type of an algorithm to the function that executes it, blocking, on the training thread."""
+"""Maps each request type of an algorithm to the function that executes it, blocking, on the
+training thread."""
 
 
 class RuntimeComponent:
-    """Base class for a rank's worker threads and monitors. The training thread calls its hooks, no-ops by default."""
+    """Base class for a rank's worker threads and monitors.
+
+    The training thread calls its hooks, no-ops by default.
+    """
 
     def request_handlers(self) -> RequestHandlers:
         """Returns this object's handlers for the requests that the algorithm's `compute` coroutine yields."""
         return {}
 
     def start(self) -> None:
-        """Called when the training loop starts. A checkpoint may still be loaded, so the model must not be read yet."""
+        """Called when the training loop starts.
+
+        A checkpoint may still be loaded, so the model must not be read yet.
+        """
 
     def begin(self) -> None:
-        """Called from the first gradient on, or when the rank leaves without one. Must be idempotent and
-        signal-safe."""
+        """Called from the first gradient on, or when the rank leaves without one. Must be
+        idempotent and signal-safe.
+        """
 
     def gradient_done(self) -> None:
         """Called after each backward pass, just before the optimizer step."""
@@ -41,27 +49,38 @@ class RuntimeComponent:
         """Called repeatedly while the training loop has no samples left and waits for the other ranks."""
 
     def wait_finalized(self) -> None:
-        """Called on all ranks after the final average and before they disconnect. It may run collectives."""
+        """Called on all ranks after the final average and before they disconnect.
+
+        It may run collectives.
+        """
 
     def close(self) -> None:
         """Requests that this worker or monitor shut down promptly, without coordinating with other ranks."""
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Waits for shutdown and releases resources. Called after `close` and after leaving the process group."""
+        """Waits for shutdown and releases resources.
+
+        Called after `close` and after leaving the process group.
+        """
 
 
 class BackgroundComponent(RuntimeComponent):
     """A background worker that runs one of the algorithm's coroutines on its own thread.
 
-    An exception on that thread is raised on the training thread at the next step boundary. `ended` is always set.
+    An exception on that thread is raised on the training thread at the next step boundary. `ended`
+    is always set.
     """
 
-    def __init__(self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: RunLifecycle):
+    def __init__(
+        self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: RunLifecycle
+    ):
         self.ended = threading.Event()
-        self._name, self._coroutine, self._lifecycle = name, coroutine, lifecycle
+        self._name = name
+        self._coroutine = coroutine
+        self._lifecycle = lifecycle
         self._thread = threading.Thread(target=self._run_guarded, name=f"lasgd-{name}", daemon=True)
-        # A signal handler may call `begin` during another `begin`. SimpleQueue.put is reentrant, whereas
-        # Event.set would deadlock on a lock held by the interrupted thread.
+        # A signal handler may call `begin` during another `begin`. SimpleQueue.put is reentrant,
+        # whereas Event.set would deadlock on a lock held by the interrupted thread.
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.has_begun = False
         """True once `begin` has been called, which releases the background thread."""
@@ -83,7 +102,10 @@ class BackgroundComponent(RuntimeComponent):
         self.begin()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Joins the background thread for up to `timeout_s`. It is a daemon, so it cannot block process exit."""
+        """Joins the background thread for up to `timeout_s`.
+
+        It is a daemon, so it cannot block process exit.
+        """
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
 
@@ -106,7 +128,9 @@ class BackgroundComponent(RuntimeComponent):
         """Runs the main loop of the background thread. Subclasses implement it."""
         raise NotImplementedError
 
-    def _drive(self, coroutine: Generator[Request, Answer, None], handler: Callable[[Any], Answer]) -> None:
+    def _drive(
+        self, coroutine: Generator[Request, Answer, None], handler: Callable[[Any], Answer]
+    ) -> None:
         """Runs `coroutine` to completion, sending back the result of `handler` for each request that it yields."""
         response: Answer = None
         while True:

@@ -5,8 +5,8 @@
       │                 └───────fail───────────┴──> failed ───────────close───────────┤
       └──────────────────────────────close─────────────────────────────────────────────┘
 
-The training thread triggers `start` and `close`, and the communicator thread the other events. Those may arrive after
-the training thread has closed, in which case they have no effect.
+The training thread triggers `start` and `close`, and the communicator thread the other events.
+Those may arrive after the training thread has closed, in which case they have no effect.
 """
 
 from __future__ import annotations
@@ -50,16 +50,22 @@ MOVES: dict[tuple[LifecyclePhase, str], LifecyclePhase] = {
 
 
 class RunLifecycle:
-    """Tracks the phase of one rank's run and passes background errors to the training thread. Thread-safe."""
+    """Tracks the phase of one rank's run and passes background errors to the training thread.
+
+    Thread-safe.
+    """
 
     def __init__(self, rank: int, run_state: SharedRunState):
         self.failure: LasgdError | None = None
-        """The first error of any thread. The training thread raises it at its next step boundary."""
+        """The first error of any thread. The training thread raises it at its next step boundary.
+        """
         self.raised_failure: LasgdError | None = None
         """The stored error, once it has been raised on the training thread; None until then."""
         self.on_failure: Callable[[], None] = lambda: None
-        """Called once, on the thread that failed, to wake up threads that would otherwise wait forever."""
-        self._rank, self._run_state = rank, run_state
+        """Called once, on the thread that failed, to wake up threads that would otherwise wait
+        forever."""
+        self._rank = rank
+        self._run_state = run_state
         self.phase = LifecyclePhase.READY
         """The current lifecycle phase of this rank. Change it only through `move`."""
         self._lock = threading.RLock()
@@ -67,21 +73,31 @@ class RunLifecycle:
     @property
     def where(self) -> str:
         """A prefix for error messages, such as "rank 3 of 8: round 17"."""
-        return f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
+        return (
+            f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
+        )
 
     def move(self, event: str) -> LifecyclePhase:
-        """Makes the transition for `event` and returns the new phase. Raises InternalError if it is illegal."""
+        """Makes the transition for `event` and returns the new phase.
+
+        Raises InternalError if it is illegal.
+        """
         with self._lock:
             if (self.phase, event) not in MOVES:
-                raise InternalError(f"{self.where}: {event!r} cannot happen when {self.phase.value}")
+                raise InternalError(
+                    f"{self.where}: {event!r} cannot happen when {self.phase.value}"
+                )
             self.phase = MOVES[self.phase, event]
             return self.phase
 
     def fail(self, error: BaseException, source: str) -> None:
         """Stores `error`, raised by the thread named `source`, as this rank's failure unless there already is one."""
         failure = error
-        if not isinstance(failure, LasgdError):  # unexpected exceptions must reach the training thread too
-            failure = InternalError(f"{self.where}: {source} stopped: {type(error).__name__}: {error}")
+        # unexpected exceptions must reach the training thread too
+        if not isinstance(failure, LasgdError):
+            failure = InternalError(
+                f"{self.where}: {source} stopped: {type(error).__name__}: {error}"
+            )
             failure.__cause__ = error
         with self._lock:
             if self.failure is not None:

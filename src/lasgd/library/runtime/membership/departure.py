@@ -1,8 +1,9 @@
 """Decides when a rank that leaves an elastic run has given all its progress to the other ranks.
 
-A dense round sends all that a rank has of one fragment. A sparse round sends one element in seven or fewer, and the
-rest stays on the rank. So while a rank leaves, the run uses dense rounds if the link allows it
-(`SharedRunState.codec`). Otherwise the rank keeps sending the largest part of what is left until a deadline.
+A dense round sends all that a rank has of one fragment. A sparse round sends one element in seven
+or fewer, and the rest stays on the rank. So while a rank leaves, the run uses dense rounds if the
+link allows it (`SharedRunState.codec`). Otherwise the rank keeps sending the largest part of what
+is left until a deadline.
 """
 
 from __future__ import annotations
@@ -18,20 +19,28 @@ from lasgd.library.core.run_state import MAX_DEPARTURE_S, SharedRunState
 from lasgd.library.core.status_header import RankRequestFlags, flags_by_rank
 
 MAX_CYCLES_WITHOUT_UPDATES = 3
-"""For this many cycles, a rank that leaves sparse rounds repeats those in which another rank has sent no update."""
+"""For this many cycles, a rank that leaves sparse rounds repeats those in which another rank has
+sent no update."""
 
 
 class Departure:
-    """Tracks which elements a rank has sent completely since its last local step. Used by the communicator."""
+    """Tracks which elements a rank has sent completely since its last local step.
+
+    Used by the communicator.
+    """
 
     def __init__(self, replica: Replica, run_state: SharedRunState):
-        self._replica, self._run_state = replica, run_state
+        self._replica = replica
+        self._run_state = run_state
         self._loop_ended_s: float | None = None
         self._sent: Ranges = ()
         self._rounds = 0
 
     def before_snapshot(self) -> None:
-        """Notes whether the training loop has ended. Only a snapshot that is taken afterwards has the last step."""
+        """Notes whether the training loop has ended.
+
+        Only a snapshot that is taken afterwards has the last step.
+        """
         if self._loop_ended_s is None and self._replica.counters.has_left:
             self._loop_ended_s = time.monotonic()
 
@@ -42,7 +51,8 @@ class Departure:
         self._rounds += 1
         if sent.purpose is RoundPurpose.STATUS or not sent.has_update:
             return
-        # A rank that sends no update keeps the compression errors of this rank's steps, instead of averaging them.
+        # A rank that sends no update keeps the compression errors of this rank's steps, instead of
+        # averaging them.
         assert mean.header is not None
         is_incomplete = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
         is_patient = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
@@ -50,19 +60,24 @@ class Departure:
             return
         if sent.weight:
             is_complete = not (mean.is_sparse or mean.is_partial) or self._run_state.world_size == 1
-        else:  # of the ranks that contribute nothing, only a returning one has progress to send later
+        else:
+            # of the ranks that contribute nothing, only a returning one has progress to send later
             is_complete = self._replica.health is not Health.RETURNING
         if is_complete:
             self._sent = union([*self._sent, (sent.begin, sent.begin + sent.values.numel())])
 
     def restart(self) -> None:
         """Forgets what has been sent, because the flat vector has changed or the run continues with another mean."""
-        self._sent, self._rounds = (), 0
+        self._sent = ()
+        self._rounds = 0
 
     @property
     def is_complete(self) -> bool:
         """Whether the other ranks have all of this rank's progress."""
-        return count(self._sent) == self._replica.layout.size and not self._run_state.needs_leaving_ranks
+        return (
+            count(self._sent) == self._replica.layout.size
+            and not self._run_state.needs_leaving_ranks
+        )
 
     @property
     def is_due(self) -> bool:
@@ -82,5 +97,6 @@ class Departure:
             return
         if replica.counters.local_steps:
             logging.getLogger("lasgd").warning(
-                f"rank {replica.counters.rank} leaves without having sent all of its latest progress: {reason}"
+                f"rank {replica.counters.rank} leaves without having sent all of its latest "
+                f"progress: {reason}"
             )

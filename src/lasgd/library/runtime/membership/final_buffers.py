@@ -1,7 +1,7 @@
 """Makes the buffers that are not averaged equal on all ranks at the end of a run, as DistributedDataParallel does.
 
-These are integer and boolean buffers, buffers that began with infinity or changed their shape, such as those of
-quantization observers, and masks that change every few steps.
+These are integer and boolean buffers, buffers that began with infinity or changed their shape, such
+as those of quantization observers, and masks that change every few steps.
 """
 
 from __future__ import annotations
@@ -19,12 +19,16 @@ from lasgd.library.runtime.membership.initial_sync import unique_state
 def wait_equal_buffers(
     group: RankGroup, model: nn.Module, layout: FlatLayout, has_trained: bool, timeout_s: float
 ) -> None:
-    """Overwrites the model's buffers with those of the lowest rank that has trained. Collective; raises PeerError.
+    """Overwrites the model's buffers with those of the lowest rank that has trained.
+
+    Collective; raises PeerError.
 
     Only what differs is sent, which excludes the buffers in the final average.
     """
     names = {name for name, _ in model.named_buffers()}
-    buffers = [tensor for name, tensor in unique_state(model, layout.local).items() if name in names]
+    buffers = [
+        tensor for name, tensor in unique_state(model, layout.local).items() if name in names
+    ]
     if not buffers or group.world_size == 1:
         return
 

@@ -1,7 +1,7 @@
 """Gives a joining rank the tensors that are not averaged, such as frozen parameters, before it asks for admission.
 
-The rank forms a group of two with any member. Their messages yield to those of the rounds, and the other members keep
-averaging without knowing of it.
+The rank forms a group of two with any member. Their messages yield to those of the rounds, and the
+other members keep averaging without knowing of it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from lasgd.library.runtime.lifecycle.component import BackgroundComponent
 from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized
 
 CHANNEL = "frozen weights"
-POLL_INTERVAL_S, MIN_QUEUEING_S = 0.1, 0.04
+POLL_INTERVAL_S = 0.1
+MIN_QUEUEING_S = 0.04
 MAX_TRANSFERS = 64
 """A member ignores requests while it serves this many. Their senders then try another member."""
 
@@ -47,39 +48,58 @@ class TransferRequest(NamedTuple):
 
 def decode_request(message: Message, own: Contact) -> TransferRequest:
     """Returns the request in a `message` to the messenger `own`. Raises MalformedMessageError."""
-    sender, what = "a joining rank", "a request for the frozen weights"
+    sender = "a joining rank"
+    what = "a request for the frozen weights"
     request = decode(bytes(message), sender, what, schema=TransferRequest)
     names = [contact.name for contact in request.contacts]
-    is_valid = names == [own.name, message.source] and len(set(names)) == len(set(request.ranks)) == 2
+    is_valid = (
+        names == [own.name, message.source] and len(set(names)) == len(set(request.ranks)) == 2
+    )
     require(is_valid, sender, what, "it is not between its sender and this rank")
     return request
 
 
 def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: float) -> None:
-    """Overwrites `tensors` with those of a member of the run that this rank is about to join. Raises PeerError."""
-    messenger, contacts = group.rendezvous.messenger, group.rendezvous.contacts
+    """Overwrites `tensors` with those of a member of the run that this rank is about to join.
+
+    Raises PeerError.
+    """
+    messenger = group.rendezvous.messenger
+    contacts = group.rendezvous.contacts
     assert messenger is not None
     if not tensors:
         return
-    member = _wait_responsive(messenger, {rank: each for rank, each in contacts.items() if rank != group.rank})
-    request = TransferRequest((member, group.rank), (contacts[member], messenger.contact), os.urandom(8).hex())
+    member = _wait_responsive(
+        messenger, {rank: each for rank, each in contacts.items() if rank != group.rank}
+    )
+    request = TransferRequest(
+        (member, group.rank), (contacts[member], messenger.contact), os.urandom(8).hex()
+    )
     messenger.send(contacts[member].name, CHANNEL, "", encode(request))
     pair = _connect(messenger, 1, request)
     try:
         wait_resized(pair, tensors, False, timeout_s / 2)
-        wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")  # leaves time for another member
+        # leaves time for another member
+        wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")
     finally:
         group.progress_s = max(group.progress_s, pair.progress_s)
         pair.leave()
 
 
 def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> int:
-    """Returns a member that answers, because the lighthouse may not have evicted a dead one yet. Raises PeerError."""
+    """Returns a member that answers, because the lighthouse may not have evicted a dead one yet.
+
+    Raises PeerError.
+    """
     deadline_s = time.monotonic() + MAX_EVICTION_S
     for contact in contacts.values():
         messenger.add(contact)
     while time.monotonic() < deadline_s:
-        if ranks := [rank for rank, contact in contacts.items() if messenger.link(contact.name).route != "none"]:
+        if ranks := [
+            rank
+            for rank, contact in contacts.items()
+            if messenger.link(contact.name).route != "none"
+        ]:
             return random.SystemRandom().choice(ranks)
         time.sleep(POLL_INTERVAL_S / 10)
     raise PeerError(f"no member of the run has answered within {MAX_EVICTION_S:g} s")
@@ -90,7 +110,8 @@ class FrozenWeightServer(BackgroundComponent):
 
     def __init__(self, context: RankContext, model: nn.Module, tensors: Sequence[Tensor]):
         super().__init__("weight-server", None, context.lifecycle)
-        self._context, self._tensors = context, tensors
+        self._context = context
+        self._tensors = tensors
         self._buffer_owners = {
             id(buffer): (module, name)
             for module in model.modules()
@@ -105,7 +126,9 @@ class FrozenWeightServer(BackgroundComponent):
         return current if isinstance(current, Tensor) and current.dtype == tensor.dtype else tensor
 
     def _run(self) -> None:
-        group, messenger, transfers = self._context.group, self._context.group.rendezvous.messenger, {}
+        group = self._context.group
+        messenger = self._context.group.rendezvous.messenger
+        transfers = {}
         assert messenger is not None
         self._wait_begun()
         while self._is_active() and group.is_open:
@@ -115,10 +138,13 @@ class FrozenWeightServer(BackgroundComponent):
                 continue
             try:
                 pair = _connect(messenger, 0, decode_request(message, messenger.contact))
-            except MalformedMessageError as error:  # the sender is no member yet, so the run does not depend on it
+            except MalformedMessageError as error:
+                # the sender is no member yet, so the run does not depend on it
                 logging.getLogger("lasgd").warning(f"rank {group.rank}: {error}")
                 continue
-            transfers[pair] = threading.Thread(target=self._serve, args=(pair, messenger, message.source), daemon=True)
+            transfers[pair] = threading.Thread(
+                target=self._serve, args=(pair, messenger, message.source), daemon=True
+            )
             transfers[pair].start()
         for pair, thread in transfers.items():
             pair.leave()
@@ -126,7 +152,8 @@ class FrozenWeightServer(BackgroundComponent):
 
     def _serve(self, pair: RankGroup, messenger: Messenger, name: str) -> None:
         round_s = float(self._context.peer_stats.latest[:, RankStatusField.ROUND_S].min())
-        messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))  # a round passes the queue twice
+        # a round passes the queue twice
+        messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))
         with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
             timeout_s = self._context.config.start_timeout_s
             tensors = [self._current(tensor) for tensor in self._tensors]
@@ -137,5 +164,7 @@ class FrozenWeightServer(BackgroundComponent):
 
 
 def _connect(messenger: Messenger, index: int, request: TransferRequest) -> RankGroup:
-    options = TransportOptions(messenger=messenger, contacts=request.contacts, channel=request.channel)
+    options = TransportOptions(
+        messenger=messenger, contacts=request.contacts, channel=request.channel
+    )
     return RankGroup.from_transport(ZmqTransport(index, options), request.ranks)

@@ -1,6 +1,7 @@
 """Checks at startup that all ranks have the same settings and model structure, and gives them the same weights.
 
-If the ranks agree already, this takes a single exchange of digests. Details and weights travel only after a mismatch.
+If the ranks agree already, this takes a single exchange of digests. Details and weights travel only
+after a mismatch.
 """
 
 from __future__ import annotations
@@ -30,9 +31,12 @@ from lasgd.library.core.flat_layout import (
 from lasgd.library.runtime.membership.broadcast import Pieces, digest, wait_copied
 from lasgd.library.runtime.membership.frozen_weights import wait_frozen_weights
 
-_Tensors = list[tuple[str, Annotated[tuple[Count, ...], Meta(max_length=64)], Label]]  # name, shape and dtype
-_Details = tuple[PositiveCount, dict[str, Any], _Tensors, _Tensors]  # batch size, settings, averaged and other tensors
-_Summary = tuple[Label, PositiveCount, Label | None, Label | None]  # the batch size, and digests of the rest
+# name, shape and dtype
+_Tensors = list[tuple[str, Annotated[tuple[Count, ...], Meta(max_length=64)], Label]]
+# batch size, settings, averaged and other tensors
+_Details = tuple[PositiveCount, dict[str, Any], _Tensors, _Tensors]
+# the batch size, and digests of the rest
+_Summary = tuple[Label, PositiveCount, Label | None, Label | None]
 
 
 def wait_initial_sync(
@@ -46,13 +50,18 @@ def wait_initial_sync(
 ) -> tuple[dict[int, int], bool]:
     """Compares settings and models, and gives every rank the lowest rank's tensors, or a joining rank the frozen ones.
 
-    Returns each rank's `batch_size`, and whether any rank `has_checkpoint`. In that case no tensors are sent, and the
-    caller must load the checkpoint. Raises the same ConfigurationError on all ranks if they disagree, and PeerError if
-    one is missing.
+    Returns each rank's `batch_size`, and whether any rank `has_checkpoint`. In that case no tensors
+    are sent, and the caller must load the checkpoint. Raises the same ConfigurationError on all
+    ranks if they disagree, and PeerError if one is missing.
     """
     others = _named_not_averaged(model, layout)
-    shared = [settings, layout.describe(), [describe_tensor(name, tensor) for name, tensor in others.items()]]
-    details, pieces = zlib.compress(_encode([batch_size, *shared])), Pieces(unique_state(model, layout.local).values())
+    shared = [
+        settings,
+        layout.describe(),
+        [describe_tensor(name, tensor) for name, tensor in others.items()],
+    ]
+    details = zlib.compress(_encode([batch_size, *shared]))
+    pieces = Pieces(unique_state(model, layout.local).values())
     target = None  # the digest of the weights that an earlier attempt has begun to send
 
     def wait_compared() -> dict[int, int]:
@@ -75,8 +84,9 @@ def wait_initial_sync(
             source = next((index for index, each in enumerate(summaries) if each in targets), 0)
             if any(targets) and summaries[source] not in targets:
                 logging.getLogger("lasgd").warning(
-                    f"rank {group.rank}: the only rank with the initial weights was lost while sending them. The run "
-                    f"starts from the part that rank {group.members[0]} has received, and its own values for the rest"
+                    f"rank {group.rank}: the only rank with the initial weights was lost while "
+                    f"sending them. The run starts from the part that rank {group.members[0]} has "
+                    "received, and its own values for the rest"
                 )
             if len(set(summaries)) > 1:
                 target = summaries[source]
@@ -87,7 +97,10 @@ def wait_initial_sync(
 
 
 def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, int]:
-    """Returns each member's batch size. Raises ConfigurationError if the settings or models in `payloads` differ."""
+    """Returns each member's batch size.
+
+    Raises ConfigurationError if the settings or models in `payloads` differ.
+    """
     rows = []
     for rank, payload in zip(group.members, payloads, strict=True):
         content = decompress(payload, f"rank {rank}", "its settings")
@@ -100,14 +113,24 @@ def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, in
 
 def sent_to_joining_ranks(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
     """Returns the frozen parameters and all buffers, because the mean lacks even averaged ones that were resized."""
-    parameters = {memory_key(slot.tensor()) for slot in layout.slots if slot.section is not TensorCategory.BUFFER}
-    return [tensor for tensor in unique_state(model, layout.local).values() if memory_key(tensor) not in parameters]
+    parameters = {
+        memory_key(slot.tensor())
+        for slot in layout.slots
+        if slot.section is not TensorCategory.BUFFER
+    }
+    return [
+        tensor
+        for tensor in unique_state(model, layout.local).values()
+        if memory_key(tensor) not in parameters
+    ]
 
 
 def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
     averaged = {memory_key(slot.tensor()) for slot in layout.slots}
     return {
-        name: tensor for name, tensor in unique_state(model, layout.local).items() if memory_key(tensor) not in averaged
+        name: tensor
+        for name, tensor in unique_state(model, layout.local).items()
+        if memory_key(tensor) not in averaged
     }
 
 
@@ -128,14 +151,22 @@ def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tens
 
 def _check_equal_settings(group: RankGroup, all_settings: Sequence[Mapping[str, Any]]) -> None:
     for rank, actual in zip(group.members, all_settings, strict=True):
-        # Compare algorithm_settings last, because they may be derived from another setting that differs.
-        for key in sorted(all_settings[0].keys() | actual.keys(), key=lambda key: (key == "algorithm_settings", key)):
+        # Compare algorithm_settings last, because they may be derived from another setting that
+        # differs.
+        for key in sorted(
+            all_settings[0].keys() | actual.keys(),
+            key=lambda key: (key == "algorithm_settings", key),
+        ):
             first = all_settings[0].get(key)
             if actual.get(key) != first:
-                hint = ", and pass `run` to `attach` on all of them or on none" if key.startswith("checkpoint") else ""
+                hint = (
+                    ", and pass `run` to `attach` on all of them or on none"
+                    if key.startswith("checkpoint")
+                    else ""
+                )
                 raise ConfigurationError(
-                    f"ranks disagree on {key}: rank {group.members[0]} has {first!r}, rank {rank} has "
-                    f"{actual.get(key)!r}. Start all ranks with the same settings{hint}"
+                    f"ranks disagree on {key}: rank {group.members[0]} has {first!r}, rank {rank} "
+                    f"has {actual.get(key)!r}. Start all ranks with the same settings{hint}"
                 )
 
 
@@ -146,16 +177,22 @@ def _check_equal_models(group: RankGroup, models: Sequence[Any]) -> None:
             continue
         if mismatched := sorted({*first_averaged} & {*others} | {*averaged} & {*first_others}):
             raise ConfigurationError(
-                f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not on the other, where "
-                "it is frozen or holds infinity. All replicas need the same model"
+                f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not "
+                "on the other, where it is frozen or holds infinity. All replicas need the same "
+                "model"
             )
-        reference, model = first_averaged + first_others, averaged + others
-        counts = [sum(math.prod(shape) for _, shape, _ in tensors) for tensors in (reference, model)]
-        expected, actual = next(pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1])
+        reference = first_averaged + first_others
+        model = averaged + others
+        counts = [
+            sum(math.prod(shape) for _, shape, _ in tensors) for tensors in (reference, model)
+        ]
+        expected, actual = next(
+            pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1]
+        )
         raise ConfigurationError(
-            f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} has "
-            f"{counts[1]:,}. First difference: {_format_tensor(expected)} on rank {first}, {_format_tensor(actual)} on "
-            f"rank {rank}. All replicas need the same model"
+            f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} "
+            f"has {counts[1]:,}. First difference: {_format_tensor(expected)} on rank {first}, "
+            f"{_format_tensor(actual)} on rank {rank}. All replicas need the same model"
         )
 
 

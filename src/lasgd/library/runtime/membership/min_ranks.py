@@ -13,7 +13,9 @@ class MinRanksGuard:
     """Logs a warning when the run has fewer than `min_ranks` ranks, and optionally pauses training until more join."""
 
     def __init__(self, min_ranks: int, pauses: bool, warn: Callable[[str], None]):
-        self._min_ranks, self.pauses, self._warn = min_ranks, pauses, warn
+        self._min_ranks = min_ranks
+        self.pauses = pauses
+        self._warn = warn
         self._has_enough = threading.Event()
         self._has_enough.set()
 
@@ -22,11 +24,16 @@ class MinRanksGuard:
         has_enough = len(members) >= self._min_ranks
         if has_enough != self._has_enough.is_set():
             action = "waits for others to join" if self.pauses and not has_enough else "continues"
-            self._warn(f"{len(members)} of at least {self._min_ranks} ranks take part: the run {action}")
+            self._warn(
+                f"{len(members)} of at least {self._min_ranks} ranks take part: the run {action}"
+            )
             (self._has_enough.set if has_enough else self._has_enough.clear)()
 
     def wait(self, is_over: Callable[[], bool]) -> float:
-        """Blocks the training thread while the run is paused and `is_over()` is false. Returns the seconds waited."""
+        """Blocks the training thread while the run is paused and `is_over()` is false.
+
+        Returns the seconds waited.
+        """
         if not self.pauses or self._has_enough.is_set():
             return 0.0
         begin_s = time.monotonic()

@@ -40,17 +40,27 @@ class TrainedParameterMonitor(RuntimeComponent):
         extends: bool,
     ):
         """Unless the run `extends` its layout by such parameters, they are an error."""
-        self._model, self._optimizers, self._replica, self._lifecycle = model, optimizers, replica, lifecycle
+        self._model = model
+        self._optimizers = optimizers
+        self._replica = replica
+        self._lifecycle = lifecycle
         self._checked = len(optimizer_parameters(optimizers))
         self._initial = {id(parameter): parameter for parameter in model.parameters()}
-        self._extends, self._steps, layout = extends, 0, replica.layout
+        self._extends = extends
+        self._steps = 0
+        layout = replica.layout
         self._frozen = {
-            name: p for name, p in model.named_parameters() if not (p.requires_grad or name in layout.local)
+            name: p
+            for name, p in model.named_parameters()
+            if not (p.requires_grad or name in layout.local)
         }
         self._watched = {
             name: p
             for name, p in layout.frozen.items()
-            if extends and p.is_floating_point() and p.device == layout.device and type(p.data) is Tensor
+            if extends
+            and p.is_floating_point()
+            and p.device == layout.device
+            and type(p.data) is Tensor
             if p.numel() > 0
         }
         self._ignored: frozenset[str] = frozenset()
@@ -81,18 +91,25 @@ class TrainedParameterMonitor(RuntimeComponent):
     def find(self, is_last: bool = False) -> dict[str, bool]:
         """Returns the names of the parameters to add to the layout, and whether an optimizer trains each.
 
-        The communicator calls it before each round. Raises ConfigurationError for one that cannot be averaged.
+        The communicator calls it before each round. Raises ConfigurationError for one that cannot
+        be averaged.
         """
-        layout, parameters = self._replica.layout, optimizer_parameters(self._optimizers)
+        layout = self._replica.layout
+        parameters = optimizer_parameters(self._optimizers)
         if len(parameters) != self._checked:
             self._check_added(parameters)
         frozen = layout.frozen if self._extends else self._frozen
-        trained = {id(p) for p in parameters if p.requires_grad or p.grad is not None} if frozen and not is_last else ()
+        trained = (
+            {id(p) for p in parameters if p.requires_grad or p.grad is not None}
+            if frozen and not is_last
+            else ()
+        )
         names = [name for name, parameter in frozen.items() if id(parameter) in trained]
         if names and not self._extends:
             raise ConfigurationError(
-                f"{self._lifecycle.where}: {names[0]!r} was frozen when lasgd.attach was called and is trainable now. "
-                "Only the algorithm lasgd without multi-GPU nodes supports that. Attach again after unfreezing"
+                f"{self._lifecycle.where}: {names[0]!r} was frozen when lasgd.attach was called "
+                "and is trainable now. Only the algorithm lasgd without multi-GPU nodes supports "
+                "that. Attach again after unfreezing"
             )
         if is_last:
             self._compare()
@@ -117,11 +134,15 @@ class TrainedParameterMonitor(RuntimeComponent):
         covered = {*self._initial, *(id(slot.tensor()) for slot in self._replica.layout.slots)}
         for parameter in parameters:
             if parameter.requires_grad and id(parameter) not in covered:
-                names = [repr(name) for name, other in tuple(self._model.named_parameters()) if other is parameter]
+                names = [
+                    repr(name)
+                    for name, other in tuple(self._model.named_parameters())
+                    if other is parameter
+                ]
                 label = names[0] if names else f"of shape {tuple(parameter.shape)}"
                 raise ConfigurationError(
-                    f"{self._lifecycle.where}: the parameter {label} has been given to an optimizer, but was not in "
-                    "the model when lasgd.attach was called, and would not be averaged. Add it to the model before "
-                    "attach, frozen if necessary"
+                    f"{self._lifecycle.where}: the parameter {label} has been given to an "
+                    "optimizer, but was not in the model when lasgd.attach was called, and would "
+                    "not be averaged. Add it to the model before attach, frozen if necessary"
                 )
         self._checked = sum(id(parameter) in covered for parameter in parameters)

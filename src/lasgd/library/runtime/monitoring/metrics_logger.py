@@ -1,7 +1,8 @@
 """Collects run statistics and user-logged metrics, and forwards them to files and experiment trackers.
 
-The training thread only queues values. A background thread reads them once per second, synchronizing with the GPU if
-necessary, and passes them to the sinks, which may be slow or fail without affecting training.
+The training thread only queues values. A background thread reads them once per second,
+synchronizing with the GPU if necessary, and passes them to the sinks, which may be slow or fail
+without affecting training.
 """
 
 from __future__ import annotations
@@ -27,14 +28,17 @@ LOG_INTERVAL_S = 1.0
 """The seconds between two log entries."""
 
 MAX_QUEUED = 100_000
-"""The maximum number of queued `log` calls while a sink is slow. Beyond that, the oldest are dropped."""
+"""The maximum number of queued `log` calls while a sink is slow. Beyond that, the oldest are
+dropped."""
 
 CLOSE_TIMEOUT_S = 30.0
-"""The timeout in seconds for writing the last log entry and closing the sinks at the end of a run."""
+"""The timeout in seconds for writing the last log entry and closing the sinks at the end of a run.
+"""
 
 
 EVALUATION_METRICS = ("top1", "val_loss")
-"""The names of validation metrics. Each logged value is recorded individually instead of only being averaged."""
+"""The names of validation metrics. Each logged value is recorded individually instead of only being
+averaged."""
 
 
 @dataclass(frozen=True)
@@ -60,10 +64,16 @@ class LogEntry:
 
 
 class MetricsSink(Protocol):
-    """A destination for logged metrics. It is called on the logger's thread, and its errors only cause a warning."""
+    """A destination for logged metrics.
+
+    It is called on the logger's thread, and its errors only cause a warning.
+    """
 
     def add(self, entry: LogEntry) -> None:
-        """Writes the metrics of one logging period. Evaluation results may still arrive after `close`."""
+        """Writes the metrics of one logging period.
+
+        Evaluation results may still arrive after `close`.
+        """
         ...
 
     def close(self) -> None:
@@ -74,35 +84,54 @@ class MetricsSink(Protocol):
 class MetricsLogger(RuntimeComponent):
     """Averages one rank's logged metrics on a background thread and writes them to the sinks once per second."""
 
-    def __init__(self, counters: RankCounters, stats: Callable[[], TrainingStats], samples: Callable[[], int]):
-        """Creates a logger without sinks. `samples` returns the number of samples processed by all ranks together."""
+    def __init__(
+        self, counters: RankCounters, stats: Callable[[], TrainingStats], samples: Callable[[], int]
+    ):
+        """Creates a logger without sinks.
+
+        `samples` returns the number of samples processed by all ranks together.
+        """
         self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
         """The function that receives warnings, such as the first failure of each sink."""
-        self._counters, self._stats, self._samples = counters, stats, samples
+        self._counters = counters
+        self._stats = stats
+        self._samples = samples
         self._sinks: list[MetricsSink] = []
         self._failed: set[int] = set()
         self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
-        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
+        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(
+            maxlen=MAX_QUEUED
+        )
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._has_ended = False
 
     def add_sink(self, sink: MetricsSink) -> None:
-        """Registers `sink` to receive all metrics that are logged from now on. Call it before `start`."""
+        """Registers `sink` to receive all metrics that are logged from now on.
+
+        Call it before `start`.
+        """
         self._sinks.append(sink)
 
     # Training thread
 
     def log(self, metrics: dict[str, Any]) -> None:
-        """Queues scalar `metrics` without a GPU sync, and takes ownership of the dict. Blocks only after `close`."""
+        """Queues scalar `metrics` without a GPU sync, and takes ownership of the dict.
+
+        Blocks only after `close`.
+        """
         stream = None
         for name, value in metrics.items():
             if isinstance(value, Tensor):
                 if value.numel() != 1:
-                    raise ConfigurationError(f"log takes single numbers, and {name} has the shape {tuple(value.shape)}")
+                    raise ConfigurationError(
+                        f"log takes single numbers, and {name} has the shape {tuple(value.shape)}"
+                    )
                 if value.device.type == "cpu":
                     metrics[name] = value.item()
-                else:  # item() would sync; clone, because the caller may modify the tensor before it is read
+                else:
+                    # item() would sync; clone, because the caller may modify the tensor before it
+                    # is read
                     metrics[name] = value.detach().clone()
                     stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
             elif type(value) is not float:
@@ -117,7 +146,10 @@ class MetricsLogger(RuntimeComponent):
             self._write()
 
     def start(self) -> None:
-        """Starts the logging thread if there are sinks. Otherwise the first call to `log` starts it."""
+        """Starts the logging thread if there are sinks.
+
+        Otherwise the first call to `log` starts it.
+        """
         if self._sinks:
             self._start_thread()
 
@@ -174,7 +206,9 @@ class MetricsLogger(RuntimeComponent):
         for _ in range(len(self._evaluations)):
             samples, elapsed_s, metrics, stream = self._evaluations.popleft()
             with _stream_context(stream):
-                values = {name: float(metrics[name]) for name in EVALUATION_METRICS if name in metrics}
+                values = {
+                    name: float(metrics[name]) for name in EVALUATION_METRICS if name in metrics
+                }
             evaluations.append(LoggedEvaluation(samples, elapsed_s, **values))
         return evaluations
 
@@ -197,7 +231,9 @@ def to_float(name: str, value: Any) -> float:
     with contextlib.suppress(TypeError, ValueError):
         if not isinstance(value, str):
             return float(value)
-    raise ConfigurationError(f"metrics are numbers or tensors that hold one, and {name} is {value!r}")
+    raise ConfigurationError(
+        f"metrics are numbers or tensors that hold one, and {name} is {value!r}"
+    )
 
 
 def _mean(values: list[Any]) -> float:

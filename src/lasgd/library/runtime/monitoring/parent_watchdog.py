@@ -15,7 +15,9 @@ class ParentWatchdog(RuntimeComponent):
 
     def __init__(self, counters: RankCounters, rank: int, leave: Callable[[], None] | None = None):
         """In an elastic run, the rank calls `leave` instead, so that the other machines continue."""
-        self._counters, self._rank, self._leave = counters, rank, leave
+        self._counters = counters
+        self._rank = rank
+        self._leave = leave
         self._pid = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
 
     def step_done(self) -> None:
@@ -28,4 +30,6 @@ class ParentWatchdog(RuntimeComponent):
         else:
             self._leave()
         outcome = "it leaves the run" if self._leave else "all ranks end their training early"
-        logging.getLogger("lasgd").warning(f"rank {self._rank}: torchrun, which has started it, was killed; {outcome}")
+        logging.getLogger("lasgd").warning(
+            f"rank {self._rank}: torchrun, which has started it, was killed; {outcome}"
+        )

@@ -1,8 +1,8 @@
 """Reduces named scalars over all ranks without blocking, for `averaging.all_reduce`.
 
-In each round, a rank sends one of its scalars in the status header, as a hash of the name and the value. Names take
-turns, and changed values go first. Every rank stores the latest value that it has received from every other rank.
-The key is negated until the rank's script has called `all_reduce`.
+In each round, a rank sends one of its scalars in the status header, as a hash of the name and the
+value. Names take turns, and changed values go first. Every rank stores the latest value that it has
+received from every other rank. The key is negated until the rank's script has called `all_reduce`.
 """
 
 from __future__ import annotations
@@ -31,16 +31,23 @@ OPS = ("mean", "sum")
 
 
 class ScalarReducer(RuntimeComponent):
-    """Holds the latest scalars of all ranks. Its lock is never held during network or device operations."""
+    """Holds the latest scalars of all ranks.
+
+    Its lock is never held during network or device operations.
+    """
 
     def __init__(self, group: RankGroup, timeout_s: float):
         self.after_round: Callable[[int], None] = lambda count: None
-        """Called on the communicator thread after each round, with the number of distinct values received."""
-        self._group, self._timeout_s = group, timeout_s
+        """Called on the communicator thread after each round, with the number of distinct values
+        received."""
+        self._group = group
+        self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._values: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by key, then by rank
-        self._turns: dict[int, bool] = {}  # this rank's keys, least recently sent first, and whether each has changed
-        self._copies: deque[tuple[int, Tensor, Any]] = deque()  # key, pinned copy of a CUDA tensor, event after it
+        # this rank's keys, least recently sent first, and whether each has changed
+        self._turns: dict[int, bool] = {}
+        # key, pinned copy of a CUDA tensor, event after it
+        self._copies: deque[tuple[int, Tensor, Any]] = deque()
         self._count = 0
         self._requested: set[int] = set()  # the keys that the script uses
         self._is_called = self._is_used = self._has_ended = False
@@ -49,25 +56,36 @@ class ScalarReducer(RuntimeComponent):
         """Publishes `value` unless it is None, and returns the reduction of all ranks' latest values."""
         if op not in OPS:
             raise unknown_name_error("op", op, OPS)
-        key, self._is_called = _key(name), True
+        key = _key(name)
+        self._is_called = True
         self._requested.add(key)
         if isinstance(value, Tensor) and value.numel() != 1:
-            raise ConfigurationError(f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}")
+            raise ConfigurationError(
+                f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}"
+            )
         if isinstance(value, Tensor) and value.is_cuda and not self._has_ended:
             copy = value.detach().to("cpu", non_blocking=True)
             self._copies.append((key, copy, torch.cuda.current_stream(value.device).record_event()))
         elif value is not None:
-            self._publish(key, to_float(name, value.detach() if isinstance(value, Tensor) else value))
+            self._publish(
+                key, to_float(name, value.detach() if isinstance(value, Tensor) else value)
+            )
         self._publish_copies(waits=False)
-        by_rank, members = self.values(name), self._group.members
+        by_rank = self.values(name)
+        members = self._group.members
         if self._has_ended and len(members) > 1 and by_rank.keys() == {self._group.rank}:
             warnings.warn(
-                f"all_reduce returns only this rank's value of {name!r}, because no other rank has published one "
-                "before the end of the run. After the run, use torch.distributed.all_reduce",
+                f"all_reduce returns only this rank's value of {name!r}, because no other rank has "
+                "published one before the end of the run. After the run, use "
+                "torch.distributed.all_reduce",
                 stacklevel=3,
             )
-        values = [number for rank, number in sorted(by_rank.items()) if op == "sum" or rank in members]
-        return float(sum(values)) if op == "sum" else sum(values) / len(values) if values else math.nan
+        values = [
+            number for rank, number in sorted(by_rank.items()) if op == "sum" or rank in members
+        ]
+        return (
+            float(sum(values)) if op == "sum" else sum(values) / len(values) if values else math.nan
+        )
 
     def values(self, name: str) -> dict[int, float]:
         """Returns the latest value of each rank that has published one."""
@@ -89,19 +107,27 @@ class ScalarReducer(RuntimeComponent):
         self._publish(_key(name), value)
 
     def next_entry(self) -> tuple[int, float]:
-        """Returns the key and the value to send in the next round, or zeros. Called on the communicator thread."""
+        """Returns the key and the value to send in the next round, or zeros.
+
+        Called on the communicator thread.
+        """
         with self._lock:
             if not self._turns:
                 return 0, 0.0
-            key = max(self._turns, key=self._turns.__getitem__)  # the first that has changed, else the first
+            # the first that has changed, else the first
+            key = max(self._turns, key=self._turns.__getitem__)
             del self._turns[key]
             self._turns[key] = False
             return key if self._is_called else -key, self._values[key][self._group.rank]
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Stores the other ranks' scalars from the status `table` of a round. Called on the communicator thread."""
+        """Stores the other ranks' scalars from the status `table` of a round.
+
+        Called on the communicator thread.
+        """
         entries = table[:, RankMetricField.SCALAR_KEY : RankMetricField.SCALAR_VALUE + 1].tolist()
-        self._is_used = any(key > 0 for key, _ in entries)  # equal on all ranks, also on those that have just joined
+        # equal on all ranks, also on those that have just joined
+        self._is_used = any(key > 0 for key, _ in entries)
         with self._lock:
             for rank, (key, value) in zip(members, entries, strict=True):
                 if key and rank != self._group.rank:
@@ -115,7 +141,10 @@ class ScalarReducer(RuntimeComponent):
             self._turns = dict.fromkeys(self._turns, True)
 
     def wait_finalized(self) -> None:
-        """Exchanges the last values, so that all ranks get the same exact results. A lost rank keeps its older ones."""
+        """Exchanges the last values, so that all ranks get the same exact results.
+
+        A lost rank keeps its older ones.
+        """
         self._publish_copies(waits=True)
         if self._is_used:
             with contextlib.suppress(PeerError):
@@ -124,10 +153,18 @@ class ScalarReducer(RuntimeComponent):
 
     def _wait_exchanged(self) -> None:
         group = self._group
-        known = [(key, rank, value) for key, by_rank in self._values.items() for rank, value in by_rank.items()]
-        entries = [entry for entry in known if entry[1] == group.rank or entry[1] not in group.members]
+        known = [
+            (key, rank, value)
+            for key, by_rank in self._values.items()
+            for rank, value in by_rank.items()
+        ]
+        entries = [
+            entry for entry in known if entry[1] == group.rank or entry[1] not in group.members
+        ]
         payloads = group.wait_exchange("scalars", encode(entries), self._timeout_s)
-        by_sender = decode_all(payloads, group.members, "scalars", schema=list[tuple[PositiveCount, Rank, float]])
+        by_sender = decode_all(
+            payloads, group.members, "scalars", schema=list[tuple[PositiveCount, Rank, float]]
+        )
         for received in reversed(by_sender):
             for key, rank, value in received:
                 self._values[key][rank] = value
@@ -140,9 +177,12 @@ class ScalarReducer(RuntimeComponent):
 
     def _publish(self, key: int, value: float) -> None:
         with self._lock:
-            self._turns[key] = self._turns.get(key) or self._values[key].get(self._group.rank) != value
+            self._turns[key] = (
+                self._turns.get(key) or self._values[key].get(self._group.rank) != value
+            )
             self._values[key][self._group.rank] = value
 
 
 def _key(name: str) -> int:
-    return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1  # exact in float64, and never 0
+    # exact in float64, and never 0
+    return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1

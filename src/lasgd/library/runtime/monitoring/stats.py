@@ -1,6 +1,7 @@
 """Live statistics of a run and its ranks, as returned by `averaging.stats()`.
 
-They are derived from the status header that every round already all-reduces, so they need no extra communication.
+They are derived from the status header that every round already all-reduces, so they need no extra
+communication.
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ from torch import Tensor
 from lasgd.library.communication.network.messenger import LinkStatus
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField, full_row
+from lasgd.library.core.status_header import (
+    HEADER_COLUMNS,
+    RankMetricField,
+    RankStatusField,
+    full_row,
+)
 from lasgd.library.runtime.monitoring.checksum import ChecksumVerifier
 from lasgd.library.runtime.monitoring.stall_detector import StallDetector
 
@@ -26,7 +32,8 @@ WINDOW_S = 10.0
 """Throughput is measured over the last one to two windows of this many seconds."""
 
 MAX_FLAT_RANKS = 32
-"""The maximum number of ranks in `TrainingStats.flat`, because trackers plot one curve per value."""
+"""The maximum number of ranks in `TrainingStats.flat`, because trackers plot one curve per value.
+"""
 
 State = Literal["training", "stalled", "recovering", "left"]
 
@@ -37,8 +44,8 @@ class RankStats:
 
     rank: int
     state: State
-    """`stalled`: no local step for far longer than usual. `recovering`: the rank has diverged or just joined, and is
-    collecting the other ranks' mean. `left`: its training loop has ended."""
+    """`stalled`: no local step for far longer than usual. `recovering`: the rank has diverged or
+    just joined, and is collecting the other ranks' mean. `left`: its training loop has ended."""
     local_steps: int
     """Optimizer steps since the start of the run."""
     steps_per_s: float | None
@@ -46,7 +53,8 @@ class RankStats:
     samples: int
     """Samples that this rank has processed since the start of the run."""
     staleness_steps: float
-    """Local steps between taking a snapshot and applying its correction, averaged over about ten merges."""
+    """Local steps between taking a snapshot and applying its correction, averaged over about ten
+    merges."""
     waited_s: float
     """Seconds for which this rank's training was blocked by the network, a lock or another rank."""
     loss: float | None
@@ -54,9 +62,11 @@ class RankStats:
     stalled_s: float = 0.0
     """Seconds since this rank's last local step if it is stalled, and 0 otherwise."""
     route: str | None = None
-    """How the calling rank reaches this one: "direct", "relay" or "none". It is None for itself, and with Gloo."""
+    """How the calling rank reaches this one: "direct", "relay" or "none". It is None for itself,
+    and with Gloo."""
     bytes_per_s: float | None = None
-    """The recent rate from the calling rank to this one while there was data to send. Peers share one uplink."""
+    """The recent rate from the calling rank to this one while there was data to send. Peers share
+    one uplink."""
     round_trip_s: float | None = None
     """The recent round-trip time between the calling rank and this one, including queueing."""
 
@@ -79,7 +89,8 @@ class TrainingStats:
     samples: int
     """Samples that all ranks together had processed at the latest round."""
     budget: int
-    """The total samples of the run. For a time budget this is an extrapolation, and 0 at the start."""
+    """The total samples of the run. For a time budget this is an extrapolation, and 0 at the start.
+    """
     progress: float
     """The fraction of the budget that has been used, from 0 to 1."""
     samples_per_s: float | None
@@ -95,7 +106,8 @@ class TrainingStats:
     wire: str
     """The current wire format: "fp32", "bf16", "int8" or "sparse"."""
     elapsed_s: float
-    """Seconds since the start of the run, including the time before it was resumed from a checkpoint."""
+    """Seconds since the start of the run, including the time before it was resumed from a
+    checkpoint."""
     left_s: float | None
     """The estimated seconds until the run ends, at its current throughput."""
     loss: float | None
@@ -103,11 +115,13 @@ class TrainingStats:
     rank: int
     """The rank on which these statistics were collected."""
     ranks: Sequence[RankStats]
-    """The statistics of each rank, in rank order: current for this rank, as of the latest round for the others."""
+    """The statistics of each rank, in rank order: current for this rank, as of the latest round for
+    the others."""
     per_node: bool = False
     """True if the ranks of a node train synchronously. `ranks` then has one entry per node."""
     lost: Sequence[LostRank] = ()
-    """The former members that have not returned, in the order in which they were lost. They are not in `ranks`."""
+    """The former members that have not returned, in the order in which they were lost. They are not
+    in `ranks`."""
 
     @property
     def own(self) -> RankStats:
@@ -128,9 +142,13 @@ class TrainingStats:
 
 
 _RUN_FIELDS = tuple(
-    field.name for field in fields(TrainingStats) if field.name not in ("wire", "rank", "ranks", "per_node", "lost")
+    field.name
+    for field in fields(TrainingStats)
+    if field.name not in ("wire", "rank", "ranks", "per_node", "lost")
 )
-_RANK_FIELDS = tuple(field.name for field in fields(RankStats) if field.name not in ("rank", "state", "route"))
+_RANK_FIELDS = tuple(
+    field.name for field in fields(RankStats) if field.name not in ("rank", "state", "route")
+)
 
 
 _EMPTY_HEADER = np.zeros((0, HEADER_COLUMNS))
@@ -139,20 +157,31 @@ _EMPTY_HEADER = np.zeros((0, HEADER_COLUMNS))
 class RankStatusHistory:
     """Stores all ranks' status rows from the latest round and from an earlier one, to compute their throughput.
 
-    The communicator updates it after each round. Any thread may read it, because stored tables are never modified.
+    The communicator updates it after each round. Any thread may read it, because stored tables are
+    never modified.
     """
 
     def __init__(self, members: Sequence[int]) -> None:
         self.round_limit_s: float | None = None
         """The timeout of the latest round in seconds."""
-        self.stall_detector, self.checksum_verifier = StallDetector(), ChecksumVerifier()
-        self._last_rows: dict[int, np.ndarray] = {}  # the last row of every rank that was a member, should it return
-        self.headers: tuple[Sequence[int], np.ndarray, np.ndarray] = ((), _EMPTY_HEADER, _EMPTY_HEADER)
-        """The members, their header from 10 to 20 seconds ago, and their latest header. Initially all zeros."""
+        self.stall_detector = StallDetector()
+        self.checksum_verifier = ChecksumVerifier()
+        # the last row of every rank that was a member, should it return
+        self._last_rows: dict[int, np.ndarray] = {}
+        self.headers: tuple[Sequence[int], np.ndarray, np.ndarray] = (
+            (),
+            _EMPTY_HEADER,
+            _EMPTY_HEADER,
+        )
+        """The members, their header from 10 to 20 seconds ago, and their latest header. Initially
+        all zeros."""
         self.set_members(members)
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Sets the ranks that participate from the next round on. New ranks start at zero steps and samples."""
+        """Sets the ranks that participate from the next round on.
+
+        New ranks start at zero steps and samples.
+        """
         old_members, _, latest = self.headers
         self._last_rows.update(zip(old_members, latest, strict=True))
         new = np.zeros(HEADER_COLUMNS)
@@ -171,7 +200,8 @@ class RankStatusHistory:
 
     def update(self, header: Tensor) -> None:
         """Stores a copy of one round's per-rank status table, and checks for stalled ranks and checksum mismatches."""
-        latest, now_s = header.numpy().copy(), time.monotonic()
+        latest = header.numpy().copy()
+        now_s = time.monotonic()
         if now_s - self._history[-1][0] >= WINDOW_S:
             self._history.append((now_s, latest))
         self.headers = (self.headers[0], self._history[0][1], latest)
@@ -210,9 +240,17 @@ def stats(
     samples_per_s = len(rows) * sum(known) / len(known) if any(known) else None
     elapsed_s = max(run_state.elapsed_s, counters.elapsed_s)
     losses = [row.loss for row in rows if row.loss is not None]
-    lost_rounds = {lost: change.round for change in run_state.changes for lost in change.lost if lost not in members}
-    samples_by_rank, left_s = run_state.samples_by_rank, None
-    lost = [LostRank(each, round_, samples_by_rank.get(each, 0)) for each, round_ in lost_rounds.items()]
+    lost_rounds = {
+        lost: change.round
+        for change in run_state.changes
+        for lost in change.lost
+        if lost not in members
+    }
+    samples_by_rank = run_state.samples_by_rank
+    left_s = None
+    lost = [
+        LostRank(each, round_, samples_by_rank.get(each, 0)) for each, round_ in lost_rounds.items()
+    ]
     if run_state.budget_s is not None:
         left_s = max(0.0, run_state.budget_s - elapsed_s)
     elif samples_per_s is not None and run_state.expected_samples:
@@ -238,13 +276,21 @@ def stats(
 
 
 def _rank_stats(
-    rank: int, earlier: Sequence[float], latest: Sequence[float], stalled_s: float = 0.0, link: LinkStatus | None = None
+    rank: int,
+    earlier: Sequence[float],
+    latest: Sequence[float],
+    stalled_s: float = 0.0,
+    link: LinkStatus | None = None,
 ) -> RankStats:
     loss = latest[RankMetricField.LOSS]
     state: State = "stalled" if stalled_s else "training"
     return RankStats(
         rank=rank,
-        state="recovering" if latest[RankStatusField.UNHEALTHY] else "left" if latest[RankStatusField.LEFT] else state,
+        state="recovering"
+        if latest[RankStatusField.UNHEALTHY]
+        else "left"
+        if latest[RankStatusField.LEFT]
+        else state,
         local_steps=int(latest[RankStatusField.LOCAL_STEPS]),
         steps_per_s=_speed(earlier, latest, RankStatusField.LOCAL_STEPS),
         samples=int(latest[RankStatusField.SAMPLES]),
@@ -258,7 +304,9 @@ def _rank_stats(
     )
 
 
-def _speed(earlier: Sequence[float], latest: Sequence[float], column: RankStatusField) -> float | None:
+def _speed(
+    earlier: Sequence[float], latest: Sequence[float], column: RankStatusField
+) -> float | None:
     """Returns the steps or samples per second between two status reports of a rank, or None while the count is 0."""
     if not latest[column]:
         return None

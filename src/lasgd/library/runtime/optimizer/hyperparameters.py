@@ -29,13 +29,17 @@ from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.optimizer.optimizer_hooks import wrap_closure
 
 MAX_BYPASSED_STEPS = 50
-"""How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps legitimately."""
+"""How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
+legitimately."""
 
 RECENT_GRADIENTS = 7
-"""How often a parameter gets a gradient is estimated from this many intervals between its gradients."""
+"""How often a parameter gets a gradient is estimated from this many intervals between its
+gradients."""
 
-MIN_TABLE_ROWS, MAX_TOUCHED_SHARE = 256, 0.25
-"""A matrix is a table with rare rows if it has this many rows, and its first gradient touches at most this share."""
+MIN_TABLE_ROWS = 256
+MAX_TOUCHED_SHARE = 0.25
+"""A matrix is a table with rare rows if it has this many rows, and its first gradient touches at
+most this share."""
 
 TEMPORARY = "lasgd_temporary"
 """The key that marks a parameter group which exists only during a step."""
@@ -44,9 +48,9 @@ TEMPORARY = "lasgd_temporary"
 class HyperparameterOverride(RuntimeComponent):
     """Overrides learning rate, momentum and weight decay during each `optimizer.step()`, and restores them afterwards.
 
-    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`. Parameters that need
-    other values than their group form groups of their own during the step, if the optimizer is one of `torch.optim`.
-    Other optimizers may keep state in their groups.
+    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
+    Parameters that need other values than their group form groups of their own during the step, if
+    the optimizer is one of `torch.optim`. Other optimizers may keep state in their groups.
     """
 
     def __init__(
@@ -58,17 +62,26 @@ class HyperparameterOverride(RuntimeComponent):
         limits_momentum: bool = False,
         local: Iterable[Tensor] = (),
     ):
-        """With `limits_momentum`, a group's outer momentum may be lower. `local` parameters keep the user's values."""
-        self._ranks, self._outer_momentum, self._limits_momentum = ranks, outer_momentum, limits_momentum
+        """With `limits_momentum`, a group's outer momentum may be lower.
+
+        `local` parameters keep the user's values.
+        """
+        self._ranks = ranks
+        self._outer_momentum = outer_momentum
+        self._limits_momentum = limits_momentum
         self._boost: BoostStrength = boost
         self.lr_scale: Callable[[], float | None] = lambda: None
-        """Returns the factor of this rank's learning rate if ranks are weighted by shard, and otherwise None."""
+        """Returns the factor of this rank's learning rate if ranks are weighted by shard, and
+        otherwise None."""
         self._bypassed_steps = 0
         self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
-        self._group_momenta: dict[tuple[Optimizer, int], tuple[float, int]] = {}  # with the number of parameters
+        # with the number of parameters
+        self._group_momenta: dict[tuple[Optimizer, int], tuple[float, int]] = {}
         self._momenta: dict[Hashable, float] = {}  # by the id and by the memory of each parameter
-        self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))  # None: not overridden
-        self._intervals: dict[int, deque[int]] = {}  # steps between gradients; the last one is still growing
+        # None: not overridden
+        self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))
+        # steps between gradients; the last one is still growing
+        self._intervals: dict[int, deque[int]] = {}
         self._unamplified: set[int] = set()
         self._tables: set[int] = set()  # the parameters with rare rows
         self._has_stepped: set[Optimizer] = set()
@@ -78,32 +91,48 @@ class HyperparameterOverride(RuntimeComponent):
     def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Moves the hooks to these optimizers, and keeps no reference to others."""
         self.close()
-        self._group_momenta = {key: value for key, value in self._group_momenta.items() if key[0] in optimizers}
+        self._group_momenta = {
+            key: value for key, value in self._group_momenta.items() if key[0] in optimizers
+        }
         self._has_stepped.intersection_update(optimizers)
         for optimizer in optimizers:
             for index in range(len(optimizer.param_groups)):
                 self._group_momentum(optimizer, index)
-            # A compiled step would otherwise trace the hooks, and recompile for every learning rate.
+            # A compiled step would otherwise trace the hooks, and recompile for every learning
+            # rate.
             before: Any = torch.compiler.disable(self._before_step)
             after: Any = torch.compiler.disable(self._after_step)
-            self._handles += [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
+            self._handles += [
+                optimizer.register_step_pre_hook(before),
+                optimizer.register_step_post_hook(after),
+            ]
             self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
 
     def outer_momentum_of(self, parameter: Tensor) -> float:
-        """Returns the outer momentum of a parameter's group, or 0 if it is in no optimizer. Thread-safe."""
+        """Returns the outer momentum of a parameter's group, or 0 if it is in no optimizer.
+
+        Thread-safe.
+        """
         momentum = self._momenta.get(id(parameter))
         return self._momenta.get(memory_key(parameter), 0.0) if momentum is None else momentum
 
-    def _local_values(self, optimizer: Optimizer, group: Hyperparameters, momentum: float) -> dict[str, Any]:
-        return local_hyperparameters(group, self._ranks, momentum, _decouples_decay(optimizer, group), self._boost)
+    def _local_values(
+        self, optimizer: Optimizer, group: Hyperparameters, momentum: float
+    ) -> dict[str, Any]:
+        return local_hyperparameters(
+            group, self._ranks, momentum, _decouples_decay(optimizer, group), self._boost
+        )
 
     def describe(self, optimizer: Optimizer, index: int) -> str:
         """Returns the values with which a parameter group steps, with the learning rate as a factor of the user's."""
-        group, momentum = optimizer.param_groups[index], self._group_momentum(optimizer, index)
+        group = optimizer.param_groups[index]
+        momentum = self._group_momentum(optimizer, index)
         values = self._local_values(optimizer, {**group, "lr": 1.0}, momentum)
         changes = [f"lr x {values.pop('lr', 1):.3g}"]
         changes += [
-            f"{name} {_format(group[name])} -> {_format(new)}" for name, new in values.items() if new != group[name]
+            f"{name} {_format(group[name])} -> {_format(new)}"
+            for name, new in values.items()
+            if new != group[name]
         ]
         boost = boost_strength(self._boost, self._ranks, self._outer_momentum)
         changes += [f"outer momentum {momentum:.3g}"] + [f"boost {boost:g}"] * bool(boost)
@@ -118,7 +147,9 @@ class HyperparameterOverride(RuntimeComponent):
         self._unamplified = set(map(id, parameters))
         for optimizer, index in self._group_momenta:
             group = optimizer.param_groups[index]
-            if not is_from_torch(optimizer) and not self._unamplified.isdisjoint(map(id, group["params"])):
+            if not is_from_torch(optimizer) and not self._unamplified.isdisjoint(
+                map(id, group["params"])
+            ):
                 self._group_momenta[optimizer, index] = 0.0, -1  # its groups cannot be split
 
     def close(self) -> None:
@@ -132,8 +163,9 @@ class HyperparameterOverride(RuntimeComponent):
         self._bypassed_steps += 1
         if self._bypassed_steps > MAX_BYPASSED_STEPS:
             raise ConfigurationError(
-                f"step_boundary() was called {MAX_BYPASSED_STEPS} times without optimizer.step(), so the learning rate "
-                "and momentum cannot be adapted. Pass adapt_steps=False to attach for CUDA graphs and manual updates"
+                f"step_boundary() was called {MAX_BYPASSED_STEPS} times without optimizer.step(), "
+                "so the learning rate and momentum cannot be adapted. Pass adapt_steps=False to "
+                "attach for CUDA graphs and manual updates"
             )
 
     def _group_momentum(self, optimizer: Optimizer, index: int) -> float:
@@ -144,7 +176,9 @@ class HyperparameterOverride(RuntimeComponent):
             momentum = min(momentum, max_outer_momentum(group, max(2, self._ranks)))
         if size != len(group["params"]):
             self._group_momenta[optimizer, index] = momentum, len(group["params"])
-            self._momenta.update({key: momentum for p in group["params"] for key in (id(p), memory_key(p))})
+            self._momenta.update(
+                {key: momentum for p in group["params"] for key in (id(p), memory_key(p))}
+            )
         return momentum
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
@@ -164,20 +198,26 @@ class HyperparameterOverride(RuntimeComponent):
         self._restore(optimizer)
         originals = self._originals[optimizer] = []
         for index, group in enumerate(tuple(optimizer.param_groups)):
-            overrides = self._weighted_values(optimizer, group, self._group_momentum(optimizer, index))
+            overrides = self._weighted_values(
+                optimizer, group, self._group_momentum(optimizer, index)
+            )
             has_exceptions = bool(self._lr_scales or self._unamplified or self._tables)
             if has_exceptions and overrides and is_from_torch(optimizer):
                 overrides["params"] = self._split_group(optimizer, group, overrides)
             originals.append({name: group[name] for name in overrides})
             group.update(overrides)
 
-    def _weighted_values(self, optimizer: Optimizer, group: Hyperparameters, momentum: float) -> dict[str, Any]:
+    def _weighted_values(
+        self, optimizer: Optimizer, group: Hyperparameters, momentum: float
+    ) -> dict[str, Any]:
         values = self._local_values(optimizer, group, momentum)
         if (weight := self.lr_scale()) is not None:
             values["lr"] = values.get("lr", group["lr"]) * weight
         return values
 
-    def _split_group(self, optimizer: Optimizer, group: dict[str, Any], overrides: Hyperparameters) -> list[Tensor]:
+    def _split_group(
+        self, optimizer: Optimizer, group: dict[str, Any], overrides: Hyperparameters
+    ) -> list[Tensor]:
         """Adds temporary groups for the parameters that need other values than `overrides`, and returns the rest."""
         by_kind: dict[tuple[float | None, bool, bool], list[Tensor]] = {}
         for parameter in group["params"]:
@@ -193,7 +233,9 @@ class HyperparameterOverride(RuntimeComponent):
                 values = {}
             elif scale != 1.0:
                 values = sparse_hyperparameters(group, values, scale)
-            optimizer.param_groups.append({**group, **values, "params": parameters, TEMPORARY: True})
+            optimizer.param_groups.append(
+                {**group, **values, "params": parameters, TEMPORARY: True}
+            )
         return ordinary
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -203,13 +245,18 @@ class HyperparameterOverride(RuntimeComponent):
         if optimizer not in self._has_stepped:
             self._has_stepped.add(optimizer)
             for group in filter(is_adaptive, optimizer.param_groups):
-                self._tables.update(id(each) for each in group["params"] if _has_rare_rows(each.grad))
+                self._tables.update(
+                    id(each) for each in group["params"] if _has_rare_rows(each.grad)
+                )
         for group in filter(is_normalized, optimizer.param_groups):
             for parameter in group["params"]:
                 if parameter.grad is None and parameter.requires_grad:
-                    intervals = self._intervals.setdefault(id(parameter), deque([1], RECENT_GRADIENTS))
+                    intervals = self._intervals.setdefault(
+                        id(parameter), deque([1], RECENT_GRADIENTS)
+                    )
                     intervals[-1] += 1
-                    if len(intervals) == 1:  # the estimate for its next gradient, which may be the first
+                    # the estimate for its next gradient, which may be the first
+                    if len(intervals) == 1:
                         self._update_scale(id(parameter))
                 elif parameter.grad is not None and id(parameter) in self._intervals:
                     self._update_scale(id(parameter))
@@ -218,17 +265,27 @@ class HyperparameterOverride(RuntimeComponent):
     def _update_scale(self, key: int) -> None:
         """Adapts the learning rate of a parameter that does not always have a gradient."""
         intervals = self._intervals[key]
-        # Equal intervals are a schedule that all ranks follow, so that they all have a gradient or none has under DDP.
-        median = statistics.median_low(intervals) if len(set(intervals)) > 1 or len(intervals) == 1 else 1
+        # Equal intervals are a schedule that all ranks follow, so that they all have a gradient or
+        # none has under DDP.
+        median = (
+            statistics.median_low(intervals)
+            if len(set(intervals)) > 1 or len(intervals) == 1
+            else 1
+        )
         if self._lr_scales.get(key, 1.0) is not None:
             probability = 1 - 0.5 ** (1 / median) if median > 1 else 1.0
             self._lr_scales[key] = round(sparse_lr_scale(probability, self._ranks), 2)
 
     def _restore(self, optimizer: Optimizer) -> None:
-        """Restores the user's groups if necessary. Also called before a step, as a failed step runs no post hook."""
+        """Restores the user's groups if necessary.
+
+        Also called before a step, as a failed step runs no post hook.
+        """
         if (originals := self._originals.pop(optimizer, None)) is None:
             return
-        optimizer.param_groups[:] = [group for group in optimizer.param_groups if TEMPORARY not in group]
+        optimizer.param_groups[:] = [
+            group for group in optimizer.param_groups if TEMPORARY not in group
+        ]
         for group, values in zip(optimizer.param_groups, originals, strict=False):
             group.update(values)
 
@@ -239,7 +296,10 @@ def is_from_torch(optimizer: Optimizer) -> bool:
 
 
 def _has_rare_rows(gradient: Tensor | None) -> bool:
-    """Returns whether a gradient is that of a large table, and is zero in most of its rows. Synchronizes."""
+    """Returns whether a gradient is that of a large table, and is zero in most of its rows.
+
+    Synchronizes.
+    """
     if type(gradient) is not Tensor or gradient.dim() != 2 or len(gradient) < MIN_TABLE_ROWS:
         return False
     if gradient.is_sparse:
@@ -250,10 +310,14 @@ def _has_rare_rows(gradient: Tensor | None) -> bool:
 
 
 def _format(value: Any) -> str:
-    return f"({', '.join(map(_format, value))})" if isinstance(value, tuple | list) else f"{value:.4g}"
+    return (
+        f"({', '.join(map(_format, value))})" if isinstance(value, tuple | list) else f"{value:.4g}"
+    )
 
 
 def _decouples_decay(optimizer: Optimizer, group: Hyperparameters) -> bool:
     """Returns whether the optimizer uses decoupled weight decay, as AdamW and most newer optimizers do."""
-    by_class = not isinstance(optimizer, torch.optim.Adam | torch.optim.NAdam | torch.optim.RAdam | torch.optim.Adamax)
+    by_class = not isinstance(
+        optimizer, torch.optim.Adam | torch.optim.NAdam | torch.optim.RAdam | torch.optim.Adamax
+    )
     return group.get("decoupled_weight_decay", by_class)

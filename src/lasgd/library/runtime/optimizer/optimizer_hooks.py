@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 from lasgd.library.common.errors import ConfigurationError
 
 WARN_AFTER_STEPS = 1000
-"""How many optimizer steps on one batch suggest that the loop has stopped marking its iterations."""
+"""How many optimizer steps on one batch suggest that the loop has stopped marking its iterations.
+"""
 
 Batch = TypeVar("Batch")
 
@@ -33,12 +34,13 @@ class WriteObserver(Protocol):
 class OptimizerHooks:
     """Calls `before()` before the first optimizer step of a local step, and `after(skipped)` at its step boundary.
 
-    A local step ends when every optimizer has stepped, or with the iteration. Iterations are marked by `iterate` or
-    `boundary`, and only the first local step of each counts a batch. Without marks, an optimizer that steps again
-    begins the next iteration. A step that raises runs no post hook, and the local step continues with the next attempt.
+    A local step ends when every optimizer has stepped, or with the iteration. Iterations are marked
+    by `iterate` or `boundary`, and only the first local step of each counts a batch. Without marks,
+    an optimizer that steps again begins the next iteration. A step that raises runs no post hook,
+    and the local step continues with the next attempt.
 
-    `skipped` is the number of not yet reported local steps that count no batch, because they repeated one, or because
-    a GradScaler made all (fused) optimizers skip their step.
+    `skipped` is the number of not yet reported local steps that count no batch, because they
+    repeated one, or because a GradScaler made all (fused) optimizers skip their step.
     """
 
     def __init__(
@@ -49,17 +51,23 @@ class OptimizerHooks:
         averages_gradients: bool = False,
         writes: WriteObserver | None = None,
     ):
-        """Registers the hooks. With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
+        """Registers the hooks.
 
-        `writes` is called wherever the script runs within a local step: between two optimizers, and in a closure.
+        With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
+
+        `writes` is called wherever the script runs within a local step: between two optimizers, and
+        in a closure.
         """
         check_optimizers(optimizers)
-        self._optimizers, self._before, self._after = optimizers, before, after
+        self._optimizers = optimizers
+        self._before = before
+        self._after = after
         self._averages_gradients = averages_gradients
         self._accept_writes = writes.accept if writes else _noop
         self._check_writes = writes.check if writes else _noop
         self.is_in_use: Callable[[Tensor], bool] | None = None
-        """While a local step ends without all optimizers, tells whether a backward pass may still need a tensor."""
+        """While a local step ends without all optimizers, tells whether a backward pass may still
+        need a tensor."""
         self._stepped: set[Optimizer] = set()
         self._stepping: set[Optimizer] = set()
         self._in_step = self._is_marked = False
@@ -69,7 +77,9 @@ class OptimizerHooks:
         # A compiled `optimizer.step` must not trace the hooks, which use clocks and locks.
         pre: Any = torch.compiler.disable(self._on_pre)
         post: Any = torch.compiler.disable(self._on_post)
-        self._pre_hooks = {optimizer: optimizer.register_step_pre_hook(pre) for optimizer in optimizers}
+        self._pre_hooks = {
+            optimizer: optimizer.register_step_pre_hook(pre) for optimizer in optimizers
+        }
         post_hooks = [optimizer.register_step_post_hook(post) for optimizer in optimizers]
         self._handles = [*self._pre_hooks.values(), *post_hooks]
         # The script's own hooks may write to the weights, so they must run outside of these.
@@ -85,7 +95,8 @@ class OptimizerHooks:
             self._run_last(optimizer)
         try:
             for batch in batches:
-                self._is_marked, self._steps_since_mark = True, 0
+                self._is_marked = True
+                self._steps_since_mark = 0
                 yield batch
                 self.end_step()
         finally:
@@ -93,31 +104,40 @@ class OptimizerHooks:
             batches.close()
 
     def boundary(self) -> bool:
-        """Marks the end of an iteration. If no hook has run in it, counts a local step and returns True."""
+        """Marks the end of an iteration.
+
+        If no hook has run in it, counts a local step and returns True.
+        """
         if is_manual := not self._steps_since_mark and not self._stepped:
             self._accept_writes()  # the step has run no hooks, so all changes count as its own
             self._begin_step()
             self._stepped.update(self._optimizers)
         self.end_step()
-        self._is_marked, self._steps_since_mark = True, 0
+        self._is_marked = True
+        self._steps_since_mark = 0
         return is_manual
 
     def end_step(self, updating: Optimizer | None = None) -> None:
-        """Ends the local step if any optimizer has stepped in it. `updating` is an optimizer that is about to step."""
+        """Ends the local step if any optimizer has stepped in it.
+
+        `updating` is an optimizer that is about to step.
+        """
         if not self._stepped or not self._handles:
             return
         if len(self._stepped) < len(self._optimizers):
             self._check_writes()
             self.is_in_use = _in_use_test([updating] if updating else self._stepped)
         is_repeated = self._is_marked and self._steps_since_mark > 0
-        self._in_step, self._stepped = False, set()
+        self._in_step = False
+        self._stepped = set()
         self._steps_since_mark += 1
         self._skipped.add([] if is_repeated else self._found_inf)
         self._found_inf.clear()
         if is_repeated and self._steps_since_mark == WARN_AFTER_STEPS:
             warnings.warn(
-                f"{WARN_AFTER_STEPS:,} optimizer steps have counted as one batch. Take every batch from "
-                "averaging.batches, or call averaging.step_boundary() after every iteration or not at all",
+                f"{WARN_AFTER_STEPS:,} optimizer steps have counted as one batch. Take every batch "
+                "from averaging.batches, or call averaging.step_boundary() after every iteration "
+                "or not at all",
                 stacklevel=2,
             )
         try:
@@ -132,10 +152,12 @@ class OptimizerHooks:
         self._handles = []
 
     def _on_pre(self, optimizer: Optimizer, args, kwargs) -> tuple[Any, Any]:
-        if self._averages_gradients and any(callable(arg) for arg in (*args[1:], kwargs.get("closure"))):
+        if self._averages_gradients and any(
+            callable(arg) for arg in (*args[1:], kwargs.get("closure"))
+        ):
             raise ConfigurationError(
-                "a closure computes gradients within the step, when it is too late to average them. Call backward() "
-                "first, and then optimizer.step() without a closure"
+                "a closure computes gradients within the step, when it is too late to average "
+                "them. Call backward() first, and then optimizer.step() without a closure"
             )
         if optimizer in self._stepped and (self._averages_gradients or not self._is_marked):
             self.end_step(optimizer)
@@ -146,14 +168,17 @@ class OptimizerHooks:
         return wrap_closure(args, kwargs, self._run_closure)
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
-        self._accept_writes()  # an optimizer may perturb the weights before it evaluates the closure
+        # an optimizer may perturb the weights before it evaluates the closure
+        self._accept_writes()
         loss = closure()
         self._check_writes()
         return loss
 
     def _on_post(self, optimizer: Optimizer, args, kwargs) -> None:
         if optimizer not in self._stepping:
-            return  # a subclass whose step calls its parent's: torch runs the hooks for both, pre, pre, post, post
+            # a subclass whose step calls its parent's: torch runs the hooks for both, pre, pre,
+            # post, post
+            return
         self._stepping.discard(optimizer)
         self._run_last(optimizer)
         self._found_inf.append(getattr(optimizer, "found_inf", None))
@@ -180,7 +205,9 @@ def _is_ours(hook: Callable[..., Any]) -> bool:
     return getattr(hook, "__module__", "").startswith("lasgd.")
 
 
-def wrap_closure(args: Any, kwargs: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> tuple[Any, Any]:
+def wrap_closure(
+    args: Any, kwargs: Any, wrapper: Callable[[Callable[[], Any]], Any]
+) -> tuple[Any, Any]:
     """Returns the arguments of a step pre-hook with `wrapper(closure)` in place of the closure, if there is one."""
     if callable(kwargs.get("closure")):
         return args, kwargs | {"closure": functools.partial(wrapper, kwargs["closure"])}
@@ -192,22 +219,30 @@ def wrap_closure(args: Any, kwargs: Any, wrapper: Callable[[Callable[[], Any]], 
 def _in_use_test(updating: Iterable[Optimizer]) -> Callable[[Tensor], bool]:
     """Returns a test for tensors that an autograd graph has saved and that the optimizers `updating` leave alone.
 
-    A tensor is referenced by its Python object and, if it requires a gradient, by the node that accumulates it. Any
-    further reference is a saved tensor or a view, which is assumed to be saved.
+    A tensor is referenced by its Python object and, if it requires a gradient, by the node that
+    accumulates it. Any further reference is a saved tensor or a view, which is assumed to be saved.
     """
     updated = {id(parameter) for parameter in optimizer_parameters(updating)}
-    return lambda tensor: id(tensor) not in updated and cast(Any, tensor)._use_count() > 1 + tensor.requires_grad
+    return lambda tensor: (
+        id(tensor) not in updated and cast(Any, tensor)._use_count() > 1 + tensor.requires_grad
+    )
 
 
 def optimizer_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     """Returns the parameters of all groups of all `optimizers`."""
-    return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]
+    return [
+        parameter
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    ]
 
 
 class SkippedStepCounter:
     """Counts the steps that a GradScaler skipped inside fused optimizers, from their `found_inf` flags.
 
-    On a GPU the flag is copied to pinned memory asynchronously and read at a later step, to avoid a host sync.
+    On a GPU the flag is copied to pinned memory asynchronously and read at a later step, to avoid a
+    host sync.
     """
 
     def __init__(self) -> None:
@@ -215,11 +250,18 @@ class SkippedStepCounter:
         self._in_flight: deque[tuple[torch.cuda.Event, Tensor]] = deque()
 
     def add(self, flags: Sequence[Tensor | None]) -> None:
-        """Records the `found_inf` flags of one iteration's optimizers. A flag is None without a GradScaler."""
+        """Records the `found_inf` flags of one iteration's optimizers.
+
+        A flag is None without a GradScaler.
+        """
         tensors = [flag for flag in flags if flag is not None]
         if not tensors or len(tensors) < len(flags):
             return
-        found_inf = tensors[0] if len(tensors) == 1 else torch.stack([flag.reshape(()) for flag in tensors]).amin()
+        found_inf = (
+            tensors[0]
+            if len(tensors) == 1
+            else torch.stack([flag.reshape(()) for flag in tensors]).amin()
+        )
         if not found_inf.is_cuda:
             self._count += bool(found_inf.item())
             return
@@ -233,7 +275,8 @@ class SkippedStepCounter:
         """Returns the number of skipped steps that have become known since the last call."""
         while self._in_flight and self._in_flight[0][0].query():
             self._count += bool(self._in_flight.popleft()[1].item())
-        count, self._count = self._count, 0
+        count = self._count
+        self._count = 0
         return count
 
 
@@ -260,22 +303,25 @@ def check_optimizers(optimizers: Sequence[Optimizer]) -> None:
     for optimizer in optimizers:
         _check_optimizer(optimizer)
     if len(set(map(id, optimizers))) < len(optimizers):
-        raise ConfigurationError("an optimizer is given twice; its step would count as two step boundaries")
+        raise ConfigurationError(
+            "an optimizer is given twice; its step would count as two step boundaries"
+        )
 
 
 def _check_optimizer(optimizer: Optimizer) -> None:
     if isinstance(optimizer, torch.optim.LBFGS):
         raise ConfigurationError(
-            "LBFGS evaluates its closure many times within one step and keeps a history of differences that averaging "
-            "would invalidate; use a first-order optimizer"
+            "LBFGS evaluates its closure many times within one step and keeps a history of "
+            "differences that averaging would invalidate; use a first-order optimizer"
         )
     kind = type(optimizer).__name__
     if not isinstance(optimizer, Optimizer):
         raise ConfigurationError(
-            f"expected a torch.optim.Optimizer or a list of them, got {kind}. If it holds an optimizer, pass that one"
+            f"expected a torch.optim.Optimizer or a list of them, got {kind}. If it holds an "
+            "optimizer, pass that one"
         )
     if kind == "ZeroRedundancyOptimizer":  # by name, because importing it takes long
         raise ConfigurationError(
-            f"{kind} divides its work between ranks, which wait for each other in every step. Pass an ordinary "
-            "optimizer, such as torch.optim.AdamW(model.parameters())"
+            f"{kind} divides its work between ranks, which wait for each other in every step. Pass "
+            "an ordinary optimizer, such as torch.optim.AdamW(model.parameters())"
         )

@@ -18,25 +18,33 @@ OFFSET_STEPS = 32
 """The size of the offset, relative to the largest element of the previous update."""
 MIN_ELEMENTS = 16
 MIN_REMAINING = 0.25
-"""An optimizer overwrites a parameter if less than this fraction of the offset remains after its step."""
+"""An optimizer overwrites a parameter if less than this fraction of the offset remains after its
+step."""
 
 
 class OverwriteProbe(RuntimeComponent):
     """Adds an offset to a small parameter during one early step, and checks that the step preserves it.
 
-    It measures an update in step 2 and adds the offset in step 3. If the outcome is unclear, it tries again after step
-    4, 8, 16 and so on. Only those steps synchronize the GPU. The communicator never sees the offset.
+    It measures an update in step 2 and adds the offset in step 3. If the outcome is unclear, it
+    tries again after step 4, 8, 16 and so on. Only those steps synchronize the GPU. The
+    communicator never sees the offset.
     """
 
     def __init__(self, optimizer: Optimizer, writes: WriteObserver, lifecycle: RunLifecycle):
-        self._writes, self._lifecycle, self._steps = writes, lifecycle, 0
+        self._writes = writes
+        self._lifecycle = lifecycle
+        self._steps = 0
         self._parameter: Tensor | None = None
         self._before: Tensor | None = None  # the parameter's values before the step in progress
         self._offset: Tensor | None = None
-        self._undo, self._is_done = ExitStack(), False
+        self._undo = ExitStack()
+        self._is_done = False
         pre: Any = torch.compiler.disable(self._before_step)
         post: Any = torch.compiler.disable(self._after_step)
-        self._handles = [optimizer.register_step_pre_hook(pre), optimizer.register_step_post_hook(post)]
+        self._handles = [
+            optimizer.register_step_pre_hook(pre),
+            optimizer.register_step_post_hook(post),
+        ]
 
     def close(self) -> None:
         """Removes the offset and the optimizer hooks."""
@@ -45,7 +53,8 @@ class OverwriteProbe(RuntimeComponent):
             handle.remove()
 
     def _before_step(self, *_: Any) -> None:
-        if self._parameter is not None and self._before is None:  # hooks run twice if a step calls its parent's
+        # hooks run twice if a step calls its parent's
+        if self._parameter is not None and self._before is None:
             values = self._parameter.data
             self._before = values.clone()
             if self._offset is not None:
@@ -58,17 +67,27 @@ class OverwriteProbe(RuntimeComponent):
         self._steps += 1
         if self._parameter is None and not self._is_done and self._steps.bit_count() == 1:
             # The parameters of the lowest precision are the most likely to have a master copy.
-            trained = [p for p in optimizer_parameters([optimizer]) if p.grad is not None and type(p.data) is Tensor]
+            trained = [
+                p
+                for p in optimizer_parameters([optimizer])
+                if p.grad is not None and type(p.data) is Tensor
+            ]
             trained = [p for p in trained if not p.is_complex()]
             trained.sort(key=lambda p: (p.element_size(), p.numel() < MIN_ELEMENTS, p.numel()))
             self._parameter = next(iter(trained), None)
         if self._parameter is None or self._before is None:
             return
         values = self._parameter.data
-        update, self._before = values.float() - self._before, None
+        update = values.float() - self._before
+        self._before = None
         if self._offset is None:
-            size = OFFSET_STEPS * update.abs().max().nan_to_num(0, 0) + 8 * torch.finfo(values.dtype).eps * values.abs()
-            self._offset = size * (1 - 2 * (torch.arange(values.numel(), device=values.device) % 2)).view(values.shape)
+            size = (
+                OFFSET_STEPS * update.abs().max().nan_to_num(0, 0)
+                + 8 * torch.finfo(values.dtype).eps * values.abs()
+            )
+            self._offset = size * (
+                1 - 2 * (torch.arange(values.numel(), device=values.device) % 2)
+            ).view(values.shape)
             return
         remaining = update / self._offset
         self._undo.close()
@@ -76,8 +95,10 @@ class OverwriteProbe(RuntimeComponent):
         self._is_done = bool((remaining - 1).abs().nanmedian() < 1 - MIN_REMAINING)
         if remaining.abs().nanmedian() < MIN_REMAINING:
             error = ConfigurationError(
-                f"{self._lifecycle.where}: {type(optimizer).__name__} overwrites the parameters from its own copy of "
-                "them, which discards every average, so the ranks would train separate models. Use an optimizer that "
-                "updates the parameters in place. For mixed precision, keep them in float32 and use torch.autocast"
+                f"{self._lifecycle.where}: {type(optimizer).__name__} overwrites the parameters "
+                "from its own copy of them, which discards every average, so the ranks would train "
+                "separate models. Use an optimizer that updates the parameters in place. For mixed "
+                "precision, keep them in float32 and use torch.autocast"
             )
-            self._lifecycle.fail(error, "the optimizer")  # raised at this step boundary, and at all later ones
+            # raised at this step boundary, and at all later ones
+            self._lifecycle.fail(error, "the optimizer")
