@@ -122,7 +122,7 @@ def run_attached(
 def until_finished(r: int, model: nn.Module, averaging: lasgd.Averaging, optimizer) -> None:
     """A loop that trains on batches of its own."""
     while not averaging.finished:
-        train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+        train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
 
 
 def values(model: nn.Module) -> torch.Tensor:

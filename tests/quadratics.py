@@ -23,6 +23,7 @@ from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from lasgd.library.algorithms import registry
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.run_state import SharedRunState
 from scripted_driver import Point
 
@@ -124,7 +125,7 @@ class Run:
             for r, (model, target) in enumerate(zip(self.models, targets, strict=True))
         ]
         for replica, work in zip(self.replicas, self.works, strict=True):
-            replica.on_recovery = work.velocity.clear
+            replica.hooks = ReplicaHooks(on_recovery=work.velocity.clear)
         each = [step_s] * n if isinstance(step_s, int | float) else step_s
         self.ranks = [
             SimulatedRank(

@@ -35,6 +35,7 @@ import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from shared.replica_digests import wait_identical
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 
 BATCH_SIZE = 8
@@ -125,7 +126,7 @@ def measure_accuracy(
             eval_model.load_state_dict(averaging.mean_weights(), strict=True)
             correct = eval_model(test_images).argmax(1) == test_labels
         curve.append(100 * correct.double().mean().item())
-    is_identical = averaging.wait_identical(60.0)
+    is_identical = wait_identical(averaging, 60.0)
     averaging.finish()
     dist.destroy_process_group()
     return {"curve": curve, "is_identical": is_identical}
@@ -154,7 +155,7 @@ def measure_throughput(rank: int, ranks: int, port: int, averages: bool, steps: 
         optimizer.zero_grad()
         timestamps.append(time.monotonic())
     if averaging is not None:
-        averaging.wait_end()
+        averaging.runtime.wait_end()
         averaging.finish()
     dist.destroy_process_group()
     return 1 / statistics.median(after - before for before, after in pairwise(timestamps[5:]))

@@ -44,7 +44,7 @@ def train(
     model, generator, history = task.model(seed), task.generator(seed, index), []
     optimizer = task.optimizer(model)
     with lasgd.attach(model, optimizer, seconds=seconds, batch_size=task.batch_size) as averaging:
-        state, begin_s = averaging.run_state, time.monotonic()
+        state, begin_s = averaging.runtime.run_state, time.monotonic()
         while not averaging.finished:
             due_s = time.monotonic() + task.step_s
             task.loss(model, generator, task.batch_size).backward()

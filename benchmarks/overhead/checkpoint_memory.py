@@ -57,7 +57,7 @@ def train(folder: Path, name: str, uses_lasgd: bool, config: dict[str, str], ste
     def write_peak() -> None:
         with open(folder / f"{name}.peak", "a") as file:
             peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / n_bytes
-            print(peak, averaging.counters.waited_s if averaging else 0.0, file=file)
+            print(peak, averaging.runtime.counters.waited_s if averaging else 0.0, file=file)
 
     for tokens in batches:
         model(tokens, labels=tokens).loss.backward()

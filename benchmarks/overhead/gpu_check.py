@@ -185,13 +185,15 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
         with averaging:
             deadline_s = time.monotonic() + correctness.TIMEOUT_S
             steps = 0
-            while steps < work.warm_up or averaging.counters.staleness.merges < 2 * fragments:
+            while (
+                steps < work.warm_up or averaging.runtime.counters.staleness.merges < 2 * fragments
+            ):
                 step()
                 synchronize_stream(work.device)
                 steps += 1
                 if time.monotonic() > deadline_s:
                     raise RuntimeError(
-                        f"only {averaging.counters.staleness.merges} merges in {steps} steps"
+                        f"only {averaging.runtime.counters.staleness.merges} merges in {steps} steps"
                     )
 
     run_ranks(1, work.device, body)
@@ -236,9 +238,9 @@ def runtime_calls(device: torch.device, with_averaging: bool, steps: int) -> dic
             config=lasgd.AveragingConfig(fragments=2),
         )
         with averaging:
-            before = averaging.run_state.round
+            before = averaging.runtime.run_state.round
             counts = profile_steps()
-            counts["rounds"] = averaging.run_state.round - before
+            counts["rounds"] = averaging.runtime.run_state.round - before
         return counts
 
     return run_ranks(1, device, body)[0]

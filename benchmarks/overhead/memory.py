@@ -251,7 +251,7 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         ),
     )
     on_round = RoundAllocationCounter()
-    averaging.on_record(on_round)
+    averaging.runtime.on_record(on_round)
     with averaging:
         if rank == 0:
             figures = measure(
@@ -280,12 +280,12 @@ def measure(
     baseline: dict[str, int],
 ) -> dict[str, Any]:
     """Steps the optimizer on rank 0 and returns the memory, timing and allocation measurements."""
-    fragments = len(averaging.replica.fragments)
+    fragments = len(averaging.runtime.replica.fragments)
     for _ in range(3):
         time_cycle_s(averaging, clock)
     steady_state_tensors, steady_state = tensor_bytes(), resident_bytes()
-    begin_round, boundary_s, copy_s = averaging.run_state.round, [], []
-    while averaging.run_state.round < begin_round + rounds or len(boundary_s) < cycles:
+    begin_round, boundary_s, copy_s = averaging.runtime.run_state.round, [], []
+    while averaging.runtime.run_state.round < begin_round + rounds or len(boundary_s) < cycles:
         boundary_s.append(statistics.mean(time_cycle_s(averaging, clock)))
         copy_s.append(plain_copy_s(copies, parameters))
     later = resident_bytes()
@@ -300,13 +300,13 @@ def measure(
         "fragments": fragments,
         "extra_bytes": {key: steady_state[key] - baseline[key] for key in baseline},
         "tensor_bytes": steady_state_tensors,
-        "rounds": averaging.run_state.round - begin_round,
+        "rounds": averaging.runtime.run_state.round - begin_round,
         "growth_bytes": {key: later[key] - steady_state[key] for key in later},
         "boundary_s_per_step": quantiles(boundary_s),
         "plain_copy_s": quantiles(copy_s),
         "boundary_in_copies": statistics.median(boundary_s) / statistics.median(copy_s),
-        "deferred_merges": averaging.replica.deferred_merges,
-        "waited_s": averaging.counters.waited_s,
+        "deferred_merges": averaging.runtime.replica.deferred_merges,
+        "waited_s": averaging.runtime.counters.waited_s,
         "allocated_per_round": {
             "rounds": on_round.rounds,
             "tensors": (on_round.counter.tensors + boundary_counter.tensors) / on_round.rounds,
@@ -320,8 +320,8 @@ def time_cycle_s(averaging: Averaging, clock: StepTimer) -> list[float]:
     """Steps until every fragment has been corrected once, and returns the time in the hooks of each
     step.
     """
-    staleness, times_s = averaging.counters.staleness, []
-    end = staleness.merges + len(averaging.replica.fragments)
+    staleness, times_s = averaging.runtime.counters.staleness, []
+    end = staleness.merges + len(averaging.runtime.replica.fragments)
     while staleness.merges < end:
         times_s.append(clock.step())
     return times_s

@@ -78,7 +78,9 @@ def run(seconds: float, out: Path | None) -> CpuCost:
             writing_s = sum(
                 thread_cpu_s(t) for t in threading.enumerate() if t.name == "lasgd-metrics"
             )
-        return CpuCost((end_s - begin_s) / averaging.counters.local_steps, writing_s / seconds)
+        return CpuCost(
+            (end_s - begin_s) / averaging.runtime.counters.local_steps, writing_s / seconds
+        )
 
     [cost] = run_ranks(1, torch.device("cpu"), body)
     return cost

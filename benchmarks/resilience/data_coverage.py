@@ -74,8 +74,11 @@ def train(folder: Path, machine: Machine, samples: int, seed: int) -> None:
             optimizer.zero_grad()
             last_step_s = time.monotonic()
             print(json.dumps(numbers.tolist()), file=log)
-        end_s = averaging.end_agreed_s
-        timings = {"waited_s": averaging.counters.waited_s, "run_s": end_s - averaging.first_step_s}
+        end_s = averaging.runtime.end_agreed_s
+        timings = {
+            "waited_s": averaging.runtime.counters.waited_s,
+            "run_s": end_s - averaging.runtime.counters.started_s,
+        }
         print(json.dumps(timings | {"idle_at_end_s": end_s - (last_step_s or end_s)}), file=log)
 
 

@@ -70,7 +70,7 @@ def train(folder: str, name: str, environment: dict[str, str], parameters: int) 
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     called_s, rounds_s, steps_s = time.monotonic(), [], []
     averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1)
-    averaging.on_record(
+    averaging.runtime.on_record(
         lambda kind, begin_s, end_s: rounds_s.append(end_s) if kind == "round" else None
     )
     began_s = time.monotonic()
@@ -85,8 +85,8 @@ def train(folder: str, name: str, environment: dict[str, str], parameters: int) 
         if len(steps_s) == 5:
             Path(folder, f"{name}.on").touch()
     warnings.simplefilter("ignore")  # the run deliberately stops before its budget
-    averaging.wait_end()
-    digest = averaging.replica.layout.content_digest()
+    averaging.runtime.wait_end()
+    digest = averaging.runtime.replica.layout.content_digest()
     Path(folder, f"{name}.json").write_text(
         json.dumps([began_s - called_s, began_s, steps_s, rounds_s, digest])
     )

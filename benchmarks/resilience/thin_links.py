@@ -95,7 +95,7 @@ def train(barrier: Any, training_s: float) -> dict[str, Any]:
         optimizer.zero_grad()
         model(torch.randn(2) + averaging.rank).square().sum().backward()
         time.sleep(0.1)
-        generations.add(averaging.group.rendezvous.generation)
+        generations.add(averaging.runtime.group.rendezvous.generation)
         begin_s, before = time.monotonic(), wire_bytes()
         optimizer.step()
     averaging.finish()

@@ -83,7 +83,8 @@ def train(folder: Path, link: int, seed: int) -> None:
     def record() -> None:
         while not averaging.finished:
             rounds.setdefault(
-                averaging.run_state.round, (time.monotonic(), averaging.run_state.wire)
+                averaging.runtime.run_state.round,
+                (time.monotonic(), averaging.runtime.run_state.wire),
             )
             time.sleep(0.005)
 
@@ -96,9 +97,10 @@ def train(folder: Path, link: int, seed: int) -> None:
         (folder / f"training-{link}").touch()
         if (folder / "stop").exists():
             averaging.stop(final_average=True)
-    assert averaging.replica.latest_mean is not None
+    assert averaging.runtime.replica.latest_mean is not None
     digest = sum(
-        hash(tuple(each.tolist())) for each in [*model, averaging.replica.latest_mean.copy()]
+        hash(tuple(each.tolist()))
+        for each in [*model, averaging.runtime.replica.latest_mean.copy()]
     )
     (folder / f"result-{link}").write_text(json.dumps([digest, list(rounds.values())]))
 

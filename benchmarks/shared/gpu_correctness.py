@@ -25,6 +25,7 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.averaging import Averaging
 from shared.gpu_jobs import BATCH_SIZE, Job, JobFactory, sgd
+from shared.replica_digests import wait_identical
 from shared.thread_ranks import run_ranks, synchronize_stream
 
 Outcome = tuple[bool | None, dict[str, Any]]
@@ -79,8 +80,8 @@ def train(
             if not job.runs_hooks:
                 averaging.step_boundary()
             _wait_rounds_halfway(averaging, number, steps)
-        averaging.wait_end()
-        if not averaging.wait_identical(TIMEOUT_S):
+        averaging.runtime.wait_end()
+        if not wait_identical(averaging, TIMEOUT_S):
             raise RuntimeError("the ranks' digests differ")
     return averaging
 
@@ -88,7 +89,11 @@ def train(
 def _wait_rounds_halfway(averaging: Averaging, number: int, steps: int) -> None:
     """Waits for four rounds at the halfway step, so that even a tiny model merges at least once."""
     deadline_s = time.monotonic() + TIMEOUT_S
-    while number == steps // 2 and averaging.run_state.round < 4 and time.monotonic() < deadline_s:
+    while (
+        number == steps // 2
+        and averaging.runtime.run_state.round < 4
+        and time.monotonic() < deadline_s
+    ):
         time.sleep(0.001)
 
 
@@ -117,11 +122,13 @@ def one_rank_is_plain_training(make: JobFactory, device: torch.device, steps: in
 
     first, again = plain(), plain()
     [(values, averaging)] = run_ranks(1, device, with_averaging)
-    counted_right = averaging.counters.samples == BATCH_SIZE * (steps - len(job.skipped_steps))
+    counted_right = averaging.runtime.counters.samples == BATCH_SIZE * (
+        steps - len(job.skipped_steps)
+    )
     figures = {
-        "steps": averaging.counters.local_steps,
-        "rounds": averaging.run_state.round,
-        "merges": averaging.counters.staleness.merges,
+        "steps": averaging.runtime.counters.local_steps,
+        "rounds": averaging.runtime.run_state.round,
+        "merges": averaging.runtime.counters.staleness.merges,
         "samples_counted_right": counted_right,
         "is_reproducible_without_averaging": _equal(first, again),
     }
@@ -129,7 +136,7 @@ def one_rank_is_plain_training(make: JobFactory, device: torch.device, steps: in
     figures["is_equal"] = is_equal
     if not figures["is_reproducible_without_averaging"]:
         return (None if counted_right else False), figures
-    return is_equal and counted_right and averaging.counters.staleness.merges > 0, figures
+    return is_equal and counted_right and averaging.runtime.counters.staleness.merges > 0, figures
 
 
 def two_ranks_end_identical(
@@ -148,15 +155,16 @@ def two_ranks_end_identical(
     runs = run_ranks(2, device, body)
     values = [_copies(job.model) for job in jobs]
     counted = [
-        run.counters.samples == BATCH_SIZE * (steps + 10 * r - len(jobs[r].skipped_steps))
+        run.runtime.counters.samples == BATCH_SIZE * (steps + 10 * r - len(jobs[r].skipped_steps))
         for r, run in enumerate(runs)
     ]
     figures = {
-        "rounds": runs[0].run_state.round,
-        "merges": [run.counters.staleness.merges for run in runs],
-        "staleness_steps": [run.counters.staleness.mean_steps for run in runs],
+        "rounds": runs[0].runtime.run_state.round,
+        "merges": [run.runtime.counters.staleness.merges for run in runs],
+        "staleness_steps": [run.runtime.counters.staleness.mean_steps for run in runs],
         "identical": _equal(*values)
-        and runs[0].replica.layout.content_digest() == runs[1].replica.layout.content_digest(),
+        and runs[0].runtime.replica.layout.content_digest()
+        == runs[1].runtime.replica.layout.content_digest(),
         "finite": all(bool(torch.isfinite(tensor).all()) for tensor in values[0]),
         "has_trained": not _equal(values[0], start),
         "samples_counted_right": all(counted),
@@ -164,7 +172,7 @@ def two_ranks_end_identical(
     is_valid = all(
         figures[key] for key in ("identical", "finite", "has_trained", "samples_counted_right")
     )
-    return is_valid and all(run.counters.staleness.merges > 0 for run in runs), figures
+    return is_valid and all(run.runtime.counters.staleness.merges > 0 for run in runs), figures
 
 
 def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: int) -> Outcome:
@@ -206,7 +214,7 @@ def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: i
                         # the host runs ahead by so many steps, no more
                         events[number - max_lag_steps].synchronize()
                 _wait_rounds_halfway(averaging, number, counts[rank])
-            averaging.wait_end()
+            averaging.runtime.wait_end()
         return averaging
 
     runs = run_ranks(2, device, body)
@@ -214,20 +222,20 @@ def corrections_cancel(device: torch.device, stream_delay: StreamDelay, steps: i
         count * gradient.double() for count, gradient in zip(counts, gradients, strict=True)
     )
     error = max((model.weight.double() - expected).abs().max().item() for model in models)
-    operations = 4 * runs[0].run_state.round + 2 * sum(counts)
+    operations = 4 * runs[0].runtime.run_state.round + 2 * sum(counts)
     largest = float(start.abs().max()) + lr * max(counts)
     allowed = operations * largest * torch.finfo(torch.float32).eps / 2
     one_lost = lr * 1.5 / 4
     figures = {
-        "rounds": runs[0].run_state.round,
-        "merges": [run.counters.staleness.merges for run in runs],
-        "staleness_steps": [run.counters.staleness.mean_steps for run in runs],
+        "rounds": runs[0].runtime.run_state.round,
+        "merges": [run.runtime.counters.staleness.merges for run in runs],
+        "staleness_steps": [run.runtime.counters.staleness.mean_steps for run in runs],
         "largest_error": error,
         "allowed_by_rounding": allowed,
         "one_lost_correction_would_be": one_lost,
     }
     return error <= allowed < one_lost and all(
-        run.counters.staleness.merges >= 4 for run in runs
+        run.runtime.counters.staleness.merges >= 4 for run in runs
     ), figures
 
 
@@ -376,22 +384,24 @@ def unhealthy_rank_recovers(device: torch.device, steps: int) -> Outcome:
                 _wait_rounds_halfway(averaging, number, steps)
             _wait(
                 lambda: (
-                    bool(averaging.run_state.health_incidents)
-                    and not averaging.replica.is_recovering
+                    bool(averaging.runtime.run_state.health_incidents)
+                    and not averaging.runtime.replica.is_recovering
                 )
             )
             job.step()
-            averaging.wait_end()
+            averaging.runtime.wait_end()
         return averaging
 
     runs = run_ranks(2, device, body)
     values = [_copies(job.model) for job in jobs]
-    unhealthy_ranks = sorted({incident.rank for incident in runs[0].run_state.health_incidents})
+    unhealthy_ranks = sorted(
+        {incident.rank for incident in runs[0].runtime.run_state.health_incidents}
+    )
     figures = {
         "reported_ranks": unhealthy_ranks,
         "identical": _equal(*values),
         "finite": all(bool(torch.isfinite(tensor).all()) for tensor in values[0]),
-        "rounds": runs[0].run_state.round,
+        "rounds": runs[0].runtime.run_state.round,
     }
     return unhealthy_ranks == [1] and figures["identical"] and figures["finite"], figures
 
@@ -413,23 +423,28 @@ def no_device_synchronization(device: torch.device, stream_delay: StreamDelay) -
         )
         with averaging:
             deadline_s = time.monotonic() + TIMEOUT_S
-            while averaging.counters.staleness.merges < 10 and time.monotonic() < deadline_s:
+            while (
+                averaging.runtime.counters.staleness.merges < 10 and time.monotonic() < deadline_s
+            ):
                 job.step()  # every kernel is loaded, every buffer made
                 synchronize_stream(device)
             side_stream, sleep_done = torch.cuda.Stream(device), torch.cuda.Event()
             with torch.cuda.stream(side_stream):
                 stream_delay.spin(1.0)
                 sleep_done.record()
-            before = averaging.run_state.round, averaging.counters.staleness.merges
+            before = averaging.runtime.run_state.round, averaging.runtime.counters.staleness.merges
             steps = 0
             while not sleep_done.query():
                 job.step()
                 synchronize_stream(device)
                 if not sleep_done.query():
                     steps += 1
-                    after = averaging.run_state.round, averaging.counters.staleness.merges
+                    after = (
+                        averaging.runtime.run_state.round,
+                        averaging.runtime.counters.staleness.merges,
+                    )
             counted = (after[0] - before[0], after[1] - before[1]) if steps else (0, 0)
-            averaging.wait_end()
+            averaging.runtime.wait_end()
         return {"local_steps": steps, "rounds": counted[0], "merges": counted[1]}
 
     [figures] = run_ranks(1, device, body)

@@ -91,7 +91,7 @@ def run(run_config: RunConfig) -> RankResult:
     if run_config.ddp:
         torch.distributed.destroy_process_group()
         return RankResult(loss)
-    counters = namespace["averaging"].counters
+    counters = namespace["averaging"].runtime.counters
     return RankResult(loss, counters.step_s, counters.staleness.mean_steps)
 
 

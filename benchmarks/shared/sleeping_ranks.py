@@ -69,8 +69,8 @@ def train(folder: Path, index: int, workload: Workload) -> None:
 
     config = lasgd.AveragingConfig(**workload.config)
     averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1, config=config)
-    group = averaging.group
-    averaging.on_record(log_round)
+    group = averaging.runtime.group
+    averaging.runtime.on_record(log_round)
     while not (averaging.finished or (folder / "stop").exists()):
         begin_s = time.monotonic()
         model(torch.randn(1, WIDTH)).square().mean().backward()
@@ -79,8 +79,8 @@ def train(folder: Path, index: int, workload: Workload) -> None:
         time.sleep(max(0.0, begin_s + workload.step_s - time.monotonic()))
         log("step", ranks=group.world_size, generation=group.rendezvous.generation)
     warnings.simplefilter("ignore")  # the run deliberately stops before its budget
-    averaging.wait_end()
-    log("end", model=averaging.replica.layout.content_digest())
+    averaging.runtime.wait_end()
+    log("end", model=averaging.runtime.replica.layout.content_digest())
     averaging.finish()
 
 

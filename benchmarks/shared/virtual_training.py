@@ -8,10 +8,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
+from lasgd.lab.simulator.optimizer_state import optimizer_hooks
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from lasgd.recipe.local_step import lr_factor
@@ -72,20 +72,17 @@ def train_simulated(
         HyperparameterOverride(
             optimizers, simulation.ranks, algorithm.outer_momentum, boost=algorithm.boost
         )
-    replicas = [
-        Replica(
+    replicas = []
+    for rank, loop in enumerate(loops):
+        counters = RankCounters(simulation.batch_size, rank)
+        replica = Replica(
             loop.model,
-            RankCounters(simulation.batch_size, rank),
+            counters,
             simulation.initial_fragments,
             keeps_mean=simulation.keeps_mean,
+            hooks=optimizer_hooks(loop.optimizer, counters),
         )
-        for rank, loop in enumerate(loops)
-    ]
-    for replica, loop in zip(replicas, loops, strict=True):
-        replica.on_recovery = loop.optimizer.state.clear  # as lasgd.attach does
-        replica.training_stage = lambda counters=replica.counters: min(
-            counters.local_steps, WARM_UP_STEPS
-        )
+        replicas.append(replica)
     cluster, run_states = build_cluster(simulation, replicas, loops)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:

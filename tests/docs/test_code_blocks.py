@@ -61,7 +61,7 @@ def test_the_readmes_diff_turns_an_ordinary_loop_into_one_that_averages(ordinary
     block = readme_diff()
     after = [line[1:] for line in block.text.splitlines() if not line.startswith("-")]
     run(block, "\n".join(after), ordinary_loop)
-    assert ordinary_loop["averaging"].counters.local_steps > 0
+    assert ordinary_loop["averaging"].runtime.counters.local_steps > 0
     assert ordinary_loop["averaging"].finished
     assert (tmp_path / "model.pt").exists()
 

@@ -130,7 +130,7 @@ def lose_a_worker(rank: int) -> None:
     step = TrainingLoop._local_step
 
     def losing(self: TrainingLoop, batch: Batch) -> Any:
-        if rank == 1 and self._averaging.counters.local_steps == 2:
+        if rank == 1 and self._averaging.runtime.counters.local_steps == 2:
             (worker,) = multiprocessing.active_children()
             worker.kill()
         return step(self, batch)

@@ -94,7 +94,7 @@ for (x,) in averaging.batches([(torch.randn(4, 4),)]):
     model(x).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-print("averaged by ranks", *averaging.run_state.members)
+print("averaged by ranks", *averaging.runtime.run_state.members)
 """
 
 

@@ -59,17 +59,17 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
         optimizer.zero_grad()
         time.sleep(STEP_S)
         note.with_suffix(".now").write_text(
-            json.dumps([averaging.run_state.round, *averaging.run_state.members])
+            json.dumps([averaging.runtime.run_state.round, *averaging.runtime.run_state.members])
         )
         if Path(folder, "enough").exists():
             break
-    averaging.wait_end()
+    averaging.runtime.wait_end()
     result = {
         "rank": averaging.rank,
         "has_joined": averaging.has_joined,
-        "end": averaging.run_state.end.name,
-        "samples": averaging.run_state.samples,
-        "model": averaging.replica.layout.content_digest(),
+        "end": averaging.runtime.run_state.end.name,
+        "samples": averaging.runtime.run_state.samples,
+        "model": averaging.runtime.replica.layout.content_digest(),
     }
     note.with_suffix(".tmp").write_text(json.dumps(result))
     note.with_suffix(".tmp").rename(note.with_suffix(".end"))

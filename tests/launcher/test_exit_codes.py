@@ -45,7 +45,7 @@ print("weight", model.weight.item())
 if eval(os.environ["SAVES_IF"]):
     torch.save(model.state_dict(), f"final-{averaging.rank}.pt")
 """
-IS_RANK_0_LOST = "0 not in averaging.run_state.members"
+IS_RANK_0_LOST = "0 not in averaging.runtime.run_state.members"
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_the_last_machine_to_be_preempted_saves_the_model_of_a_run_without_check
 
 @pytest.mark.slow
 def test_a_replacement_that_is_still_starting_when_the_run_has_ended_is_terminated(run, tmp_path):
-    stops_if = "averaging.run_state.members == (0,) and os.path.exists('stop')"
+    stops_if = "averaging.runtime.run_state.members == (0,) and os.path.exists('stop')"
     first, second = run(IS_KILLED="1 training", HANGS="2 import", STOPS_IF=stops_if)
     wait_until(lambda: "rank 2 replaces it" in second.err, "the replacement", 60)
     (tmp_path / "stop").touch()

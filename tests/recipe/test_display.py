@@ -288,7 +288,7 @@ def test_progress_lines_are_shown_with_their_warnings():
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
     display, lines = ProgressDisplay("a run"), []
     for loss in range(1, 30):
-        averaging.counters.loss = float(loss)
+        averaging.runtime.counters.loss = float(loss)
         lines.append(progress_line(asdict(averaging.stats())) | {"title": "a run"})
     averaging.close()
     display.show_lines(lines, [format_health_event({"rank": 0, "round": 17})])

@@ -14,8 +14,8 @@ from lasgd.library.core import membership_transition
 from lasgd.library.core.membership_transition import MemberSyncState
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.membership.departure import Departure
+from lasgd.library.runtime.rank_runtime import RankRuntime
 
 Patch = contextlib.AbstractContextManager
 
@@ -54,16 +54,16 @@ def joins_before_merge() -> Patch:
     """A joining rank stops waiting once all fragments have arrived, even if their merge has been
     deferred.
     """
-    wait_joined, merge, is_healthy = Averaging.wait_joined, Replica.merge, Replica.is_healthy.fget
+    wait_joined, merge, is_healthy = RankRuntime.wait_joined, Replica.merge, Replica.is_healthy.fget
     waiting: set[Replica] = set()
 
-    def wait_arrived(averaging: Averaging, timeout_s: float) -> None:
-        waiting.add(averaging.replica)
+    def wait_arrived(runtime: RankRuntime, timeout_s: float) -> None:
+        waiting.add(runtime.replica)
         try:
-            wait_joined(averaging, timeout_s)
+            wait_joined(runtime, timeout_s)
         finally:
-            waiting.remove(averaging.replica)
-        averaging.replica.merge()
+            waiting.remove(runtime.replica)
+        runtime.replica.merge()
 
     def merge_unless_waiting(replica: Replica, *arguments: bool, **options: bool) -> None:
         if replica not in waiting:
@@ -73,7 +73,7 @@ def joins_before_merge() -> Patch:
         return not replica.is_recovering if replica in waiting else is_healthy(replica)
 
     patches = contextlib.ExitStack()
-    patches.enter_context(mock.patch.object(Averaging, "wait_joined", wait_arrived))
+    patches.enter_context(mock.patch.object(RankRuntime, "wait_joined", wait_arrived))
     patches.enter_context(
         mock.patch.multiple(Replica, is_healthy=property(seems_healthy), merge=merge_unless_waiting)
     )

@@ -225,7 +225,7 @@ class VirtualCluster:
 
         def on_attached(averaging: lasgd.Averaging) -> None:
             self._averagings[process] = averaging
-            averaging.on_record(on_interval)
+            averaging.runtime.on_record(on_interval)
 
         def on_interval(kind: str, begin_s: float, end_s: float) -> None:
             if kind == "round":

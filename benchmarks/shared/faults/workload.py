@@ -138,7 +138,7 @@ def train(
     except Exception as error:
         record("failed", error=type(error).__name__, message=str(error))
         raise
-    if not averaging.run_state.has_final_average:
+    if not averaging.runtime.run_state.has_final_average:
         record("left")
         return
     record(
@@ -154,21 +154,24 @@ def train(
 def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) -> None:
     def on_interval(kind: str, begin_s: float, end_s: float) -> None:
         if kind == "round":
-            generation = averaging.group.rendezvous.generation
-            members = list(averaging.group.members)
-            wire, has_ended = averaging.run_state.wire, averaging.run_state.has_final_average
+            generation = averaging.runtime.group.rendezvous.generation
+            members = list(averaging.runtime.group.members)
+            wire, has_ended = (
+                averaging.runtime.run_state.wire,
+                averaging.runtime.run_state.has_final_average,
+            )
             record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
-            if averaging.run_state.flush_cycles:
+            if averaging.runtime.run_state.flush_cycles:
                 record("flushing")
 
     record(
         "attached",
         number=averaging.rank,
         has_joined=averaging.has_joined,
-        resumed_samples=averaging.run_state.resumed_samples,
+        resumed_samples=averaging.runtime.run_state.resumed_samples,
         **model.describe(),
     )
-    averaging.on_record(on_interval)
+    averaging.runtime.on_record(on_interval)
 
 
 def _take_steps(
@@ -198,8 +201,9 @@ def _take_steps(
         record(
             "stepped",
             step=step,
-            is_late=averaging.run_state.end is not None,  # the final average discards such a step
-            is_healthy=averaging.replica.is_healthy,
+            is_late=averaging.runtime.run_state.end
+            is not None,  # the final average discards such a step
+            is_healthy=averaging.runtime.replica.is_healthy,
             **model.describe(),
         )
 

@@ -100,9 +100,9 @@ class EvalSnapshotSaver:
 
     def discard_stale(self) -> None:
         """Deletes the snapshots that an earlier attempt saved after the checkpoint from which the run resumes."""
-        self._means.remove(above=self._averaging.run_state.samples)
+        self._means.remove(above=self._averaging.runtime.run_state.samples)
         for evaluation, _, store in self._replica_stores():
-            if evaluation > self._averaging.run_state.evaluation:
+            if evaluation > self._averaging.runtime.run_state.evaluation:
                 store.remove()
 
     def save_mean(self, mean: MeanSnapshot) -> None:
@@ -125,7 +125,7 @@ class EvalSnapshotSaver:
             if len(store) == world_size:
                 replicas = list(store)
                 distances[evaluation] = distance = consensus_distance(replicas)
-                if self._averaging.uses_p2p:
+                if self._averaging.runtime.algorithm.uses_p2p:
                     self._means.save(
                         replace(replicas[0], vector=mean_replica(replicas), consensus=distance)
                     )
@@ -136,7 +136,11 @@ class EvalSnapshotSaver:
 
     def wall_s(self, monotonic_s: float) -> float:
         """Converts a `time.monotonic()` value to seconds since the start of the run."""
-        return self._earlier_wall_s + monotonic_s - (self._averaging.first_step_s or monotonic_s)
+        return (
+            self._earlier_wall_s
+            + monotonic_s
+            - (self._averaging.runtime.counters.started_s or monotonic_s)
+        )
 
     def _submit(self, store: EvalSnapshotStore, source: MeanSnapshot, index: int) -> None:
         snapshot = EvalSnapshot(source.vector, source.samples, self.wall_s(source.at_s))

@@ -48,9 +48,10 @@ class TrainingLoop:
         self._moving_average = moving_average
         self._forward: Any = torch.compile(averaging.model) if settings.compile else averaging.model
         self._device = next(model.parameters()).device
-        averaging.on_bucket(self._wait_bucket)
+        if (ddp := averaging.runtime.workers.ddp) is not None:
+            ddp.on_bucket(self._wait_bucket)
         if moving_average is not None:
-            averaging.on_recovery(moving_average.reset_to_model)
+            averaging.runtime.on_recovery(moving_average.reset_to_model)
 
     def run(self) -> None:
         """Trains until the final average is in the model, and saves the checkpoints that become due."""

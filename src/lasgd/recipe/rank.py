@@ -154,7 +154,7 @@ class RankTrainingRun:
             trackers,
             node_group,
         )
-        self.group = report_group or self.averaging.group
+        self.group = report_group or self.averaging.runtime.group
         stack.callback(self.recorder.release)
         stack.push(lambda _, error, __: self.averaging.close(_describe(error)))
         if self.settings.nodes != settings.nodes and self.group.rank == 0:
@@ -216,7 +216,9 @@ class RankTrainingRun:
             * (settings.checkpoints > 0 or settings.checkpoint_every_s > 0),
             "evaluations": size * settings.evaluations * (ranks + 1),
         }
-        self.averaging.metrics_logger.add_sink(DiskSpaceMonitor(self.out, planned, self.warn))
+        self.averaging.runtime.metrics_logger.add_sink(
+            DiskSpaceMonitor(self.out, planned, self.warn)
+        )
 
     def stop(self) -> None:
         """Requests that all ranks stop training early.
@@ -249,8 +251,8 @@ class RankTrainingRun:
             else averaging.rank,
             settings.world_size,
             settings.seed,
-            local_step=averaging.counters.local_steps,
-            waited_s=lambda: averaging.ddp_waited_s,
+            local_step=averaging.runtime.counters.local_steps,
+            waited_s=self._ddp_waited_s,
         )
         self.recorder.report_hook = self._extend_report
         pins = self.device.type == "cuda"
@@ -287,20 +289,24 @@ class RankTrainingRun:
         if not self.snapshots.writer.wait_written(WRITE_TIMEOUT_S):
             self.warn(f"an evaluation snapshot was not written within {WRITE_TIMEOUT_S:g} s")
 
+    def _ddp_waited_s(self) -> float:
+        ddp = self.averaging.runtime.workers.ddp
+        return 0.0 if ddp is None else ddp.waited_s
+
     def _register_callbacks(self) -> list[Callable[[], None]]:
         """Subscribes to the evaluation snapshots, and returns the callbacks to run after each local step."""
         settings = self.settings
         averaging = self.averaging
         callbacks = []
         if settings.nodes is None:
-            averaging.on_replica(self.snapshots.save_replica)
-        if self.recorder.can_lead() and not averaging.uses_p2p:
-            averaging.on_evaluation(self.snapshots.save_mean)
+            averaging.runtime.on_replica(self.snapshots.save_replica)
+        if self.recorder.can_lead() and not averaging.runtime.algorithm.uses_p2p:
+            averaging.runtime.on_evaluation(self.snapshots.save_mean)
         if settings.faults:
             injector = RankFaultInjector(settings.faults, averaging.rank, self.out)
             callbacks.append(
                 lambda: injector.at_boundary(
-                    self.model, averaging.run_state.round, averaging.counters
+                    self.model, averaging.runtime.run_state.round, averaging.runtime.counters
                 )
             )
         return callbacks
@@ -308,7 +314,7 @@ class RankTrainingRun:
     def finish(self) -> int:
         """Disconnects from the other ranks, writes the results if this is the leader, and returns the exit code."""
         averaging = self.averaging
-        if averaging.run_state.end is EndReason.DEPARTED:
+        if averaging.runtime.run_state.end is EndReason.DEPARTED:
             return 0
         record, timelines = self.recorder.wait_results()
         averaging.close()
@@ -319,7 +325,7 @@ class RankTrainingRun:
                 self.settings.condition.canonical,
                 self.link_emulation,
             )
-            record.start_s = (averaging.first_step_s or self.begin_s) - self.begin_s
+            record.start_s = (averaging.runtime.counters.started_s or self.begin_s) - self.begin_s
             if record.status == "finished":
                 try:
                     self.snapshots.reduce_replicas()
@@ -338,7 +344,10 @@ class RankTrainingRun:
                 self.display,
                 lambda: self.stop_requested,
             )
-            averaged_s = max(averaging.arrived_s or 0.0, averaging.end_agreed_s or time.monotonic())
+            averaged_s = max(
+                averaging.runtime.workers.rounds.arrived_s or 0.0,
+                averaging.runtime.end_agreed_s or time.monotonic(),
+            )
             writer.write(record, timelines, wall_s=self.snapshots.wall_s(averaged_s))
             print_summary(record.model_dump(mode="json"), out=str(self.out))
         return INTERRUPTED if record.status == "interrupted" else 0
@@ -346,7 +355,7 @@ class RankTrainingRun:
     def _show_progress(self, lines: Sequence[Mapping[str, Any]]) -> None:
         health = [
             format_health_event(event.model_dump())
-            for event in health_events(self.averaging.run_state)
+            for event in health_events(self.averaging.runtime.run_state)
         ]
         self.display.show_lines(lines, [*health, *self.recorder.warnings.lines])
 

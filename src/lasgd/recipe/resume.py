@@ -44,7 +44,7 @@ class RecipeCheckpointState:
     def __init__(self, settings: TrainSettings, averaging: Averaging):
         self._settings = settings
         self._averaging = averaging
-        self._previous_wall_s = averaging.run_state.elapsed_s  # above 0 on a joining rank
+        self._previous_wall_s = averaging.runtime.run_state.elapsed_s  # above 0 on a joining rank
 
     def wait_restore(self, checkpointer: Checkpointer, run_folder: Path | None) -> ResumePoint:
         """Resumes from the checkpoints of `run_folder`, if one is given.
@@ -62,12 +62,14 @@ class RecipeCheckpointState:
                 f"{error}. The images in {self._settings.data} have other classes or channels than "
                 "those of the resumed run; pass its dataset with --data"
             ) from error
-        return ResumePoint(self._previous_wall_s, self._averaging.run_state.samples)
+        return ResumePoint(self._previous_wall_s, self._averaging.runtime.run_state.samples)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the settings and the elapsed wall-clock time to store in a checkpoint."""
         now_s = time.monotonic()
-        wall_s = self._previous_wall_s + now_s - (self._averaging.first_step_s or now_s)
+        wall_s = (
+            self._previous_wall_s + now_s - (self._averaging.runtime.counters.started_s or now_s)
+        )
         return {"settings": self._settings.model_dump(mode="json"), "wall_s": wall_s}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

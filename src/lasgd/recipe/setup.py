@@ -17,7 +17,8 @@ from lasgd.library.api import attach, connect
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.base import TransportFactory
-from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig, check_budget
+from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.library.config.checks import check_budget
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.recording.recorder import Recorder
 from lasgd.library.run_folder.records import LinkEmulation

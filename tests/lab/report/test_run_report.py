@@ -24,8 +24,8 @@ def folder(tmp_path_factory):
     with alone(model, optimizer, samples=200, run=out) as averaging:
         while not averaging.finished:
             train_step(model, optimizer, 0)
-            if averaging.counters.local_steps % 50 == 0:
-                averaging.log(top1=averaging.counters.local_steps / 200, val_loss=1.0)
+            if averaging.runtime.counters.local_steps % 50 == 0:
+                averaging.log(top1=averaging.runtime.counters.local_steps / 200, val_loss=1.0)
     return out
 
 

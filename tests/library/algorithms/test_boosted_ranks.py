@@ -125,10 +125,10 @@ def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
                 optimizer.step()
                 optimizer.zero_grad()
                 time.sleep(0.001)  # leaves the interpreter to the five communicators
-                if averaging.run_state.round > 16:
+                if averaging.runtime.run_state.round > 16:
                     averaging.stop()
         assert not optimizer.state and optimizer.param_groups[0]["momentum"] == 0.9
-        return averaging.replica
+        return averaging.runtime.replica
 
     common_mean(raise_any(wait_all([lambda rank=rank: train(rank) for rank in range(5)])))
     assert strengths == {3.0}

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from lasgd.library.core.replica_health import MAX_DRIFT_GROWTH, Health
+from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.run_state import HealthIncident
 from scripted_driver import Point, Ranks, vector
 
@@ -48,7 +49,7 @@ def test_a_rank_that_diverges_contributes_nothing_from_the_round_on_in_which_it_
     ranks = started()
     before = [ranks.z(rank) for rank in (0, 2, 3)]
     recovered = []
-    ranks.replicas[1].on_recovery = lambda: recovered.append(True)
+    ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
     assert ranks.run_states[0].health_incidents == [

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.run_state import EndReason, HealthIncident
 from scripted_driver import Point, Ranks, towards, vector
 
@@ -26,7 +27,7 @@ def spoil(ranks: Ranks, rank: int, value: float = float("nan"), at: int = 0) -> 
 def test_a_rank_with_nan_or_inf_contributes_nothing_and_takes_the_others_mean(value, fragments, at):
     ranks = three(fragments)
     recovered = []
-    ranks.replicas[1].on_recovery = lambda: recovered.append(True)
+    ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
     spoil(ranks, 1, value, at)
     for _ in range(2 * fragments):  # found at its fragment's turn, then one cycle
         ranks.round()
@@ -145,7 +146,7 @@ def test_a_repartition_before_the_recovered_rank_has_applied_anything_loses_noth
         run_state.controller.fragments = 3
     ranks.round()
     recovered = []
-    ranks.replicas[1].on_recovery = lambda: recovered.append(True)
+    ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
     ranks.cycle()
     ranks.boundary()
     assert recovered == [True]

@@ -32,7 +32,7 @@ def test_one_replica_is_plain_sgd_with_momentum_bit_for_bit(fragments):
             assert torch.equal(vector(ours), vector(plain))
             if step == 20:
                 averaging.mean_weights()  # at least one whole cycle of rounds has come back by now
-        assert averaging.run_state.round >= fragments
+        assert averaging.runtime.run_state.round >= fragments
     assert torch.equal(vector(ours), vector(plain))
 
 

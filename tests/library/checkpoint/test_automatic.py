@@ -71,7 +71,7 @@ def launch(
             assert optimizer.param_groups[0]["lr"] == pytest.approx(
                 0.001 + 0.009 * stats["steps"] / 1000
             )
-            result = Result(averaging.run_state.samples, values(model), stats["steps"])
+            result = Result(averaging.runtime.run_state.samples, values(model), stats["steps"])
             for numbers in averaging.batches(loader):
                 train_step(model, optimizer, seed=r)
                 scheduler.step()
@@ -79,7 +79,7 @@ def launch(
                 stats["steps"] += 1
                 if stop_at and len(result.seen) * n + result.start_samples >= stop_at:
                     averaging.stop()
-                    assert averaging.runtime.communicator.ended.wait(LIMIT_S)
+                    assert averaging.runtime.workers.communicator.ended.wait(LIMIT_S)
         return result
 
     return wait_all([lambda r=r: rank(r) for r in range(n)])
@@ -262,10 +262,10 @@ def test_a_script_that_adds_a_parameter_group_during_the_run_resumes(tmp_path, c
             with lasgd.attach(model, optimizer, **arguments) as averaging:
                 assert bool(optimizer.state) != stops
                 optimizer.add_param_group({"params": model[0].parameters()})
-                last_round = averaging.run_state.round + 10
+                last_round = averaging.runtime.run_state.round + 10
                 for seed in averaging.batches([r]):
                     train_step(model, optimizer, seed)
-                    if averaging.run_state.round >= last_round:
+                    if averaging.runtime.run_state.round >= last_round:
                         averaging.stop(final_average=not stops)
             return values(model)
 

@@ -55,7 +55,7 @@ class Rank:
 
     def save(self, number: int) -> None:
         """Makes checkpoint `number` due, as a round would, and waits until it is written."""
-        self.averaging.run_state.checkpoint = number
+        self.averaging.runtime.run_state.checkpoint = number
         self.checkpointer.save_if_due()
         written = threading.Event()
         self.checkpointer._writer.submit(written.set)
@@ -89,8 +89,8 @@ def folder(tmp_path, start):
     """Checkpoints 1 to 3 of two ranks, of which rank 1 saved a round later."""
     for index, rank in enumerate(start()):
         for number in (1, 2, 3):
-            rank.averaging.counters.samples = 100 * number + index
-            run_state = rank.averaging.run_state
+            rank.averaging.runtime.counters.samples = 100 * number + index
+            run_state = rank.averaging.runtime.run_state
             run_state.round = run_state.elapsed_s = 10 * number + index
             run_state.evaluation, run_state.samples = number, 200 * number + 1
             rank.save(number)
@@ -100,7 +100,7 @@ def folder(tmp_path, start):
 def resume(ranks: list[Rank]) -> list[int]:
     """Resumes all ranks and returns the checkpoint number of each."""
     assert all(raise_any(wait_all([rank.checkpointer.resume for rank in ranks])))
-    return [rank.averaging.durable_checkpoint for rank in ranks]
+    return [rank.averaging.runtime.loop_state.durable_checkpoint for rank in ranks]
 
 
 def damage(folder: Path, number: int, index: int, how: str) -> None:
@@ -145,21 +145,21 @@ def test_a_stopped_loop_resumes_with_the_same_and_then_another_number_of_ranks(s
         assert torch.equal(
             weights, torch.cat([tensor.flatten() for tensor in shard["model"].values()])
         )
-        assert rank.scheduler.last_epoch == rank.averaging.counters.local_steps
+        assert rank.scheduler.last_epoch == rank.averaging.runtime.counters.local_steps
     samples = sum(
         ShardStorage(tmp_path, index, 2).load(2)["averaging"]["samples"] for index in range(2)
     )
     third = start(3)
     assert len({tuple(weights.tolist()) for _, weights in train(third, steps=10)}) == 1
-    assert third[0].averaging.run_state.resumed_samples == samples
+    assert third[0].averaging.runtime.run_state.resumed_samples == samples
     assert complete_checkpoints(tmp_path) == [(2, 2), (3, 3)]
 
 
 def test_all_ranks_resume_from_the_newest_checkpoint_with_the_same_run_state(start, folder):
     ranks = start()
     assert resume(ranks) == [3, 3]
-    assert [rank.averaging.counters.samples for rank in ranks] == [300, 301]
-    for state in (rank.averaging.run_state for rank in ranks):
+    assert [rank.averaging.runtime.counters.samples for rank in ranks] == [300, 301]
+    for state in (rank.averaging.runtime.run_state for rank in ranks):
         assert (state.samples, state.round, state.evaluation, state.elapsed_s) == (601, 31, 3, 31)
     assert ranks[0].warnings == []
 
@@ -207,7 +207,7 @@ def test_one_shard_is_enough_and_the_samples_of_the_others_stay_counted(start, f
     ShardStorage(folder, 1, 2).prune(keep=range(0))
     ranks = start(world_size)
     assert resume(ranks) == [3] * world_size
-    assert [rank.averaging.run_state.samples for rank in ranks] == [601] * world_size
+    assert [rank.averaging.runtime.run_state.samples for rank in ranks] == [601] * world_size
     assert "1 of their shards are missing" in ranks[0].warnings[0]
 
 
@@ -256,17 +256,23 @@ def test_added_ranks_resume_from_the_same_checkpoint(start, folder):
 def test_in_an_elastic_run_the_leader_saves_for_all_ranks_even_when_it_leaves(start, tmp_path):
     leader, follower = ranks = start()
     for rank in ranks:
-        rank.averaging.group.policy = lasgd.MembershipPolicy.CONTINUE
-        rank.averaging.run_state.samples = 50
+        rank.averaging.runtime.group.policy = lasgd.MembershipPolicy.CONTINUE
+        rank.averaging.runtime.run_state.samples = 50
     follower.save(1)
-    assert (complete_checkpoints(tmp_path), follower.averaging.counters.saved_checkpoint) == ([], 1)
+    assert (
+        complete_checkpoints(tmp_path),
+        follower.averaging.runtime.counters.saved_checkpoint,
+    ) == ([], 1)
     leader.save(1)
     assert complete_checkpoints(tmp_path) == [(1, 1)]
-    leader.averaging.run_state.samples, leader.averaging.counters.is_leaving = 70, True
+    leader.averaging.runtime.run_state.samples, leader.averaging.runtime.counters.is_leaving = (
+        70,
+        True,
+    )
     leader.save(1)
     resumed = start(3)
     assert resume(resumed) == [1] * 3
-    assert resumed[2].averaging.run_state.samples == 70
+    assert resumed[2].averaging.runtime.run_state.samples == 70
 
 
 def test_independent_replicas_cannot_be_resharded(start, folder):
@@ -286,12 +292,12 @@ def test_the_recipe_resumes_only_with_the_same_training_settings(start):
 
 def test_no_two_ranks_resume_with_the_same_random_state(start):
     (rank,) = start(1)
-    rng = RngState(torch.device("cpu"), rank.averaging)
+    rng = RngState(torch.device("cpu"), rank.averaging.runtime)
     rank.averaging.start()
     saved = rng.state_dict()
     assert [list(rng.reshard_state_dict([saved], index)) for index in (0, 1)] == [["cpu"], []]
     rank.averaging.stop()
-    rank.averaging.wait_end()
+    rank.averaging.runtime.wait_end()
     assert rng.state_dict() == {}, "the end of the run has given all ranks the same seed"
 
 
@@ -304,9 +310,9 @@ def test_the_generator_of_the_models_gpu_is_saved_and_restored(start, monkeypatc
     monkeypatch.setattr(
         torch.cuda, "set_rng_state", lambda state, device: generators.update({device: state})
     )
-    saved = RngState(old_gpu, rank.averaging).state_dict()
+    saved = RngState(old_gpu, rank.averaging.runtime).state_dict()
     for device in (new_gpu, torch.device("cpu")):
-        RngState(device, rank.averaging).load_state_dict(saved)
+        RngState(device, rank.averaging.runtime).load_state_dict(saved)
     assert generators == {old_gpu: 7, new_gpu: 7}
 
 
@@ -316,11 +322,13 @@ def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(
     for number, bias in enumerate([0.5, torch.nan, torch.nan, 0.5, 0.5], start=1):
         rank.model[0].bias.data.fill_(bias)
         # as a round would
-        rank.averaging.run_state.durable_checkpoint = rank.averaging.counters.saved_checkpoint
+        rank.averaging.runtime.run_state.durable_checkpoint = (
+            rank.averaging.runtime.counters.saved_checkpoint
+        )
         rank.save(number)
         history.append(
             (
-                rank.averaging.counters.saved_checkpoint,
+                rank.averaging.runtime.counters.saved_checkpoint,
                 [n for n, _ in complete_checkpoints(tmp_path)],
             )
         )
@@ -335,7 +343,7 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
     assert disk_is_busy.wait(LIMIT_S)
     for number in range(1, 7):
         rank.model[0].bias.data.fill_(number)
-        rank.averaging.run_state.checkpoint = number
+        rank.averaging.runtime.run_state.checkpoint = number
         rank.checkpointer.save_if_due()
     disk_is_free.set()
     rank.checkpointer.close()
@@ -356,14 +364,14 @@ def test_the_checkpointer_needs_only_the_core_install():
 @pytest.mark.parametrize("stopped_epoch", [0, 2])
 def test_a_run_that_is_stopped_within_an_epoch_resumes_within_it(start, stopped_epoch):
     [rank] = start(1)
-    rank.averaging._loop._epochs_done = stopped_epoch
+    rank.averaging.runtime.loop._epochs_done = stopped_epoch
     with rank.checkpointer:
         for _ in rank.averaging.epochs(3):
             for seed in rank.averaging.batches([0]):
                 train_step(rank.model, rank.optimizer, seed)
                 rank.checkpointer.save_if_due()
                 rank.averaging.stop()
-                assert rank.averaging.runtime.communicator.ended.wait(LIMIT_S)
+                assert rank.averaging.runtime.workers.communicator.ended.wait(LIMIT_S)
             rank.scheduler.step()
     [resumed] = start(1)
     assert resumed.checkpointer.resume()
@@ -383,7 +391,7 @@ def test_a_model_with_an_infinite_mask_resumes(tmp_path):
         averaging = alone(model, torch.optim.SGD(model.parameters()))
         with lasgd.Checkpointer(tmp_path, averaging, {"model": model}) as checkpointer:
             assert checkpointer.resume() == resumes
-            averaging.run_state.checkpoint = 1
+            averaging.runtime.run_state.checkpoint = 1
         averaging.close()
 
 

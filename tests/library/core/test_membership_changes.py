@@ -13,6 +13,7 @@ from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
+from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.run_state import EndReason, HealthIncident, MembershipChange, SharedRunState
 
 # The agreement
@@ -164,7 +165,7 @@ def test_what_it_learns_while_it_comes_back_is_kept_too(replica):
 
 def test_a_joining_rank_has_the_mean_and_a_clean_optimizer(replica):
     recovered = []
-    replica.on_recovery = lambda: recovered.append(True)
+    replica.hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
     learn(replica, 7.0)
     replica.rejoin(replica.cycle_position, Health.JOINING)
     assert replica.health is Health.JOINING

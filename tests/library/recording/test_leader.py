@@ -22,6 +22,7 @@ from lasgd.library.recording.trackers import TrackerSink
 from lasgd.library.run_folder.lock import RankFolderLock, lock_folder
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.library.runtime.leadership import Leadership
+from lasgd.library.runtime.nodes.role import LoneRank
 
 
 @pytest.fixture
@@ -49,9 +50,12 @@ def test_a_rank_that_fails_ends_the_record_only_if_it_is_the_last_one(tmp_path, 
         ) as averaging:
             if averaging.rank == 0:
                 averaging.log(top1=0.1)
-            while not averaging.run_state.round or averaging.run_state.members == (0, 1):
+            while not averaging.runtime.run_state.round or averaging.runtime.run_state.members == (
+                0,
+                1,
+            ):
                 train_step(model, optimizer, seed=averaging.rank)
-                if averaging.rank == 0 and averaging.run_state.round > 3:
+                if averaging.rank == 0 and averaging.runtime.run_state.round > 3:
                     raise ValueError("too many bananas")
             assert not (tmp_path / "run.json").exists()
             averaging.log(top1=0.5)
@@ -128,12 +132,12 @@ def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
     calls = []
     state: Any = SimpleNamespace(members=())
     group: Any = SimpleNamespace(rank=1, is_joining=False)
-    averaging: Any = SimpleNamespace(leadership=Leadership(group, state, node=None))
+    leadership = Leadership(group, state, LoneRank(torch.nn.Module()))
     tracker: Any = SimpleNamespace(
         log=lambda _, samples: calls.append(samples), close=lambda: calls.append("closed")
     )
     state.members = (0, 1)
-    sink = TrackerSink(tracker, averaging, None, {"model": "net"})
+    sink = TrackerSink(tracker, leadership, None, {"model": "net"})
     for samples, members in enumerate([(0, 1), (1,), (0, 1)]):
         state.members = members
         entry: Any = SimpleNamespace(stats=SimpleNamespace(flat=dict, samples=samples), logged={})

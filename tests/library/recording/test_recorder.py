@@ -46,7 +46,7 @@ def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
         [],
     )
     assert [rank.local_steps for rank in run.ranks] == [
-        averaging.counters.local_steps for _, averaging in found
+        averaging.runtime.counters.local_steps for _, averaging in found
     ]
     assert run.samples == found[0][1].run_state.samples and run.settings["optimizer"] == "SGD"
     saved = safetensors.torch.load((out / "model.safetensors").read_bytes())
@@ -63,7 +63,7 @@ def test_a_run_that_fails_says_why_and_what_its_ranks_had_done(tmp_path):
     def loop(rank, model, averaging, optimizer):
         while True:
             train_step(model, optimizer, rank)
-            if averaging.run_state.round > 3 and rank == 0:
+            if averaging.runtime.run_state.round > 3 and rank == 0:
                 raise ValueError("too many bananas")
 
     first, _ = run_attached(2, "lasgd", loop, samples=10**9, run=tmp_path)
@@ -132,19 +132,19 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(KeyboardInterrupt), alone(model, optimizer, run=out) as averaging:
-        while not averaging.run_state.samples:
+        while not averaging.runtime.run_state.samples:
             train_step(model, optimizer, 0)
         averaging.log(top1=0.1)
         state = averaging.state_dict()
         # a round later than all that the checkpoint counts
-        while averaging.run_state.samples <= state["samples"]:
+        while averaging.runtime.run_state.samples <= state["samples"]:
             train_step(model, optimizer, 0)
         averaging.log(top1=0.2)
         raise KeyboardInterrupt
     assert read_run(out).status == "interrupted"
     with alone(model, optimizer, run=out) as averaging:
         averaging.load_state_dict(state)
-        while averaging.run_state.samples <= state["samples"]:
+        while averaging.runtime.run_state.samples <= state["samples"]:
             train_step(model, optimizer, 0)
         averaging.log(top1=0.3)
         averaging.stop()

@@ -55,9 +55,12 @@ optimizer = torch.optim.AdamW([p for p in module.parameters() if p.requires_grad
 config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)
 if dist.get_rank() == 0:
-    assert averaging.replica.momentum_limit(averaging.replica.layout.slots[0].tensor()) > 0, (
-        "also for a copy"
-    )
+    assert (
+        averaging.runtime.replica.hooks.momentum_limit(
+            averaging.runtime.replica.layout.slots[0].tensor()
+        )
+        > 0
+    ), "also for a copy"
 signal.signal(signal.SIGTERM, lambda *_: averaging.leave())
 moments = [state["exp_avg_sq"] for state in optimizer.state.values()]
 note(
@@ -76,7 +79,11 @@ for x, y, indices in averaging.batches(loader):
     note(indices=indices.tolist(), members=averaging.world_size, after=digest(module.parameters()))
     if Path("finish").exists():
         averaging.stop(final_average=True)
-    if averaging.counters.local_steps == 20 and dist.get_rank() == 1 and Path("preempt").exists():
+    if (
+        averaging.runtime.counters.local_steps == 20
+        and dist.get_rank() == 1
+        and Path("preempt").exists()
+    ):
         signal.raise_signal(signal.SIGTERM)
     time.sleep(0.005)
 
@@ -88,10 +95,10 @@ note(
 )
 note(
     mean=digest(averaging.mean_weights().values())
-    if averaging.run_state.has_final_average
+    if averaging.runtime.run_state.has_final_average
     else None
 )
-note(samples=averaging.run_state.samples)
+note(samples=averaging.runtime.run_state.samples)
 averaging.finish()
 note(is_leader=averaging.is_leader)
 dist.destroy_process_group()

@@ -40,7 +40,7 @@ def train() -> None:
         optimizer.zero_grad()
         if behaviour != "train":
             time.sleep(0.005)  # leaves the cores to other tests while somebody waits for a time-out
-        if averaging.run_state.round < 3:
+        if averaging.runtime.run_state.round < 3:
             continue
         if rank == 1:
             if behaviour.startswith("raise"):
@@ -57,5 +57,5 @@ if behaviour == "raise unclosed":
 else:
     with averaging:
         train()
-line = f"digest {averaging.replica.layout.content_digest()} rounds {averaging.run_state.round}\n"
+line = f"digest {averaging.runtime.replica.layout.content_digest()} rounds {averaging.runtime.run_state.round}\n"
 os.write(1, line.encode())  # at once, so that lines of several ranks do not mix

@@ -15,6 +15,7 @@ import lasgd
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.core.status_header import HEADER_COLUMNS
 from ports import free_port
+from shared.replica_digests import wait_identical
 from warm_python import server
 
 STEPS = 7
@@ -52,8 +53,8 @@ def ours(rank: int, ddp: bool, norm: str = "group") -> tuple[torch.Tensor, lasgd
     ) as averaging:
         assert (averaging.model is model) is not ddp
         values = trained(model, optimizer, averaging.model, rank, lambda _: averaging.finished)
-        averaging.wait_end()
-        assert averaging.wait_identical(30.0)
+        averaging.runtime.wait_end()
+        assert wait_identical(averaging, 30.0)
     averaging.model.eval()
     # once closed, the model alone
     assert torch.equal(averaging.model(torch.ones(1, 6)), model(torch.ones(1, 6)))
@@ -72,18 +73,24 @@ def rank_main(rank: int, port: int, results) -> None:
             theirs = trained(model, optimizer, parallel, rank, lambda step: step == STEPS)
             overlapped, averaging = ours(rank, True, norm)
             found |= {
-                f"{norm}: steps": averaging.counters.local_steps,
+                f"{norm}: steps": averaging.runtime.counters.local_steps,
                 f"{norm}: ddp": torch.equal(overlapped, theirs),
             }
         alone, averaging_alone = ours(rank, False)
         overlapped, averaging = ours(rank, True)
         found["text"] = torch.equal(overlapped, alone)
-        found["agreed"] = averaging.run_state.samples == averaging_alone.run_state.samples
-        found["rounds"] = averaging.run_state.round == averaging_alone.run_state.round == STEPS
+        found["agreed"] = (
+            averaging.runtime.run_state.samples == averaging_alone.runtime.run_state.samples
+        )
+        found["rounds"] = (
+            averaging.runtime.run_state.round == averaging_alone.runtime.run_state.round == STEPS
+        )
         # Between two ranks the ring sends each once: the gradients in float32, and per step a
         # header of two rows.
         sent = (4 * overlapped.numel() + 8 * 2 * HEADER_COLUMNS) * STEPS
-        found["bytes"] = averaging.group.bytes_sent == averaging_alone.group.bytes_sent == sent
+        found["bytes"] = (
+            averaging.runtime.group.bytes_sent == averaging_alone.runtime.group.bytes_sent == sent
+        )
         found["values"] = overlapped.tolist()
     except LasgdError as error:
         found["error"] = str(error)

@@ -303,7 +303,7 @@ def test_the_optimizer_within_a_frameworks_wrapper_is_found():
     wrapper = Wrapper(Wrapper(torch.optim.SGD(model.parameters(), lr=0.1)))
     averaging = alone(model, wrapper)
     train_step(model, wrapper, 0)
-    assert averaging.counters.local_steps == 1
+    assert averaging.runtime.counters.local_steps == 1
     averaging.close()
 
 
@@ -327,7 +327,7 @@ def test_the_two_steps_of_sam_for_a_batch_are_one_local_step():
     averaging = alone(model, sam)
     sam.first_step()
     sam.second_step()
-    assert averaging.counters.local_steps == 1
+    assert averaging.runtime.counters.local_steps == 1
     averaging.close()
 
 

@@ -29,6 +29,7 @@ from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from scripted_driver import Point, vector
+from shared.replica_digests import wait_identical
 
 # many ranks here leave when they have enough
 pytestmark = pytest.mark.filterwarnings("ignore:the run has ended after")
@@ -92,23 +93,25 @@ class Stepwise:
         has put there.
         """
         for averaging in self.averagings:
-            averaging.runtime.communicator.begin()
+            averaging.runtime.workers.communicator.begin()
         self.network.wait_joined()
 
     def step_until_it_raises(self, rank):
         """What has gone wrong in the background is met at this boundary or the next."""
         for _ in range(2):
             self.step(rank)
-            wait_until(self.averagings[rank].runtime.communicator.ended.is_set)
+            wait_until(self.averagings[rank].runtime.workers.communicator.ended.is_set)
 
     def step(self, rank, gradient=0.0):
         step(self.models[rank], self.optimizers[rank], gradient)
 
     def deliver(self):
-        rounds = [a.run_state.round for a in self.averagings]
+        rounds = [a.runtime.run_state.round for a in self.averagings]
         self.network.deliver()
         wait_until(
-            lambda: all(a.run_state.round > r for a, r in zip(self.averagings, rounds, strict=True))
+            lambda: all(
+                a.runtime.run_state.round > r for a, r in zip(self.averagings, rounds, strict=True)
+            )
         )
 
     def x(self):
@@ -146,7 +149,7 @@ def test_a_late_mean_keeps_the_local_steps_taken_meanwhile(two):
     ranks.step(0)
     ranks.step(1)
     assert ranks.x() == [2.0 + 3.0, 2.0]
-    assert ranks.averagings[0].counters.staleness.max_steps == 4
+    assert ranks.averagings[0].runtime.counters.staleness.max_steps == 4
 
 
 def test_a_rank_in_the_middle_of_a_long_step_joins_round_after_round(two):
@@ -155,8 +158,8 @@ def test_a_rank_in_the_middle_of_a_long_step_joins_round_after_round(two):
     for _ in range(5):  # rank 1's training thread does nothing at all
         ranks.deliver()
         ranks.step(0)
-    assert [a.counters.local_steps for a in ranks.averagings] == [5, 0]
-    assert ranks.averagings[0].run_state.round == 5
+    assert [a.runtime.counters.local_steps for a in ranks.averagings] == [5, 0]
+    assert ranks.averagings[0].runtime.run_state.round == 5
 
 
 def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(two):
@@ -167,7 +170,7 @@ def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(tw
     ranks.begin()
     ranks.deliver()
     ranks.network.wait_joined()
-    replica = ranks.averagings[0].replica
+    replica = ranks.averagings[0].runtime.replica
     with replica._lock:
         ranks.step(0)
         assert ranks.models[0].x.item() == 0.0
@@ -193,12 +196,12 @@ def test_every_planned_fault_fires_on_every_rank_and_its_error_names_rank_and_ro
     ranks.network.wait_joined()
     ranks.network.fail(PeerError("planned: silent: 1"))
     for rank, averaging in enumerate(ranks.averagings):
-        wait_until(averaging.runtime.communicator.ended.is_set)
+        wait_until(averaging.runtime.workers.communicator.ended.is_set)
         with pytest.raises(
             PeerError, match=rf"rank {rank} of 2: round {round_}: planned: silent: 1"
         ):
             ranks.step(rank)
-        assert averaging._lifecycle.phase is LifecyclePhase.FAILED
+        assert averaging.runtime.lifecycle.phase is LifecyclePhase.FAILED
 
 
 def test_a_loop_that_passes_over_errors_of_its_steps_meets_the_failure_at_its_next_batch(two):
@@ -207,7 +210,7 @@ def test_a_loop_that_passes_over_errors_of_its_steps_meets_the_failure_at_its_ne
     next(batches)
     ranks.begin()
     ranks.network.fail(PeerError("planned: silent: 1"))
-    wait_until(ranks.averagings[0].runtime.communicator.ended.is_set)
+    wait_until(ranks.averagings[0].runtime.workers.communicator.ended.is_set)
     with pytest.raises(PeerError):
         ranks.step(0)
     with pytest.raises(PeerError, match="planned: silent: 1"):
@@ -216,7 +219,7 @@ def test_a_loop_that_passes_over_errors_of_its_steps_meets_the_failure_at_its_ne
 
 def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_the_lock_is_free(two):
     ranks = two()
-    replica, held = ranks.averagings[0].replica, []
+    replica, held = ranks.averagings[0].runtime.replica, []
 
     def broken():
         held.append(replica._lock.locked())
@@ -265,9 +268,9 @@ def test_all_replicas_are_equal_bit_for_bit_at_the_agreed_end():
         wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(3)])
     )
     assert len({m.x.item() for m in models}) == 1
-    assert {a.run_state.end for a in ended} == {EndReason.SAMPLES}
-    assert len({a.run_state.round for a in ended}) == 1
-    assert {a._lifecycle.phase for a in ended} == {LifecyclePhase.CLOSED}
+    assert {a.runtime.run_state.end for a in ended} == {EndReason.SAMPLES}
+    assert len({a.runtime.run_state.round for a in ended}) == 1
+    assert {a.runtime.lifecycle.phase for a in ended} == {LifecyclePhase.CLOSED}
 
 
 @pytest.mark.slow
@@ -278,7 +281,9 @@ def test_a_rank_whose_loader_ends_early_goes_on_answering():
     def train(r: int) -> lasgd.Averaging:
         averaging, optimizer = attached[r]
         with averaging:
-            while not averaging.finished and averaging.counters.local_steps < (10**9 if r else 3):
+            while not averaging.finished and averaging.runtime.counters.local_steps < (
+                10**9 if r else 3
+            ):
                 step(models[r], optimizer, r + 1.0)
                 if r:  # or it might use up the budget first, on a busy machine
                     assert has_left.wait(LIMIT_S)
@@ -286,10 +291,10 @@ def test_a_rank_whose_loader_ends_early_goes_on_answering():
         return averaging
 
     ended = raise_any(wait_all([lambda r=r: train(r) for r in range(2)]))
-    assert ended[0].counters.local_steps == 3
-    assert ended[0].run_state.samples >= 400
+    assert ended[0].runtime.counters.local_steps == 3
+    assert ended[0].runtime.run_state.samples >= 400
     assert models[0].x.item() == models[1].x.item()
-    assert ended[0].counters.waited_s > 0
+    assert ended[0].runtime.counters.waited_s > 0
 
 
 def test_when_all_loaders_end_early_that_is_the_end_and_every_rank_says_so():
@@ -303,7 +308,7 @@ def test_when_all_loaders_end_early_that_is_the_end_and_every_rank_says_so():
             )
         )
     assert len(said) == 2
-    assert {a.run_state.end for a in ended} == {EndReason.LEFT}
+    assert {a.runtime.run_state.end for a in ended} == {EndReason.LEFT}
     assert models[0].x.item() == models[1].x.item() == 4.0
 
 
@@ -318,19 +323,19 @@ def test_the_end_agreed_while_a_rank_is_inside_a_long_step_discards_that_step(tw
     ranks.network.deliver_at_once = True
     # the round that finds the budget reached; the last exact average follows by itself
     ranks.network.deliver()
-    wait_until(lambda: all(a.runtime.communicator.ended.is_set() for a in ranks.averagings))
+    wait_until(lambda: all(a.runtime.workers.communicator.ended.is_set() for a in ranks.averagings))
     ranks.step(1, gradient=100.0)  # finishes after the end
     for averaging in ranks.averagings:
-        averaging.wait_end()
-        averaging.wait_end()  # twice is harmless
+        averaging.runtime.wait_end()
+        averaging.runtime.wait_end()  # twice is harmless
     assert ranks.x() == [2.0, 2.0]
-    assert all(a.counters.waited_s < LIMIT_S / 2 for a in ranks.averagings)
+    assert all(a.runtime.counters.waited_s < LIMIT_S / 2 for a in ranks.averagings)
 
 
 def test_stop_from_a_signal_that_arrives_while_the_communicator_is_being_woken_is_harmless(two):
     # 1. the first gradient wakes the communicator;  2. in the middle of that a signal's handler calls stop().
     ranks = two(samples=10**6)
-    (averaging, *_), wake = ranks.averagings, ranks.averagings[0].runtime.communicator._wake
+    (averaging, *_), wake = ranks.averagings, ranks.averagings[0].runtime.workers.communicator._wake
 
     class Interrupted:
         get = wake.get
@@ -339,12 +344,12 @@ def test_stop_from_a_signal_that_arrives_while_the_communicator_is_being_woken_i
             averaging.stop()
             wake.put(token)
 
-    averaging.runtime.communicator._wake = Interrupted()
+    averaging.runtime.workers.communicator._wake = Interrupted()
     ranks.network.deliver_at_once = True
     ranks.step(0)
     ranks.step(1)
-    raise_any(wait_all([a.wait_end for a in ranks.averagings]))
-    assert averaging.run_state.end is EndReason.STOP
+    raise_any(wait_all([a.runtime.wait_end for a in ranks.averagings]))
+    assert averaging.runtime.run_state.end is EndReason.STOP
 
 
 def test_stop_ends_all_in_the_same_round_without_a_last_average():
@@ -355,9 +360,13 @@ def test_stop_ends_all_in_the_same_round_without_a_last_average():
         with averaging:
             while not averaging.finished:
                 step(models[r], optimizer)
-                if r == 1 and averaging.counters.local_steps == 5:
+                if r == 1 and averaging.runtime.counters.local_steps == 5:
                     averaging.stop()
-            return averaging.run_state.end, averaging.run_state.round, averaging.checkpoint_due
+            return (
+                averaging.runtime.run_state.end,
+                averaging.runtime.run_state.round,
+                averaging.checkpoint_due,
+            )
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
     assert first == second
@@ -370,10 +379,12 @@ def test_waiting_for_the_end_counts_as_waiting_only_until_it_is_agreed(two):
     begin_s = time.monotonic()
     ranks.network.deliver_at_once = True
     raise_any(
-        wait_all([averaging.wait_end for averaging in ranks.averagings] + [ranks.network.deliver])
+        wait_all(
+            [averaging.runtime.wait_end for averaging in ranks.averagings] + [ranks.network.deliver]
+        )
     )
     for averaging in ranks.averagings:
-        assert 0 < averaging.counters.waited_s <= averaging.end_agreed_s - begin_s
+        assert 0 < averaging.runtime.counters.waited_s <= averaging.runtime.end_agreed_s - begin_s
 
 
 @pytest.fixture
@@ -408,17 +419,20 @@ def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(
     def rank(r):
         averaging, optimizer = attached[r]
         with averaging:
-            while averaging.counters.local_steps < steps or not averaging.counters.staleness.merges:
+            while (
+                averaging.runtime.counters.local_steps < steps
+                or not averaging.runtime.counters.staleness.merges
+            ):
                 step(models[r], optimizer, -float(r + 1))
         return averaging
 
     ended = raise_any(wait_all([lambda r=r: rank(r) for r in range(n)]))
-    assert all(a.run_state.end is EndReason.LEFT for a in ended)
+    assert all(a.runtime.run_state.end is EndReason.LEFT for a in ended)
     assert all(torch.equal(m.x, models[0].x) for m in models)
-    expected = sum((r + 1) * a.counters.local_steps for r, a in enumerate(ended)) / 3
+    expected = sum((r + 1) * a.runtime.counters.local_steps for r, a in enumerate(ended)) / 3
     # each of at most `rounds` means and corrections rounds values below twice the end to half an
     # ulp, on three ranks
-    tolerance = 3 * 3 * ended[0].run_state.round * 2 * max(512, expected) * 2**-53
+    tolerance = 3 * 3 * ended[0].runtime.run_state.round * 2 * max(512, expected) * 2**-53
     assert (models[0].x - expected).abs().max() <= tolerance
 
 
@@ -442,14 +456,20 @@ def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(
     def rank(r):
         averaging, optimizer = attached[r]
         with averaging:
-            while averaging.counters.local_steps < steps or not averaging.counters.staleness.merges:
+            while (
+                averaging.runtime.counters.local_steps < steps
+                or not averaging.runtime.counters.staleness.merges
+            ):
                 models[r].x.grad = -pushes[r]
                 optimizer.step()
         return averaging
 
     ended = raise_any(wait_all([lambda r=r: rank(r) for r in range(n)]))
     assert all(torch.equal(m.x, models[0].x) for m in models)
-    expected = sum(push * a.counters.local_steps for push, a in zip(pushes, ended, strict=True)) / n
+    expected = (
+        sum(push * a.runtime.counters.local_steps for push, a in zip(pushes, ended, strict=True))
+        / n
+    )
     torch.testing.assert_close(models[0].x.detach(), expected, rtol=0, atol=1e-8)
 
 
@@ -490,7 +510,7 @@ def test_a_resumed_rank_goes_on_with_the_momentum_of_rank_0s_mean():
 
     before = attached_pair()
     for rank, averaging in enumerate(before):
-        with_mean(averaging.replica, torch.tensor([1.0 + rank, 0.5]))
+        with_mean(averaging.runtime.replica, torch.tensor([1.0 + rank, 0.5]))
     states = [averaging.state_dict() for averaging in before]
     after = attached_pair()
     unknown = after[1].state_dict()
@@ -509,10 +529,10 @@ def test_momentum_of_coarse_averages_keeps_one_copy_of_the_mean_for_both():
     settings = {"algorithm_settings": {"outer_momentum": 0.8}}
     network = ScriptedNetwork(1, deliver_at_once=True)
     averaging, _ = attach(Point([1.0] * 300), network.group(0), wire="int8", **settings)
-    with_mean(averaging.replica, torch.full((300,), 7.0))
-    averaging.runtime.averager.load_state({"latest_mean": torch.full((300,), 9.0)})
+    with_mean(averaging.runtime.replica, torch.full((300,), 7.0))
+    averaging.runtime.workers.averager.load_state({"latest_mean": torch.full((300,), 9.0)})
     averaging.close("test over")
-    assert averaging.replica.wait_state(1.0)["latest_mean"].tolist() == [9.0] * 300
+    assert averaging.runtime.replica.wait_state(1.0)["latest_mean"].tolist() == [9.0] * 300
 
 
 @pytest.mark.parametrize(("rows", "of_mean"), [(1, 0.0), (MIN_FRAGMENTS, 0.8)])
@@ -532,20 +552,24 @@ def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_mome
             ]
         )
     )
-    assert [averaging.algorithm.settings.outer_momentum for averaging in made] == [of_mean] * 2
+    assert [averaging.runtime.algorithm.settings.outer_momentum for averaging in made] == [
+        of_mean
+    ] * 2
     for averaging in made:
         averaging.close("test over")
 
 
 def test_a_rank_that_sat_out_when_it_was_stored_sits_out_when_it_goes_on():
     before, _ = attach(Point([0.0, 0.0]), ScriptedNetwork(1, deliver_at_once=True).group(0))
-    before.replica.load_state(before.replica.wait_state(1.0) | {"is_recovering": True})
+    before.runtime.replica.load_state(
+        before.runtime.replica.wait_state(1.0) | {"is_recovering": True}
+    )
     state = before.state_dict()
     assert not is_healthy({"averaging": state})
     after, _ = attach(Point([0.0, 0.0]), ScriptedNetwork(1, deliver_at_once=True).group(0))
-    assert not after.replica.is_recovering
+    assert not after.runtime.replica.is_recovering
     after.load_state_dict(state)
-    assert after.replica.is_recovering
+    assert after.runtime.replica.is_recovering
     for averaging in (before, after):
         averaging.close("test over")
 
@@ -559,7 +583,7 @@ def test_closing_twice_and_before_the_start_is_harmless():
     averaging.close()
     averaging.close("again")
     train_step(model, optimizer, 0)  # the hooks are gone
-    assert averaging.counters.local_steps == 0
+    assert averaging.runtime.counters.local_steps == 0
     with pytest.raises(ConfigurationError, match="closed"), averaging:
         pass
 
@@ -587,7 +611,7 @@ def test_closing_after_a_failure_and_while_a_collective_is_on_its_way_ends_the_t
     begin_s = time.monotonic()
     ranks.averagings[0].close()
     assert time.monotonic() - begin_s < LIMIT_S / 2
-    assert not ranks.averagings[0].runtime.communicator.is_alive
+    assert not ranks.averagings[0].runtime.workers.communicator.is_alive
     with pytest.raises(PeerError, match="Rank 0 left"):
         ranks.step_until_it_raises(1)
     ranks.averagings[1].close()
@@ -622,14 +646,14 @@ def test_the_first_step_starts_and_finish_ends():
         model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3
     )
     with pytest.raises(ConfigurationError, match="call wait_end between start and close"):
-        averaging.wait_end()
+        averaging.runtime.wait_end()
     while not averaging.finished:
         train_step(model, optimizer, 0)
     # after the last exact average
     assert averaging.mean_weights()["0.weight"].equal(model[0].weight)
     averaging.finish()
     averaging.finish()
-    assert averaging._lifecycle.phase is LifecyclePhase.CLOSED
+    assert averaging.runtime.lifecycle.phase is LifecyclePhase.CLOSED
 
 
 def test_finish_leaves_at_once_while_an_error_is_on_its_way_and_the_others_have_its_words():
@@ -660,7 +684,7 @@ def test_finish_takes_the_last_average_though_the_whole_run_is_within_an_except(
         while not averaging.finished:
             train_step(model, optimizer, 0)
         averaging.finish()
-    assert averaging.runtime.has_finished
+    assert averaging.runtime.ending.has_finished
 
 
 def test_finish_is_quiet_about_an_error_that_a_step_has_raised(two):
@@ -694,9 +718,9 @@ def test_attach_sees_to_the_least_number_of_fragments_that_momentum_of_the_mean_
         model, ScriptedNetwork(1, deliver_at_once=True).group(0), **options
     )
     with averaging:
-        while averaging.run_state.round < 12:
+        while averaging.runtime.run_state.round < 12:
             train_step(model, optimizer, 0)
-        assert averaging.run_state.fragments >= MIN_FRAGMENTS
+        assert averaging.runtime.run_state.fragments >= MIN_FRAGMENTS
         averaging.close()
 
 
@@ -735,7 +759,7 @@ def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep,
             while not all(has_seen):
                 step(models[r], optimizer)
                 has_seen[r] |= averaging.mean_weights()["x"].tolist() == [3.0] * 6
-            averaging.counters.has_left = True
+            averaging.runtime.counters.has_left = True
             while not averaging.finished:
                 step(models[r], optimizer)
         after = averaging.mean_weights()["x"]
@@ -776,14 +800,16 @@ def test_evaluations_get_whole_means_at_equal_parts_of_the_budget():
         steps_per_round=1e-9,
     )
     delivered = []
-    averaging.on_evaluation(delivered.append)
+    averaging.runtime.on_evaluation(delivered.append)
     with averaging:
         while not averaging.finished:
             step(model, optimizer)
             # the second round from here has this step's sample in its header
-            rounds = averaging.run_state.round
+            rounds = averaging.runtime.run_state.round
             wait_until(
-                lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2
+                lambda rounds=rounds: (
+                    averaging.finished or averaging.runtime.run_state.round >= rounds + 2
+                )
             )
     # the end of the last part is the run's
     assert [10 * (k.samples // 10) for k in delivered] == [10, 20, 30]
@@ -797,16 +823,18 @@ def test_a_resumed_run_does_not_repeat_the_evaluation_before_its_checkpoint():
     network = ScriptedNetwork(1, deliver_at_once=True)
     averaging, optimizer = attach(model, network.group(0), **options)
     delivered = []
-    averaging.on_evaluation(delivered.append)
+    averaging.runtime.on_evaluation(delivered.append)
     averaging.load_state_dict(
         averaging.state_dict() | {"samples": 25, "agreed_samples": 25, "evaluation": 2}
     )
     with averaging:
         while not averaging.finished:
             step(model, optimizer)
-            rounds = averaging.run_state.round
+            rounds = averaging.runtime.run_state.round
             wait_until(
-                lambda rounds=rounds: averaging.finished or averaging.run_state.round >= rounds + 2
+                lambda rounds=rounds: (
+                    averaging.finished or averaging.runtime.run_state.round >= rounds + 2
+                )
             )
     assert [kept.evaluation for kept in delivered] == [3]
 
@@ -830,8 +858,8 @@ def test_a_resumed_run_goes_on_with_the_same_residual_and_counts(two):
     )
     raise_any(wait_all([lambda r=r: attached[r][0].load_state_dict(states[r]) for r in range(2)]))
     for (averaging, _), state in zip(attached, states, strict=True):
-        assert averaging.counters.local_steps == averaging.counters.samples == 1
-        assert (averaging.run_state.round, averaging.run_state.samples) == (1, 2)
+        assert averaging.runtime.counters.local_steps == averaging.runtime.counters.samples == 1
+        assert (averaging.runtime.run_state.round, averaging.runtime.run_state.samples) == (1, 2)
         again = averaging.state_dict()
         assert torch.equal(again.pop("residual"), state["residual"])
         assert again == {k: v for k, v in state.items() if k != "residual"} | {"agreed_samples": 2}
@@ -840,7 +868,7 @@ def test_a_resumed_run_goes_on_with_the_same_residual_and_counts(two):
         wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)])
     )
     assert [m.x.item() for m in models] == [2.0, 2.0]
-    assert ended[0].counters.local_steps == 4
+    assert ended[0].runtime.counters.local_steps == 4
 
 
 def test_state_of_another_run_is_refused_with_what_differs():
@@ -863,7 +891,7 @@ def test_replicas_are_compared_by_digest_as_often_as_asked():
     for equal in (True, False, True):
         with torch.no_grad():
             models[1].x.fill_(1.0 if equal else 2.0)
-        answers = raise_any(wait_all([lambda a=a: a.wait_identical(LIMIT_S) for a, _ in attached]))
+        answers = raise_any(wait_all([lambda a=a: wait_identical(a, LIMIT_S) for a, _ in attached]))
         assert answers == [equal, equal]
     for averaging, _ in attached:
         averaging.close()
@@ -875,13 +903,17 @@ def test_recorders_hear_of_every_round_and_step():
         model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=20
     )
     records = []
-    averaging.on_record(lambda kind, begin_s, end_s: records.append((kind, end_s >= begin_s)))
+    averaging.runtime.on_record(
+        lambda kind, begin_s, end_s: records.append((kind, end_s >= begin_s))
+    )
     with averaging:
         while not averaging.finished:
             train_step(model, optimizer, 0)
     kinds = [kind for kind, _ in records]
-    assert kinds.count("compute") == averaging.counters.local_steps
-    assert kinds.count("round") == averaging.run_state.round + 1  # and the last exact average
+    assert kinds.count("compute") == averaging.runtime.counters.local_steps
+    assert (
+        kinds.count("round") == averaging.runtime.run_state.round + 1
+    )  # and the last exact average
     assert all(ordered for _, ordered in records)
 
 
@@ -895,7 +927,7 @@ def test_independent_ranks_never_exchange_a_vector():
     )
     assert network.collectives == collectives
     assert [m.x.item() for m in models] == [0.0, 4.0]
-    assert [a.counters.local_steps for a in ended] == [5, 5]
+    assert [a.runtime.counters.local_steps for a in ended] == [5, 5]
     assert vector(models[0]).item() == 0.0
 
 
@@ -903,16 +935,16 @@ def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_ke
     network = ScriptedNetwork(1, deliver_at_once=True)
     model = Point([0.0])
     averaging, optimizer = attach(model, network.group(0))
-    snapshot = averaging.replica.snapshot_of_copy
+    snapshot = averaging.runtime.replica.snapshot_of_copy
 
     def slow_snapshot(*arguments):
         time.sleep(0.02)
         return snapshot(*arguments)
 
-    averaging.replica.snapshot_of_copy = slow_snapshot
+    averaging.runtime.replica.snapshot_of_copy = slow_snapshot
     headers = []
-    agree = averaging.run_state.agree
-    averaging.run_state.agree = lambda outcome: (
+    agree = averaging.runtime.run_state.agree
+    averaging.runtime.run_state.agree = lambda outcome: (
         headers.append(outcome.header.clone()),
         agree(outcome),
     )
@@ -933,13 +965,16 @@ def test_a_rank_whose_loop_ends_long_before_the_others_says_so(two):
     first, second = ranks.averagings
 
     def is_running():
-        while not second.counters.local_steps or first.runtime.has_warned_of_idling is False:
+        while (
+            not second.runtime.counters.local_steps
+            or first.runtime.ending.has_warned_of_idling is False
+        ):
             ranks.step(1)
         second.stop()
-        second.wait_end()
+        second.runtime.wait_end()
 
     with pytest.warns(
         UserWarning,
         match=r"rank 0 of 2: .*its loop has ended at \d+\.\d% of the budget, so it is idle",
     ):
-        raise_any(wait_all([first.wait_end, is_running, ranks.network.deliver]))
+        raise_any(wait_all([first.runtime.wait_end, is_running, ranks.network.deliver]))

@@ -240,7 +240,7 @@ def test_an_ordinary_loop_over_batches_needs_nothing_else_to_end_with_identical_
             ]
         )
     )
-    assert all(averaging.run_state.end is EndReason.SAMPLES for averaging in averagings)
+    assert all(averaging.runtime.run_state.end is EndReason.SAMPLES for averaging in averagings)
     assert len({vector(model).numpy().tobytes() for model in models}) == 1
     for averaging in averagings:
         averaging.finish()
@@ -314,7 +314,7 @@ def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algor
 
 def test_a_mean_that_only_a_local_step_can_bring_is_not_waited_for():
     _, _, [averaging] = attached(1, algorithm="local_sgd")
-    averaging.runtime.communicator.begin()
+    averaging.runtime.workers.communicator.begin()
     with pytest.raises(ConfigurationError, match="local_sgd averages only inside optimizer"):
         averaging.mean_weights()
     averaging.close()

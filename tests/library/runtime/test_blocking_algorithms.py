@@ -44,9 +44,9 @@ def test_all_ranks_end_in_the_same_step_with_equal_replicas_and_have_waited(algo
     first = values(ended[0][0])
     for model, averaging in ended:
         assert torch.equal(values(model), first)
-        assert averaging.run_state.end is EndReason.SAMPLES
-        assert averaging.counters.local_steps == ended[0][1].counters.local_steps
-        assert averaging.counters.waited_s > 0
+        assert averaging.runtime.run_state.end is EndReason.SAMPLES
+        assert averaging.runtime.counters.local_steps == ended[0][1].counters.local_steps
+        assert averaging.runtime.counters.waited_s > 0
 
 
 def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
@@ -86,8 +86,8 @@ def test_local_sgd_averages_the_replicas_after_every_h_steps_and_not_between():
 
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
-            seen[r, averaging.counters.local_steps] = values(model).clone()
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
+            seen[r, averaging.runtime.counters.local_steps] = values(model).clone()
 
     raise_any(run_attached(2, "local_sgd", loop, steps_per_round=3, samples=12))
     assert sorted(step for r, step in seen if r == 0) == [1, 2, 3, 4, 5, 6]
@@ -107,7 +107,7 @@ def test_a_rank_that_leaves_local_sgd_early_answers_for_its_replica_until_the_en
 
     (first, one), (second, other) = raise_any(run_attached(2, "local_sgd", loop, steps_per_round=2))
     assert torch.equal(values(first), values(second))
-    assert (one.run_state.end, other.counters.local_steps) == (EndReason.SAMPLES, 1)
+    assert (one.runtime.run_state.end, other.runtime.counters.local_steps) == (EndReason.SAMPLES, 1)
 
 
 def test_a_rank_that_leaves_synchronous_sgd_early_is_told_what_to_do_and_the_others_why():
@@ -147,7 +147,7 @@ def test_a_failed_round_is_raised_where_the_training_thread_waits_for_it(algorit
 
     def loop(r, model, averaging, optimizer):
         while True:
-            if averaging.run_state.round == 3:
+            if averaging.runtime.run_state.round == 3:
                 network.deliver_at_once = False
                 is_cut.set()
             train_step(model, optimizer, seed=r)
@@ -168,33 +168,36 @@ def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algori
     waited_s = {}
 
     def loop(r, model, averaging, optimizer):
-        stands_still, communicator = threading.Event(), averaging.runtime.communicator
-        wait_result, reduce = communicator.wait_result, averaging.group.wait_all_reduce
+        stands_still, communicator = threading.Event(), averaging.runtime.workers.communicator
+        wait_result, reduce = communicator.wait_result, averaging.runtime.group.wait_all_reduce
 
         def standing_still():
-            if averaging.run_state.end is not None:
-                waited_s[r] = averaging.counters.waited_s
+            if averaging.runtime.run_state.end is not None:
+                waited_s[r] = averaging.runtime.counters.waited_s
                 stands_still.set()
             return wait_result()
 
         def late(*arguments):
-            assert averaging.run_state.end is None or stands_still.wait(LIMIT_S)
+            assert averaging.runtime.run_state.end is None or stands_still.wait(LIMIT_S)
             return reduce(*arguments)
 
-        communicator.wait_result, averaging.group.wait_all_reduce = standing_still, late
+        communicator.wait_result, averaging.runtime.group.wait_all_reduce = standing_still, late
         until_finished(r, model, averaging, optimizer)
 
     ended = raise_any(run_attached(2, algorithm, loop, steps_per_round=2))
-    assert [averaging.counters.waited_s for _, averaging in ended] == [waited_s[0], waited_s[1]]
+    assert [averaging.runtime.counters.waited_s for _, averaging in ended] == [
+        waited_s[0],
+        waited_s[1],
+    ]
 
 
 def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.counters.local_steps == 2:
+            if r == 1 and averaging.runtime.counters.local_steps == 2:
                 with torch.no_grad():
                     next(model.parameters()).fill_(float("nan"))
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
 
     ended = raise_any(run_attached(3, "local_sgd", loop, steps_per_round=2, samples=36))
     assert all(values(model).isfinite().all() for model, _ in ended)
@@ -208,9 +211,11 @@ def test_evaluations_see_the_replicas_mean(algorithm):
 
     def loop(r, model, averaging, optimizer):
         if r == 0:
-            averaging.on_evaluation(lambda kept: seen.append((kept.samples, kept.vector.clone())))
+            averaging.runtime.on_evaluation(
+                lambda kept: seen.append((kept.samples, kept.vector.clone()))
+            )
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
             if r == 0 and seen and len(seen[-1]) == 2:
                 seen[-1] = (*seen[-1], values(model).clone())
 

@@ -129,7 +129,7 @@ def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_r
                 at_start = values(model)
                 for seed in averaging.batches([group.rank]) if steps else ():
                     train_step(model, optimizer, seed)
-                    if averaging.counters.local_steps == steps:
+                    if averaging.runtime.counters.local_steps == steps:
                         averaging.stop()
                 averaging.stop()
             return at_start

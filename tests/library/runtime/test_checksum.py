@@ -89,10 +89,10 @@ def test_a_changed_bit_is_noticed_in_a_run_and_nothing_else_is(wire, faulty):
     notes = {0: [], 1: [], 2: []}
 
     def loop(rank, model, averaging, optimizer):
-        averaging.metrics_logger.warn = notes[rank].append
+        averaging.runtime.metrics_logger.warn = notes[rank].append
         for seed in averaging.batches([rank]):
             train_step(model, optimizer, seed)
-            if averaging.run_state.round >= 10:
+            if averaging.runtime.run_state.round >= 10:
                 averaging.stop(final_average=True)
 
     raise_any(run_attached(3, "lasgd", loop, Network(faulty), wire=wire, samples=10**9))

@@ -76,10 +76,10 @@ def run(loaders, batch_sizes, samples=N, epochs=1, saved=None, stop_after=None, 
                     seen.setdefault(epoch, []).extend(numbers.tolist())
                     threading.Event().wait(0.008 if r == n - 1 else 0.002)  # the time of a step
                     train_step(models[r], optimizer, seed=0)
-                    if averaging.counters.local_steps == stop_after:
+                    if averaging.runtime.counters.local_steps == stop_after:
                         averaging.stop()
                         # a late round must not add steps
-                        assert averaging.runtime.communicator.ended.wait(LIMIT_S)
+                        assert averaging.runtime.workers.communicator.ended.wait(LIMIT_S)
             return seen, {"model": models[r].state_dict(), "averaging": averaging.state_dict()}
 
     return wait_all([lambda r=r: rank(r) for r in range(n)])

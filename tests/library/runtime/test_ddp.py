@@ -44,7 +44,7 @@ def step(call, optimizer, seed: int) -> None:
 
 def until_finished(r, averaging, model, optimizer):
     while not averaging.finished:
-        step(averaging.model, optimizer, seed=100 * r + averaging.counters.local_steps)
+        step(averaging.model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
 
 
 def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
@@ -81,8 +81,13 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
 def test_all_ranks_end_in_the_same_step_with_equal_replicas():
     (first, one), (second, other) = raise_any(run_ranks(n=2))
     assert torch.equal(values(first), values(second))
-    assert one.run_state.end is other.run_state.end is EndReason.SAMPLES
-    assert one.counters.local_steps == other.counters.local_steps == one.run_state.round == 13
+    assert one.runtime.run_state.end is other.runtime.run_state.end is EndReason.SAMPLES
+    assert (
+        one.runtime.counters.local_steps
+        == other.runtime.counters.local_steps
+        == one.runtime.run_state.round
+        == 13
+    )
 
 
 def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
@@ -92,7 +97,7 @@ def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
         while not averaging.finished:
             step(averaging.model, optimizer, seed=r)
             if r == 0:
-                run_state = averaging.run_state
+                run_state = averaging.runtime.run_state
                 seen[ddp].append(
                     (
                         run_state.samples,
@@ -112,7 +117,7 @@ def test_one_rank_alone_is_plain_sgd_bit_for_bit():
     [(model, averaging)] = raise_any(run_ranks(n=1, samples=5))
     reference = small_model()
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.05, momentum=0.9)
-    for seed in range(averaging.counters.local_steps):
+    for seed in range(averaging.runtime.counters.local_steps):
         step(reference, optimizer, seed)
     assert torch.equal(values(model), values(reference))
 
@@ -120,15 +125,21 @@ def test_one_rank_alone_is_plain_sgd_bit_for_bit():
 def test_a_round_that_takes_long_is_waited_for_in_the_backward_pass_and_counted():
     def loop(r, averaging, model, optimizer):
         kinds = []
-        averaging.on_record(lambda kind, begin_s, end_s: kinds.append((kind, end_s - begin_s)))
+        averaging.runtime.on_record(
+            lambda kind, begin_s, end_s: kinds.append((kind, end_s - begin_s))
+        )
         until_finished(r, averaging, model, optimizer)
         recorded.append(kinds)
 
     recorded: list = []
     ended = raise_any(run_ranks(loop, slow={"round_s": 0.03}, samples=8))
     for _, averaging in ended:
-        assert averaging.counters.local_steps == 5
-        assert 5 * 0.03 <= averaging.ddp_waited_s <= averaging.counters.waited_s
+        assert averaging.runtime.counters.local_steps == 5
+        assert (
+            5 * 0.03
+            <= averaging.runtime.workers.ddp.waited_s
+            <= averaging.runtime.counters.waited_s
+        )
     for kinds in recorded:
         assert [kind for kind, _ in kinds].count("compute") == 5
         assert sum(seconds for kind, seconds in kinds if kind == "wait") >= 5 * 0.03
@@ -140,11 +151,11 @@ def test_the_rank_is_told_when_a_bucket_is_full_before_its_all_reduce_begins():
         def wait() -> None:
             if r == 1:
                 time.sleep(0.01)  # a chance for rank 0 to get ahead, if it could
-                finished_steps.append(averagings[0].counters.local_steps)
+                finished_steps.append(averagings[0].runtime.counters.local_steps)
 
         averagings[r] = averaging
         everybody.wait()
-        averaging.on_bucket(wait)
+        averaging.runtime.workers.ddp.on_bucket(wait)
         until_finished(r, averaging, model, optimizer)
 
     averagings, finished_steps, everybody = {}, [], threading.Barrier(2, timeout=LIMIT_S)
@@ -160,14 +171,14 @@ def test_micro_batches_accumulate_outside_of_the_network_and_are_averaged_once()
         while not averaging.finished:
             for part in range(2):
                 with averaging.model.no_sync() if part == 0 else contextlib.nullcontext():
-                    x, y = batch(100 * r + 2 * averaging.counters.local_steps + part)
+                    x, y = batch(100 * r + 2 * averaging.runtime.counters.local_steps + part)
                     (nn.functional.mse_loss(averaging.model(x), y) / 2).backward()
             optimizer.step()
             optimizer.zero_grad()
 
     (first, one), (second, _) = raise_any(run_ranks(loop, samples=8))
     assert torch.equal(values(first), values(second))
-    assert one.counters.local_steps == one.run_state.round == 5
+    assert one.runtime.counters.local_steps == one.runtime.run_state.round == 5
 
 
 def with_gradients(*gradients: torch.Tensor) -> GradientSyncedReplica:
@@ -289,7 +300,7 @@ def test_a_parameter_that_takes_no_part_in_the_loss_is_refused_at_the_first_step
 def test_nan_on_one_rank_ends_the_run_on_all():
     def loop(r, averaging, model, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.counters.local_steps == 3:
+            if r == 1 and averaging.runtime.counters.local_steps == 3:
                 with torch.no_grad():
                     model[0].weight.fill_(torch.nan)
             step(averaging.model, optimizer, seed=r)
@@ -301,7 +312,7 @@ def test_nan_on_one_rank_ends_the_run_on_all():
 def test_a_rank_that_fails_is_named_and_why_at_the_others_next_step_boundary():
     def loop(r, averaging, model, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.counters.local_steps == 3:
+            if r == 1 and averaging.runtime.counters.local_steps == 3:
                 raise ValueError("too many bananas")
             step(averaging.model, optimizer, seed=r)
 
@@ -338,13 +349,13 @@ def test_a_rank_that_leaves_early_is_told_what_to_do_and_the_others_why():
 def test_a_wish_to_stop_ends_all_ranks_in_the_same_step():
     def loop(r, averaging, model, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.counters.local_steps == 3:
+            if r == 1 and averaging.runtime.counters.local_steps == 3:
                 averaging.stop()
             step(averaging.model, optimizer, seed=r)
 
     (first, one), (second, other) = raise_any(run_ranks(loop, samples=10**6))
-    assert one.run_state.end is other.run_state.end is EndReason.STOP
-    assert one.counters.local_steps == other.counters.local_steps
+    assert one.runtime.run_state.end is other.runtime.run_state.end is EndReason.STOP
+    assert one.runtime.counters.local_steps == other.runtime.counters.local_steps
     assert torch.equal(values(first), values(second))
 
 
@@ -367,7 +378,7 @@ def test_a_recorder_that_raises_on_the_reducers_thread_is_heard_of_and_nobody_wa
 
     def loop(r, averaging, model, optimizer):
         if r == 1:
-            averaging.on_record(record)
+            averaging.runtime.on_record(record)
         until_finished(r, averaging, model, optimizer)
 
     stays, fails = run_ranks(loop)
@@ -400,7 +411,7 @@ def test_without_it_the_model_to_call_is_the_model():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     with alone(model, optimizer, algorithm="sync_sgd", samples=2) as averaging:
         assert averaging.model is model
-        assert averaging.ddp_waited_s == 0.0
+        assert averaging.runtime.workers.ddp.waited_s == 0.0
         while not averaging.finished:
             train_step(model, optimizer, seed=1)
 

@@ -13,6 +13,7 @@ from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
+from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.core.status_header import header_row
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
@@ -39,7 +40,8 @@ def train(
     optimizers = [create(model.parameters()) for model in models]
     weightings = [ShardWeighting(is_active) for _ in TARGETS]
     for optimizer, replica, weighting in zip(optimizers, replicas, weightings, strict=True):
-        DriftCorrection([optimizer], replica, weighting)
+        correction = DriftCorrection([optimizer], replica, weighting)
+        replica.hooks = ReplicaHooks(on_mean=correction.add_drift)
     for round_ in range(rounds):
         for model, optimizer, curvature, target in zip(
             models, optimizers, CURVATURES, TARGETS, strict=True

@@ -36,7 +36,7 @@ def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[s
             for x, y in data if by_hand else averaging.batches(data):
                 output = models[r](input=x) if named else models[r](x)
                 nn.functional.mse_loss(output, y).backward()
-                has_heard_of_others = averaging.run_state.round > 3
+                has_heard_of_others = averaging.runtime.run_state.round > 3
                 optimizers[r].step()
                 if has_heard_of_others:
                     compared.add(r)
@@ -69,9 +69,9 @@ def test_an_evaluation_before_the_first_step_is_not_taken_for_the_first_batch():
     with torch.no_grad():
         model(batch(0)[0])
     model.eval()(batch(0)[0])
-    assert not averaging.counters.first_batch
+    assert not averaging.runtime.counters.first_batch
     model.train()(batch(0)[0])
-    assert averaging.counters.first_batch
+    assert averaging.runtime.counters.first_batch
     assert not model._forward_pre_hooks
     averaging.close()
 
@@ -81,7 +81,7 @@ def test_a_model_can_be_copied_and_saved_before_its_first_step():
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
     for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
         other(batch(0)[0])
-    assert not averaging.counters.first_batch
+    assert not averaging.runtime.counters.first_batch
     averaging.close()
     assert not model._forward_pre_hooks
 

@@ -48,7 +48,7 @@ with lasgd.attach(model, optimizer, samples=200, batch_size=1, adapt_steps=False
         if steps == 60:
             means = [mean.full_tensor() for mean in averaging.mean_weights().values()]
             assert all(((-steps <= mean) & (mean < 0)).all() for mean in means), means
-    assert averaging.rank or averaging.counters.staleness.merges > 4
+    assert averaging.rank or averaging.runtime.counters.staleness.merges > 4
 assert all((parameter.to_local() <= -95).all() for parameter in model.parameters()), list(model.parameters())
 dist.destroy_process_group()
 """

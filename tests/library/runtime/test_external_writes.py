@@ -165,7 +165,7 @@ def test_equal_weights_that_are_loaded_before_the_first_step_are_not_sent():
             nn.init.constant_(rank.model.weight, value(rank))
 
         train(started=load, steps=20)
-        return averagings[0].bytes_sent
+        return averagings[0].runtime.bytes_sent
 
     assert (
         bytes_sent(lambda rank: 5.0 + rank.machine.index) - bytes_sent(lambda rank: 5.0)
@@ -312,7 +312,7 @@ def test_a_write_just_before_the_end_survives_a_link_that_is_too_slow_for_an_exa
 
     def write(rank: Rank) -> None:
         if rank.averaging.finished:
-            assert rank.averaging.run_state.flush_cycles
+            assert rank.averaging.runtime.run_state.flush_cycles
             rank.model.weight.fill_(7.0)
 
     model, _ = train(

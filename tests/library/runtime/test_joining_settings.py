@@ -30,7 +30,7 @@ def test_a_rank_that_joins_later_in_a_momentum_schedule_adopts_the_outer_momentu
     service, secret = MembershipService(is_new=True), Secret.from_environment()
     with StoreServer("127.0.0.1", 0, secret, [service]) as server, ThreadPoolExecutor() as pool:
         first = pool.submit(train, 0.95)
-        wait_until(lambda: runs and runs[0].run_state.round, "the first rank trains")
+        wait_until(lambda: runs and runs[0].runtime.run_state.round, "the first rank trains")
         second = pool.submit(train, 0.85)
         wait_until(lambda: len(runs) == 2 or second.done(), "the second rank has joined or failed")
         runs[0].stop(final_average=True)

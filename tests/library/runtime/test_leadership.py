@@ -17,6 +17,8 @@ from lasgd.library.communication.rendezvous.membership_lease import MembershipLe
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.runtime.leadership import Leadership
+from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, ShardRank
+from lasgd.library.runtime.nodes.role import LoneRank
 
 
 def is_leader(
@@ -35,7 +37,7 @@ def is_leader(
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
     group.rendezvous, group.policy = rendezvous, lasgd.MembershipPolicy.CONTINUE
     run_state: Any = SimpleNamespace(members=members)
-    return Leadership(group, run_state, node).is_leader()
+    return Leadership(group, run_state, node or LoneRank(torch.nn.Module())).is_leader()
 
 
 def test_a_rank_that_may_have_been_evicted_does_not_lead_unless_it_was_alone_or_the_run_is_complete():
@@ -56,8 +58,9 @@ def test_only_the_first_rank_of_the_first_node_leads(is_sharded):
     answers = []
     for rank in range(4):
         local_rank = rank % 2
-        node = SimpleNamespace(local_rank=local_rank, is_follower=local_rank and not is_sharded)
-        node.weights = None if is_sharded else object()
+        role = ShardRank if is_sharded else (NodeLeader, NodeFollower)[local_rank]
+        node = object.__new__(role)  # without the connections of a node
+        node.local_rank = local_rank
         # Sharded ranks average with those of the same local rank, whereas a follower sees the group
         # of its node.
         offset = local_rank * is_sharded
@@ -130,10 +133,10 @@ def test_the_next_rank_leads_after_rank_0_has_left_or_closed(config, is_graceful
         with averaging:
             while not averaging.finished:
                 train_step(model, optimizer, seed=averaging.rank)
-                if averaging.rank == 0 and averaging.run_state.round > 1:
+                if averaging.rank == 0 and averaging.runtime.run_state.round > 1:
                     (averaging.leave if is_graceful else averaging.close)()
                     break
-                if 0 not in averaging.run_state.members:
+                if 0 not in averaging.runtime.run_state.members:
                     averaging.stop(final_average=True)
         return averaging.rank, averaging.is_leader
 

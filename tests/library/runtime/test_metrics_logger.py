@@ -47,10 +47,10 @@ def train(rank) -> None:
 
 def test_an_entry_has_the_means_of_what_was_logged_since_the_one_before(rank):
     *_, averaging = rank
-    averaging.metrics_logger.add_sink(sink := ListSink())
+    averaging.runtime.metrics_logger.add_sink(sink := ListSink())
     for loss in (torch.tensor(3.0, requires_grad=True), 1, np.float32(2.0)):
         averaging.log(loss=loss, lr=0.5)
-    averaging.metrics_logger._write()
+    averaging.runtime.metrics_logger._write()
     averaging.log(loss=torch.tensor([8.0]))
     train(rank)
     averaging.close()
@@ -63,7 +63,7 @@ def test_an_entry_has_the_means_of_what_was_logged_since_the_one_before(rank):
 
 def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_once(rank):
     *_, averaging = rank
-    averaging.metrics_logger.add_sink(sink := ListSink())
+    averaging.runtime.metrics_logger.add_sink(sink := ListSink())
     averaging.log(top1=0.25)
     averaging.log(top1=torch.tensor(0.5), val_loss=1.5)
     train(rank)
@@ -75,7 +75,10 @@ def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_on
         (0.5, 1.5),
         (0.75, None),
     ]
-    assert evaluations[0].samples == 0 and evaluations[-1].samples == averaging.run_state.samples
+    assert (
+        evaluations[0].samples == 0
+        and evaluations[-1].samples == averaging.runtime.run_state.samples
+    )
 
 
 @pytest.mark.parametrize(
@@ -93,11 +96,11 @@ def test_what_is_no_number_is_refused_at_once(rank, value, message):
 
 def test_a_sink_that_fails_is_noted_once_and_neither_training_nor_the_others_notice(rank):
     *_, averaging = rank
-    averaging.metrics_logger.warn = (notes := []).append
-    averaging.metrics_logger.add_sink(ListSink(OSError("No space left on device")))
-    averaging.metrics_logger.add_sink(sink := ListSink())
-    averaging.metrics_logger._write()
-    averaging.metrics_logger._write()
+    averaging.runtime.metrics_logger.warn = (notes := []).append
+    averaging.runtime.metrics_logger.add_sink(ListSink(OSError("No space left on device")))
+    averaging.runtime.metrics_logger.add_sink(sink := ListSink())
+    averaging.runtime.metrics_logger._write()
+    averaging.runtime.metrics_logger._write()
     train(rank)
     averaging.close()
     assert notes == ["No space left on device; training continues"]
@@ -116,19 +119,19 @@ def test_a_sink_that_hangs_does_not_hold_the_training_up(rank, monkeypatch):
             is_there.set()
             assert is_running.wait(LIMIT_S)
 
-    averaging.metrics_logger.add_sink(Hung())
+    averaging.runtime.metrics_logger.add_sink(Hung())
     averaging.start()
     assert is_there.wait(LIMIT_S)
     train(rank)
     averaging.close()
-    assert averaging.finished and averaging.metrics_logger._thread.is_alive()
+    assert averaging.finished and averaging.runtime.metrics_logger._thread.is_alive()
     is_running.set()
-    averaging.metrics_logger._thread.join(LIMIT_S)
+    averaging.runtime.metrics_logger._thread.join(LIMIT_S)
 
 
 def test_without_sinks_and_logged_numbers_there_is_no_thread(rank):
     train(rank)
-    assert rank[-1].metrics_logger._thread is None
+    assert rank[-1].runtime.metrics_logger._thread is None
 
 
 def test_a_device_tensor_is_logged_with_the_value_that_it_had_at_the_call(rank):
@@ -136,7 +139,7 @@ def test_a_device_tensor_is_logged_with_the_value_that_it_had_at_the_call(rank):
         device = torch.device("cuda")
 
     *_, averaging = rank
-    averaging.metrics_logger.add_sink(sink := ListSink())
+    averaging.runtime.metrics_logger.add_sink(sink := ListSink())
     running_loss = torch.tensor(3.0).as_subclass(DeviceTensor)
     averaging.log(loss=running_loss)
     running_loss.zero_()

@@ -68,7 +68,7 @@ def train_until(averaging, round_, model, optimizer, after_step=lambda: None):
     for step in itertools.count():
         train_step(model, optimizer, 1000 * averaging.rank + step)
         after_step()
-        if averaging.run_state.round >= round_:
+        if averaging.runtime.run_state.round >= round_:
             return
 
 
@@ -91,16 +91,16 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
 
     def loop(rank, model, optimizer, averaging):
         train_until(averaging, 8, model, optimizer)
-        sizes.append(averaging.replica.layout.size)
+        sizes.append(averaging.runtime.replica.layout.size)
         averaging.mean_weights()
         train_until(averaging, 30 + 10 * rank, model, optimizer)
         model[0].requires_grad_(True)
         if adds_group:
             optimizer.add_param_group({"params": model[0].parameters()})
-        train_until(averaging, averaging.run_state.round + 40, model, optimizer)
+        train_until(averaging, averaging.runtime.run_state.round + 40, model, optimizer)
         means.append(averaging.mean_weights())
         model[0].requires_grad_(False)
-        train_until(averaging, averaging.run_state.round + 10, model, optimizer)
+        train_until(averaging, averaging.runtime.run_state.round + 10, model, optimizer)
 
     averagings = run_two(
         models, lambda model: adamw(model[2] if adds_group else model), loop, wire=wire
@@ -109,12 +109,12 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
     assert torch.equal(values(models[0]), values(models[1]))
     assert not torch.equal(values(models[0][0]), start)
     assert all(not torch.equal(mean["0.bias"], start[-6:]) for mean in means)
-    assert not averagings[0].run_state.health_incidents
+    assert not averagings[0].runtime.run_state.health_incidents
     # differences from the latest mean are sent, so that it must be the same everywhere
     if wire == "int8":
-        assert averagings[0].run_state.wire == "int8"
+        assert averagings[0].runtime.run_state.wire == "int8"
         assert torch.equal(
-            *(averaging.runtime.averager.state()["latest_mean"] for averaging in averagings)
+            *(averaging.runtime.workers.averager.state()["latest_mean"] for averaging in averagings)
         )
 
 
@@ -142,14 +142,18 @@ def test_a_rank_joins_and_another_is_lost_after_unfreezing():
         model[0].requires_grad_(r < 2)  # the new rank receives the averages even so
         for seed in averaging.batches([r]):
             train_step(model, optimizer, seed)
-            if averaging.replica.layout.added:
+            if averaging.runtime.replica.layout.added:
                 extended.set()
             if r == 1 and joined.is_set():
                 return averaging.close("killed")
-            if r == 2 and averaging.world_size == 2 and not averaging.run_state.has_joining_ranks:
+            if (
+                r == 2
+                and averaging.world_size == 2
+                and not averaging.runtime.run_state.has_joining_ranks
+            ):
                 averaging.stop(final_average=True)
         averaging.finish()
-        return averaging.runtime.averager.state()["latest_mean"]
+        return averaging.runtime.workers.averager.state()["latest_mean"]
 
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(2, is_new=True)]) as server:
         means = raise_any(wait_all([lambda r=r: rank(r, server.address) for r in range(3)]))
@@ -181,7 +185,7 @@ def test_a_checkpoint_from_after_unfreezing_resumes_in_a_script_that_starts_froz
     def resumed(rank, model, optimizer, averaging):
         model.load_state_dict(saved[rank][0])
         averaging.load_state_dict(saved[rank][1])
-        train_until(averaging, averaging.run_state.round + 10, model, optimizer)
+        train_until(averaging, averaging.runtime.run_state.round + 10, model, optimizer)
 
     run_two(models, adamw, first)
     models = [with_frozen_body(seed) for seed in range(2)]
@@ -208,7 +212,7 @@ def test_of_several_models_a_fixed_teacher_is_not_averaged_and_a_moving_average_
         train_until(averaging, 300, student, optimizer, after_step)
 
     averagings = run_two(models, lambda model: adamw(model[0 if container is list else "a"]), loop)
-    assert averagings[0].replica.layout.size == 2 * len(fixed)
+    assert averagings[0].runtime.replica.layout.size == 2 * len(fixed)
     assert torch.equal(values(parts[1][1]), fixed)
     assert torch.equal(values(parts[0][2]), values(parts[1][2]))
     assert not torch.equal(values(parts[0][2]), initial)
@@ -296,9 +300,9 @@ def test_every_vote_to_unfreeze_counts_if_there_are_as_many_frozen_tensors_as_ra
         model[0].weight.requires_grad_(r == 1)
         for seed in averaging.batches([r]):
             train_step(model, optimizer, seed)
-            if averaging.run_state.round >= 20:
+            if averaging.runtime.run_state.round >= 20:
                 averaging.stop(final_average=True)
         averaging.finish()
-        return set(averaging.replica.layout.added)
+        return set(averaging.runtime.replica.layout.added)
 
     assert raise_any(wait_all([lambda: rank(0), lambda: rank(1)])) == [{"0.weight"}] * 2

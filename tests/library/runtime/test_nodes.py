@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from lasgd.library.runtime.nodes.intra_node_sync import NodeSyncIntervalTuner
 from torch import nn
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.replica_health import Health, NodeHealth
 from lasgd.library.core.status_header import HEADER_COLUMNS
-from lasgd.library.runtime.nodes.intra_node_sync import NodeSyncIntervalTuner
 from lasgd.library.runtime.nodes.multi_gpu_node import _check_equal_sizes, _local_shards
 from ports import free_port
 from warm_python import server
@@ -84,9 +84,9 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
             with torch.no_grad():
                 next(iter(model.parameters())).fill_(torch.nan)
         after.append(digest(model.parameters()) if kind == "whole" else "")
-    averaging.wait_end()
+    averaging.runtime.wait_end()
     own = [getattr(p, "_local_tensor", p) for p in model.parameters()]
-    incidents = averaging.run_state.health_incidents
+    incidents = averaging.runtime.run_state.health_incidents
     told = {
         "after": after,
         "end": digest(own),
@@ -97,11 +97,11 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
                 if t.is_floating_point()
             ]
         ),
-        "samples": averaging.run_state.samples,
-        "members": averaging.group.members,
-        "sent": averaging.bytes_sent,
-        "rounds": averaging.run_state.round,
-        "flush_cycles": averaging.run_state.flush_cycles,
+        "samples": averaging.runtime.run_state.samples,
+        "members": averaging.runtime.group.members,
+        "sent": averaging.runtime.bytes_sent,
+        "rounds": averaging.runtime.run_state.round,
+        "flush_cycles": averaging.runtime.run_state.flush_cycles,
         "sick": [incident.rank for incident in incidents],
         "not finite": [
             incident.rank for incident in incidents if incident.health is Health.NOT_FINITE

@@ -96,7 +96,7 @@ def test_a_step_that_a_gradscaler_skips_counts_no_samples(fused):
             scaler.update()
             optimizer.zero_grad()
             assert torch.equal(vector(model), before) == (step == 2)
-        assert averaging.counters.samples == 4 * 8
+        assert averaging.runtime.counters.samples == 4 * 8
         averaging.stop()
 
 
@@ -114,7 +114,10 @@ def test_an_iteration_of_two_fused_optimizers_that_are_both_skipped_is_one_skipp
                 scaler.step(optimizer)
                 optimizer.zero_grad()
             scaler.update()
-        assert (averaging.counters.local_steps, averaging.counters.samples) == (4, 3)
+        assert (averaging.runtime.counters.local_steps, averaging.runtime.counters.samples) == (
+            4,
+            3,
+        )
         averaging.stop()
 
 
@@ -173,7 +176,7 @@ def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_
                 optimizers[1].step()
                 for optimizer in optimizers:
                     optimizer.zero_grad()
-        assert averaging.counters.local_steps == step
+        assert averaging.runtime.counters.local_steps == step
         return vector(model)
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
@@ -205,7 +208,7 @@ def samples_counted(schedule: list[str], marks: str) -> int:
             if marks == "step_boundary":
                 averaging.step_boundary()
         averaging.stop()
-    return averaging.counters.samples
+    return averaging.runtime.counters.samples
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
@@ -235,9 +238,9 @@ def test_a_correction_waits_for_the_graph_that_needs_its_tensor_and_reaches_the_
     generator, critic = model
     optimizers = [torch.optim.SGD(part.parameters(), lr=0.0) for part in model]
     averaging = alone(model, optimizers)
-    averaging.runtime.communicator.begin = lambda: None  # the test plays the communicator
+    averaging.runtime.workers.communicator.begin = lambda: None  # the test plays the communicator
     batches = averaging.batches([0]) if uses_batches else itertools.repeat(0)
-    replica, before = averaging.replica, [vector(part) for part in model]
+    replica, before = averaging.runtime.replica, [vector(part) for part in model]
     fake = generator(batch(0)[0])
     for fragment in replica.fragments:
         sent = replica.snapshot(fragment)
@@ -255,7 +258,7 @@ def test_a_correction_waits_for_the_graph_that_needs_its_tensor_and_reaches_the_
     optimizers[0].step()
     torch.testing.assert_close(generator[2].weight.detach(), weights + 1)
     torch.testing.assert_close(vector(critic), before[1] + 1)
-    del averaging.runtime.communicator.begin
+    del averaging.runtime.workers.communicator.begin
     averaging.close()
 
 
@@ -331,7 +334,9 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
         step(1, models[1])  # its communicator answers from now on
         step(0, compiled)
         count = len(compiles)
-        while averaging.run_state.round < 4 or averaging.counters.staleness.merges < 2:
+        while (
+            averaging.runtime.run_state.round < 4 or averaging.runtime.counters.staleness.merges < 2
+        ):
             step(0, compiled)
         assert len(compiles) == count
         assert not torch.equal(compiled(x), first)
@@ -352,7 +357,7 @@ def test_a_compiled_optimizer_step_still_marks_the_boundary():
             nn.functional.mse_loss(model(x), y).backward()
             step()
             optimizer.zero_grad()
-        assert averaging.counters.local_steps == 3
+        assert averaging.runtime.counters.local_steps == 3
         averaging.stop()
 
 
@@ -380,14 +385,14 @@ def test_loader_workers_forked_after_the_thread_has_started_neither_hang_nor_ste
             nn.functional.mse_loss(model(x[0]), y[0]).backward()
             optimizer.step()
             optimizer.zero_grad()
-        assert averaging.counters.local_steps == 9
+        assert averaging.runtime.counters.local_steps == 9
         averaging.stop()
 
 
 def _step_in_child(averaging, model, optimizer, answers):
     train_step(model, optimizer, 1)
     averaging.close()
-    answers.put((averaging.counters.local_steps, averaging._lifecycle.phase.value))
+    answers.put((averaging.runtime.counters.local_steps, averaging.runtime.lifecycle.phase.value))
 
 
 def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
@@ -407,7 +412,7 @@ def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
             assert answers.get(timeout=20) == (1, "running")
             child.join(20)
             train_step(model, optimizer, 2)
-            assert averaging.counters.local_steps == 2
+            assert averaging.runtime.counters.local_steps == 2
             averaging.stop()
     finally:
         torch.set_num_threads(threads)
@@ -423,9 +428,9 @@ def test_the_step_boundary_can_be_marked_by_hand():
                 for p in model.parameters():
                     p.mul_(0.9)
             averaging.step_boundary()
-    assert averaging.counters.local_steps >= 5
+    assert averaging.runtime.counters.local_steps >= 5
     averaging.step_boundary()  # closed: nothing
-    assert averaging.run_state.samples >= 5
+    assert averaging.runtime.run_state.samples >= 5
 
 
 def test_parameters_outside_the_model_are_refused():
@@ -470,8 +475,8 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
         ) as averaging:
             step, recoveries = 0, []
             # as of a moving average: needs autograd off
-            averaging.on_recovery(nn.Parameter(torch.ones(1)).zero_)
-            averaging.on_recovery(lambda: recoveries.append(True))
+            averaging.runtime.on_recovery(nn.Parameter(torch.ones(1)).zero_)
+            averaging.runtime.on_recovery(lambda: recoveries.append(True))
             # rank 0 continues until rank 1 stops the run
             while not (recoveries or averaging.finished):
                 train_step(model, optimizer, 100 * r + step)
@@ -486,7 +491,9 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
             for _ in range(3):
                 train_step(model, optimizer, step)
             averaging.stop()
-        return averaging.run_state.health_incidents, torch.isfinite(vector(model)).all().item()
+        return averaging.runtime.run_state.health_incidents, torch.isfinite(
+            vector(model)
+        ).all().item()
 
     (sick, healthy), (_, recovered) = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
     assert {s.rank for s in sick} == {1}
@@ -517,7 +524,7 @@ def test_a_mask_among_the_buffers_stays_as_it_is(lowest):
     for averaging in raise_any(
         wait_all([lambda number=number: rank(number) for number in range(2)])
     ):
-        assert averaging.run_state.end is EndReason.SAMPLES
+        assert averaging.runtime.run_state.end is EndReason.SAMPLES
     assert all(torch.equal(model.mask, mask) for model in models)
     assert torch.equal(vector(models[0]), vector(models[1]))
     assert models[0].mean == models[1].mean

@@ -34,25 +34,25 @@ def attached(pairs, **options):
 
     averagings = raise_any(wait_all([lambda rank=rank: attach(rank) for rank in range(len(pairs))]))
     for averaging in averagings:
-        averaging.runtime.communicator.begin = lambda: None
+        averaging.runtime.workers.communicator.begin = lambda: None
     try:
         yield averagings
     finally:
         for averaging in averagings:
-            del averaging.runtime.communicator.begin
+            del averaging.runtime.workers.communicator.begin
             averaging.close()
 
 
 def run_round(averagings) -> None:
-    replicas = [averaging.replica for averaging in averagings]
+    replicas = [averaging.runtime.replica for averaging in averagings]
     fragments = [replica.next_fragment(4) for replica in replicas]
     inputs = [
         replica.snapshot(fragment) for replica, fragment in zip(replicas, fragments, strict=True)
     ]
     mean = sum(sent.values for sent in inputs) / sum(sent.weight for sent in inputs)
     for averaging, fragment, sent in zip(averagings, fragments, inputs, strict=True):
-        averaging.replica.correct(
-            fragment, sent, AllReduceResult(mean), averaging.algorithm.outer_momentum
+        averaging.runtime.replica.correct(
+            fragment, sent, AllReduceResult(mean), averaging.runtime.algorithm.outer_momentum
         )
 
 
@@ -73,7 +73,7 @@ def error_with_lasgd(pair, before_step=lambda step: None) -> tuple[float, int]:
     sources, resets = generators(), []
     with attached([(task.model, task.optimizers) for task in pair]) as averagings:
         for averaging in averagings:
-            averaging.on_recovery(lambda: resets.append(True))
+            averaging.runtime.on_recovery(lambda: resets.append(True))
         for step in range(pair[0].steps):
             before_step(step)
             for task, source in zip(pair, sources, strict=True):
@@ -139,7 +139,7 @@ def test_an_optimizer_that_starts_late_causes_no_reset():
                     late.step()
                 late.zero_grad()
             run_round(averagings)
-            assert all(averaging.replica.is_healthy for averaging in averagings)
+            assert all(averaging.runtime.replica.is_healthy for averaging in averagings)
 
 
 def test_a_warm_up_that_begins_later_on_one_rank_causes_no_reset():
@@ -154,7 +154,7 @@ def test_a_warm_up_that_begins_later_on_one_rank_causes_no_reset():
                 optimizer.param_groups[0]["lr"] = 1e-2 if step >= 12 + 3 * rank else 1e-5
                 train_step(models[rank], optimizer, 100 * rank + step)
             run_round(averagings)
-            assert all(averaging.replica.is_healthy for averaging in averagings)
+            assert all(averaging.runtime.replica.is_healthy for averaging in averagings)
 
 
 def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_them(caplog):
@@ -175,7 +175,7 @@ def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_the
                     parameter.data.fill_(cycle)
             for _ in range(4):
                 run_round(averagings)
-        averagings[0].replica.merge()
+        averagings[0].runtime.replica.merge()
     assert [parameter.unique().item() for parameter in pairs[0][0]] == pytest.approx(
         [1.8, 1.65, 1.0]
     )
@@ -245,7 +245,7 @@ def test_probing_an_optimizer_that_updates_in_place_changes_neither_the_weights_
     class Custom(torch.optim.SGD):
         def step(self, closure=None):
             if self is pairs[0][1]:
-                replica = averagings[0].replica
+                replica = averagings[0].runtime.replica
                 sent.append(replica.snapshot_of_copy(replica.fragments[0]).values.clone())
             super().step()
 

@@ -47,8 +47,8 @@ def test_all_replicas_are_identical_at_the_agreed_end_and_no_thread_is_left(algo
     ended = raise_any(run_attached(world_size, algorithm, until_finished, samples=15 * world_size))
     for model, averaging in ended:
         assert torch.equal(values(model), values(ended[0][0]))
-        assert averaging.run_state.end is EndReason.SAMPLES
-        assert averaging.counters.local_steps >= 1
+        assert averaging.runtime.run_state.end is EndReason.SAMPLES
+        assert averaging.runtime.counters.local_steps >= 1
     assert not threads_named("lasgd-p2p-worker")
 
 
@@ -62,19 +62,19 @@ def test_a_rank_that_leaves_early_ends_with_the_others(algorithm):
 
     (first, one), (second, other) = raise_any(run_attached(2, algorithm, loop))
     assert torch.equal(values(first), values(second))
-    assert (one.run_state.end, other.counters.local_steps) == (EndReason.SAMPLES, 1)
+    assert (one.runtime.run_state.end, other.runtime.counters.local_steps) == (EndReason.SAMPLES, 1)
 
 
 @pytest.mark.parametrize("algorithm", WRITING)
 def test_an_early_end_leaves_every_rank_its_replica_and_no_thread(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
-            if averaging.counters.local_steps == 3:
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
+            if averaging.runtime.counters.local_steps == 3:
                 averaging.stop()
 
     ended = raise_any(run_attached(2, algorithm, loop, samples=10**6))
-    assert [averaging.run_state.end for _, averaging in ended] == [EndReason.STOP] * 2
+    assert [averaging.runtime.run_state.end for _, averaging in ended] == [EndReason.STOP] * 2
     assert not threads_named("lasgd-p2p-worker")
 
 
@@ -82,10 +82,10 @@ def test_an_early_end_leaves_every_rank_its_replica_and_no_thread(algorithm):
 def test_a_rank_that_holds_nan_takes_what_the_others_have(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            if r == 1 and averaging.counters.local_steps == 2:
+            if r == 1 and averaging.runtime.counters.local_steps == 2:
                 with torch.no_grad():
                     next(model.parameters()).fill_(float("nan"))
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
             time.sleep(0.001)
 
     ended = raise_any(run_attached(3, algorithm, loop, samples=120))
@@ -100,7 +100,7 @@ def test_a_failed_agreement_ends_every_rank_also_those_that_wait_for_a_message(a
 
     def loop(r, model, averaging, optimizer):
         while True:
-            if averaging.run_state.round >= 3:
+            if averaging.runtime.run_state.round >= 3:
                 network.deliver_at_once = False
                 is_cut.set()
             train_step(model, optimizer, seed=r)
@@ -134,13 +134,13 @@ def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(mo
 def test_nobody_waits_where_exchanges_go_on_in_the_background(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
-            waited[r] = averaging.counters.waited_s
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
+            waited[r] = averaging.runtime.counters.waited_s
 
     waited = {}
     ended = raise_any(run_attached(2, algorithm, loop, samples=400))
     assert waited == {0: 0.0, 1: 0.0}
-    assert all(averaging.counters.exchanges for _, averaging in ended)
+    assert all(averaging.runtime.counters.exchanges for _, averaging in ended)
 
 
 @pytest.mark.parametrize("algorithm", ["d_psgd", "sgp", "parameter_server", "easgd"])
@@ -149,25 +149,25 @@ def test_waiting_for_a_message_is_counted(algorithm):
         while not averaging.finished:
             if r == 1:
                 time.sleep(0.02)  # the thing that takes time
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
 
     (_, quick), (_, slow) = raise_any(run_attached(2, algorithm, loop, samples=20))
-    assert quick.counters.exchanges and slow.counters.exchanges
+    assert quick.runtime.counters.exchanges and slow.runtime.counters.exchanges
     if algorithm in ("d_psgd", "sgp"):  # in lock-step with a slow neighbour
-        assert quick.counters.waited_s > 0
+        assert quick.runtime.counters.waited_s > 0
         # a neighbour is one step ahead at most, and the end is seen a step sooner or later
-        assert abs(quick.counters.local_steps - slow.counters.local_steps) <= 2
+        assert abs(quick.runtime.counters.local_steps - slow.runtime.counters.local_steps) <= 2
 
 
 def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
     seen = {0: [], 1: []}
 
     def loop(r, model, averaging, optimizer):
-        averaging.on_replica(
+        averaging.runtime.on_replica(
             lambda own: seen[r].append((own.evaluation, own.vector, values(model).clone()))
         )
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
             time.sleep(0.002)
 
     raise_any(run_attached(2, "ad_psgd", loop, samples=100, evaluations=4))
@@ -184,7 +184,7 @@ def test_gossip_has_no_mean_before_the_end_and_says_so():
         ):
             averaging.mean_weights()
         until_finished(r, model, averaging, optimizer)
-        averaging.wait_end()
+        averaging.runtime.wait_end()
         assert torch.equal(averaging.mean_weights()["0.weight"], model[0].weight)
 
     raise_any(run_attached(2, "ad_psgd", loop))

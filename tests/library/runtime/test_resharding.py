@@ -55,7 +55,7 @@ def train_and_save(ranks: int, **options) -> list[Components]:
         model, optimizer, averaging = all_ranks[r].values()
         for epoch in averaging.epochs(3):
             for _ in averaging.batches([batch(r)]):
-                train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+                train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
             if epoch == 0:
                 states[r] = save_shards([all_ranks[r]])[0]
         averaging.finish()
@@ -98,14 +98,14 @@ def test_every_rank_begins_with_the_mean_of_all_that_was_learnt_and_all_samples_
     for objects in all_ranks:
         assert torch.allclose(values(objects["model"]), mean, atol=1e-6)
         assert torch.equal(values(objects["model"]), values(all_ranks[0]["model"]))
-        run_state = objects["averaging"].run_state
+        run_state = objects["averaging"].runtime.run_state
         assert run_state.samples == sum(state["averaging"]["samples"] for state in of_three)
         assert run_state.round == max(state["averaging"]["round"] for state in of_three)
         assert next(objects["averaging"].epochs(3)) == 1
         assert objects["optimizer"].state_dict()["state"], "momentum goes on"
     assert (
-        sum(objects["averaging"].counters.samples for objects in all_ranks)
-        == all_ranks[0]["averaging"].run_state.samples
+        sum(objects["averaging"].runtime.counters.samples for objects in all_ranks)
+        == all_ranks[0]["averaging"].runtime.run_state.samples
     )
     close_all(all_ranks)
 
@@ -122,7 +122,7 @@ def test_the_run_continues_to_its_end_with_identical_replicas(of_three, ranks):
         for epoch in averaging.epochs(3):
             epochs.append(epoch)
             for _ in averaging.batches([batch(r)]):
-                train_step(model, optimizer, seed=100 * r + averaging.counters.local_steps)
+                train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
         averaging.finish()
         return epochs
 
@@ -130,7 +130,7 @@ def test_the_run_continues_to_its_end_with_identical_replicas(of_three, ranks):
     assert all(
         torch.equal(values(one["model"]), values(all_ranks[0]["model"])) for one in all_ranks
     )
-    assert all_ranks[0]["averaging"].run_state.samples >= 600
+    assert all_ranks[0]["averaging"].runtime.run_state.samples >= 600
 
 
 def test_as_many_ranks_as_before_get_their_own_shards_as_they_were(of_three):
@@ -168,7 +168,11 @@ def test_weights_far_from_the_mean_are_discarded_whatever_the_number_of_ranks(of
         weight.mul_(10_000)
     as_many, fewer = attach_ranks(3), attach_ranks(2)
     raise_any(wait_all([lambda one=one: load(one, states) for one in as_many]))
-    assert [one["averaging"].replica.is_recovering for one in as_many] == [False, True, False]
+    assert [one["averaging"].runtime.replica.is_recovering for one in as_many] == [
+        False,
+        True,
+        False,
+    ]
     healthy = (weights_with_residual(states[0]) + weights_with_residual(states[2])) / 2
     for one in fewer:
         assert torch.allclose(
@@ -202,7 +206,7 @@ def test_low_precision_loses_nothing_and_what_is_not_averaged_stays():
     own = only["averaging"].reshard_checkpoint(states)
     assert own["model"]["coarse"].dtype == torch.bfloat16
     assert own["model"]["coarse"].eq(1.5).all()
-    layout = only["averaging"].replica.layout
+    layout = only["averaging"].runtime.replica.layout
     place = layout.names(only["model"])["coarse"]
     assert own["averaging"]["residual"][place.begin : place.end].eq(2.0**-10).all()
     assert torch.equal(own["model"]["tied"], own["model"]["exact"])

@@ -108,8 +108,8 @@ def test_the_ranks_agree_on_what_they_go_on_from():
         for r, a in enumerate(averagings)
     ]
     raise_any(wait_all([lambda r=r: averagings[r].load_state_dict(states[r]) for r in range(2)]))
-    assert [a.run_state.round for a in averagings] == [105, 105]
-    assert [a.run_state.samples for a in averagings] == [1025, 1025]
+    assert [a.runtime.run_state.round for a in averagings] == [105, 105]
+    assert [a.runtime.run_state.samples for a in averagings] == [1025, 1025]
     assert [next(a.epochs(3)) for a in averagings] == [1, 1]
     for averaging in averagings:
         averaging.close()
@@ -137,11 +137,11 @@ def test_members_that_are_left_save_a_whole_checkpoint_with_the_samples_of_those
     averagings = attached(3)
     counts = {0: 30, 1: 50, 2: 70}
     for rank, averaging in enumerate(averagings):
-        averaging.counters.samples = counts[rank]
-        averaging.run_state.load_state_dict(
-            averaging.run_state.state_dict() | {"counted": list(counts.items())}
+        averaging.runtime.counters.samples = counts[rank]
+        averaging.runtime.run_state.load_state_dict(
+            averaging.runtime.run_state.state_dict() | {"counted": list(counts.items())}
         )
-        averaging.run_state.set_members([1, 2], has_joining_ranks=False)
+        averaging.runtime.run_state.set_members([1, 2], has_joining_ranks=False)
     states = [averaging.state_dict() for averaging in averagings[1:]]
     assert [(state["rank"], state["world_size"], state["samples"]) for state in states] == [
         (0, 2, 80),

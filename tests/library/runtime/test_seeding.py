@@ -107,7 +107,7 @@ def test_what_is_drawn_after_training_does_not_depend_on_the_number_of_steps(is_
             averaging.close()
         else:
             averaging.stop()
-            averaging.wait_end()
+            averaging.runtime.wait_end()
         after = drawn()
         averaging.close()
         return after

@@ -76,14 +76,14 @@ def train(
             models[rank], optimizer, group=network.group(rank), config=settings, **options
         ) as averaging:
             for seed in averaging.batches(range(1000 * rank, 1000 * rank + 1000)):
-                round_ = averaging.run_state.round
+                round_ = averaging.runtime.run_state.round
                 loss_of(models[rank], seed).backward()
                 optimizer.step()
                 optimizer.zero_grad()
                 each_step(rank, averaging)
                 deadline_s = time.monotonic() + 0.05  # a checkpoint postpones rounds
                 while (
-                    averaging.run_state.round == round_
+                    averaging.runtime.run_state.round == round_
                     and not averaging.finished
                     and time.monotonic() < deadline_s
                 ):
@@ -132,7 +132,7 @@ def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense)
 @pytest.mark.slow
 def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
     def corrupt(rank: int, averaging: lasgd.Averaging) -> None:
-        if rank == 1 and (latest := averaging.replica.latest_mean.view()) is not None:
+        if rank == 1 and (latest := averaging.runtime.replica.latest_mean.view()) is not None:
             latest[5] += 1e-3
 
     models = [create_model() for _ in range(RANKS)]
@@ -146,9 +146,9 @@ def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
     models, periods = [create_model() for _ in range(RANKS)], set()
 
     def poison(rank: int, averaging: lasgd.Averaging) -> None:
-        if 1 in averaging.run_state._unhealthy:
-            periods.add(averaging.run_state.periods[1])
-        if rank == 1 and averaging.counters.local_steps == 10:
+        if 1 in averaging.runtime.run_state._unhealthy:
+            periods.add(averaging.runtime.run_state.periods[1])
+        if rank == 1 and averaging.runtime.counters.local_steps == 10:
             models[1][0].weight.data[0, 0] = math.nan
 
     raise_any(train(models, poison))
@@ -180,7 +180,7 @@ def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypa
     )
 
     def crash(rank: int, averaging: lasgd.Averaging) -> None:
-        if averaging.durable_checkpoint:
+        if averaging.runtime.loop_state.durable_checkpoint:
             raise KeyError
 
     options = {"run": tmp_path, "config": {"checkpoints": 50}, "samples": 50 * RANKS * 15}
@@ -190,7 +190,7 @@ def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypa
     )
     models = [create_model() for _ in range(RANKS)]
     resumed = raise_any(train(models, lambda _, averaging: averaging.stop(), **options))
-    assert resumed[0].run_state.resumed_samples > 0
+    assert resumed[0].runtime.run_state.resumed_samples > 0
     assert max(dense) < 3000
 
 

@@ -100,10 +100,10 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
         return any(f"It is stalled at {__file__}, line " in note for note in stall_reports(1))
 
     def loop(rank, model, averaging, optimizer):
-        averaging.metrics_logger.warn = notes[rank].append
+        averaging.runtime.metrics_logger.warn = notes[rank].append
         while not averaging.finished:
             train_step(model, optimizer, rank)
-            if rank == 1 and averaging.counters.local_steps == 20:
+            if rank == 1 and averaging.runtime.counters.local_steps == 20:
                 deadline_s = time.monotonic() + LIMIT_S / 2
                 while time.monotonic() < deadline_s:
                     if (

@@ -40,8 +40,8 @@ def test_there_are_stats_before_the_first_round_and_after_the_end():
             train_step(model, optimizer, 0)
     after = averaging.stats()
     assert after.progress == 1.0 and after.left_s == 0.0 and after.own.state == "left"
-    assert after.own.local_steps == averaging.counters.local_steps
-    assert after.budget == 4 and after.rounds == averaging.run_state.round > 0
+    assert after.own.local_steps == averaging.runtime.counters.local_steps
+    assert after.budget == 4 and after.rounds == averaging.runtime.run_state.round > 0
 
 
 def test_every_rank_knows_all_ranks_from_the_rounds():
@@ -50,7 +50,7 @@ def test_every_rank_knows_all_ranks_from_the_rounds():
             train_step(model, optimizer, rank)
 
     found = raise_any(run_attached(3, "lasgd", loop, samples=60))
-    tallies = [averaging.counters for _, averaging in found]
+    tallies = [averaging.runtime.counters for _, averaging in found]
     for rank, (_, averaging) in enumerate(found):
         stats = averaging.stats()
         assert (stats.rank, stats.own) == (rank, stats.ranks[rank])
@@ -141,7 +141,7 @@ def test_the_state_of_a_rank_has_a_name(said, state):
 def test_a_logged_loss_reaches_the_other_ranks():
     def loop(rank, model, averaging, optimizer):
         averaging.log(loss=float(rank + 1))
-        averaging.metrics_logger._write()  # what its thread does every second
+        averaging.runtime.metrics_logger._write()  # what its thread does every second
         while not averaging.finished:
             train_step(model, optimizer, rank)
 

@@ -49,17 +49,17 @@ def test_shares_follow_the_link_and_the_ranks_end_identical(monkeypatch, weighti
     network, notes = MeasuredNetwork(0.1, 0.1, 0.01), []
 
     def loop(rank, model, averaging, optimizer):
-        averaging.metrics_logger.warn, state = notes.append, averaging.run_state
+        averaging.runtime.metrics_logger.warn, state = notes.append, averaging.runtime.run_state
         for rate, expected in [(0.01, period), (0.1, 0), (0.01, period)] * (rank == 0):
             network.rates[2], end = rate, math.inf
             while state.round < end:
-                train_step(model, optimizer, seed=averaging.counters.local_steps)
+                train_step(model, optimizer, seed=averaging.runtime.counters.local_steps)
                 if state.periods == [0, 0, expected]:
                     end = min(end, state.round + 10)
         if rank == 0:
             averaging.stop(final_average=True)
         while not averaging.finished:
-            train_step(model, optimizer, seed=100 * rank + averaging.counters.local_steps)
+            train_step(model, optimizer, seed=100 * rank + averaging.runtime.counters.local_steps)
 
     results = raise_any(run_attached(3, "lasgd", loop, network, samples=10**9, weighting=weighting))
     assert all(torch.equal(values(model), values(results[0][0])) for model, _ in results)

@@ -74,12 +74,16 @@ class Rank(threading.Thread):
     def wait_training(self, rounds: int = 5) -> None:
         """Waits until this rank has contributed to another number of rounds."""
         wait_until(
-            lambda: self.error or (self.averaging and not self.averaging.replica.is_recovering),
+            lambda: (
+                self.error or (self.averaging and not self.averaging.runtime.replica.is_recovering)
+            ),
             "it trains",
         )
         assert self.error is None
-        last = self.averaging.run_state.round + rounds
-        wait_until(lambda: self.error or self.averaging.run_state.round > last, "it averages")
+        last = self.averaging.runtime.run_state.round + rounds
+        wait_until(
+            lambda: self.error or self.averaging.runtime.run_state.round > last, "it averages"
+        )
 
 
 class Run:
@@ -107,7 +111,7 @@ class Run:
         assert [rank.error for rank in survivors] == [None] * (len(self.ranks) - lost)
         for tensor_of in (
             lambda rank: values(rank.model),
-            lambda rank: rank.averaging.replica.latest_mean.view(),
+            lambda rank: rank.averaging.runtime.replica.latest_mean.view(),
         ):
             assert all(torch.equal(tensor_of(rank), tensor_of(survivors[0])) for rank in survivors)
         return survivors
@@ -203,7 +207,7 @@ def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(mo
         run.start(0)[0].wait_training()
         [first, _] = run.finish()
     assert "the mean that it has assembled differs from that of rank 0" in caplog.text
-    again = sum(sizes) - first.averaging.replica.latest_mean.view().nbytes
+    again = sum(sizes) - first.averaging.runtime.replica.latest_mean.view().nbytes
     assert 0 < again <= 5 * 2**14, "that piece, and the fragment of the round that it has abandoned"
 
 
@@ -231,9 +235,9 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
         for rank in run.start(0, 0, 0):
             rank.wait_training(15)
         ranks = run.finish()
-    assert {(each.rank, each.health) for each in ranks[0].averaging.run_state.health_incidents} == {
-        (2, Health.RETURNING)
-    }
+    assert {
+        (each.rank, each.health) for each in ranks[0].averaging.runtime.run_state.health_incidents
+    } == {(2, Health.RETURNING)}
     assert 3 <= max(counts) <= 4, "a third of nine pieces"
     assert fp32_rounds == []
 
@@ -253,7 +257,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
 
     def poisoning(self, *arguments):
         set_members(self, *arguments)
-        if events == ["missed"] and self is run.ranks[0].averaging.run_state:
+        if events == ["missed"] and self is run.ranks[0].averaging.runtime.run_state:
             events.append("nan")
             for layer in run.ranks[0].model[::2]:
                 layer.weight.data.fill_(math.nan)
@@ -267,7 +271,9 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
         for rank in run.start(0, 0, wire=wire):
             rank.wait_training(30)
         ranks = run.finish()
-    incidents = {(each.rank, each.health) for each in ranks[0].averaging.run_state.health_incidents}
+    incidents = {
+        (each.rank, each.health) for each in ranks[0].averaging.runtime.run_state.health_incidents
+    }
     assert {(0, Health.NOT_FINITE), (1, Health.RETURNING)} <= incidents
     assert values(ranks[0].model).isfinite().all()
 
@@ -301,7 +307,7 @@ def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypat
         for rank in run.ranks:
             rank.wait_training(10)
         ranks = run.finish()
-    assert {each.rank for each in ranks[0].averaging.run_state.health_incidents} <= behind
+    assert {each.rank for each in ranks[0].averaging.runtime.run_state.health_incidents} <= behind
     assert pieces == []
 
 
@@ -316,7 +322,8 @@ def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch
         ranks = run.finish()
     assert fp32_rounds == []
     assert torch.equal(
-        ranks[2].averaging.replica.parameters(), ranks[2].averaging.replica.latest_mean.view()
+        ranks[2].averaging.runtime.replica.parameters(),
+        ranks[2].averaging.runtime.replica.latest_mean.view(),
     )
 
 
@@ -343,7 +350,7 @@ def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch,
         run.finish(lost=1)
     assert (
         torch.equal(last.at_start[:FROZEN], first.initial[:FROZEN])
-        and last.averaging.run_state.resumed_samples
+        and last.averaging.runtime.run_state.resumed_samples
     )
     assert (
         sum(sizes)

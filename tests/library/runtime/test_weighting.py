@@ -43,8 +43,8 @@ def train_in_turns(loaders, through_batches=True, **options):
                 optimizer.step()
             turn.wait()
             # enough to send all intervals
-            due = averaging.run_state.round + (60 if index == TURNS - 2 else 2)
-            wait_until(lambda due=due: averaging.run_state.round >= due, "more rounds")
+            due = averaging.runtime.run_state.round + (60 if index == TURNS - 2 else 2)
+            wait_until(lambda due=due: averaging.runtime.run_state.round >= due, "more rounds")
         turn.wait()
         averaging.stop()
         averaging.finish()

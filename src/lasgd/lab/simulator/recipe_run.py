@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
+from lasgd.lab.simulator.optimizer_state import optimizer_hooks
 from lasgd.lab.simulator.recipe_setup import (
     build_simulation,
     check_memory,
@@ -34,7 +35,6 @@ from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_distance import consensus_distance
-from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.library.run_folder.records import write_json_atomically, write_unfinished
@@ -218,10 +218,7 @@ class SimulatedRun:
                 counters,
                 self.simulation.initial_fragments,
                 keeps_mean=self.simulation.keeps_mean,
-            )
-            replica.on_recovery = trainer.optimizer.state.clear
-            replica.training_stage = lambda counters=counters: min(
-                counters.local_steps, WARM_UP_STEPS
+                hooks=optimizer_hooks(trainer.optimizer, counters),
             )
             self._trainers.append(trainer)
             replicas.append(replica)

@@ -312,7 +312,7 @@ class Program:
         """Reads one batch for each rank, and returns this rank's."""
         assert self._run is not None
         rank = self._run.averaging.rank
-        members = self._run.averaging.run_state.members
+        members = self._run.averaging.runtime.run_state.members
         return self._training_streams[iterator].next_batch(
             lambda: original(iterator), rank, members
         )
@@ -349,7 +349,7 @@ class Program:
             if self._run is None:
                 self._start_run(optimizer)
             assert self._run is not None
-            is_attached = optimizer in self._run.averaging.runtime.optimizers
+            is_attached = optimizer in self._run.averaging.runtime.workers.optimizers
             if not is_attached and unwrap_optimizers(optimizer)[0] is not optimizer:
                 return
             self._assign_step()
@@ -505,7 +505,7 @@ class Program:
         )
         caller = next(outside_torch, None)
         site = (None, 0) if caller is None else (caller.f_code, caller.f_lineno)
-        step = self._run.averaging.counters.local_steps
+        step = self._run.averaging.runtime.counters.local_steps
         previous_step, is_habitual = self._reads.get(site, (-2, False))
         if step != previous_step:
             is_habitual = step == previous_step + 1
@@ -637,7 +637,7 @@ class Program:
         averaging = self._run.averaging
         self._store_speed()
         messages.say(
-            messages.describe_contributions(averaging.run_state.samples_by_rank, self._unit)
+            messages.describe_contributions(averaging.runtime.run_state.samples_by_rank, self._unit)
         )
         self._warn_of_coverage()
 
@@ -647,13 +647,13 @@ class Program:
             self._has_warned_of_coverage = True
             messages.say(
                 messages.describe_coverage(
-                    self._run.coverage, self._run.averaging.run_state.samples_by_rank
+                    self._run.coverage, self._run.averaging.runtime.run_state.samples_by_rank
                 )
             )
 
     def _store_speed(self) -> float:
         assert self._run is not None
-        counters = self._run.averaging.counters
+        counters = self._run.averaging.runtime.counters
         speed = counters.batch_size / counters.step_s if counters.step_s else 0.0
         if speed:
             self._memory.store_measured(speed)
@@ -680,7 +680,7 @@ class Program:
             elif self._exit.has_failed:
                 if self._data is not None and self._data.exceeds_length:
                     messages.say(messages.FAILED_BEYOND_LENGTH)
-            elif run.averaging.is_running:
+            elif run.averaging.runtime.is_running:
                 if not run.has_shown_model and len(self._group.members) > 1:
                     messages.say(messages.NEVER_SHOWN)
                 run.finish()

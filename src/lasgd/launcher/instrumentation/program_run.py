@@ -33,7 +33,8 @@ from lasgd.launcher.instrumentation.status_exchange import (
     StatusExchange,
 )
 from lasgd.launcher.instrumentation.weight_swap import WeightSwap
-from lasgd.library.api import attach
+from lasgd.library.api import DEFAULT_TIMEOUT_S, wait_attached
+from lasgd.library.arguments import parse_arguments
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.common.extras import require
 from lasgd.library.common.rank_state_file import STATE_FILE
@@ -41,8 +42,9 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.run_state import UNLIMITED_SAMPLES
 from lasgd.library.core.timeouts import NoProgressTimeout
-from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
+from lasgd.library.runtime.run_plan import UnchangedProgram
 
 SNAPSHOT_TIMEOUT_S = 30.0
 """A program uses its rank's latest mean if no round completes for this long, plus two steps of the
@@ -94,32 +96,31 @@ class ProgramRun:
         self._said: set[str] = set()
         self._final: Snapshot | None = None
         self._former_optimizers: set[int] = set()
-        batchings = wait_batchings(
-            group, first_pass and first_pass.loader.batching, config.start_timeout_s
-        )
-
-        def extend(averaging: Averaging) -> None:
-            context = averaging.runtime.context
-            self.exchange = context.extension = StatusExchange(context, lambda: self._status)
-            averaging.runtime.rounds.membership.callbacks.append(self.exchange.set_members)
-            averaging.leadership.has_other_saver = True  # the program
-            averaging.schedule_check.is_enabled = False
-            if batchings:
-                context.run_state.sample_schedule = create_schedule(batchings, shares)
-
-        group.attach_callbacks.append(extend)
-        self.averaging = attach(
+        batching = None if first_pass is None else first_pass.loader.batching
+        batchings = wait_batchings(group, batching, config.start_timeout_s)
+        schedule = create_schedule(batchings, shares) if batchings else None
+        arguments = parse_arguments(
             self._model,
             objects.optimizers,
             samples=UNLIMITED_SAMPLES,
+            seconds=None,
             batch_size=1 if data is None else data.batch_size,
+            algorithm="lasgd",
+            adapt_steps=True,
             weighting="samples",
+            timeout_s=DEFAULT_TIMEOUT_S,
             run=_create_recorder(run_folder, objects.models[0]),
+            trackers=(),
             config=config,
             group=group,
         )
+        self.averaging = wait_attached(arguments, UnchangedProgram(self._create_exchange, schedule))
         if data is not None:
             data.start(self.averaging.runtime.context, first_pass, self.averaging.has_joined)
+
+    def _create_exchange(self, context: RankContext) -> StatusExchange:
+        self.exchange = StatusExchange(context, lambda: self._status)
+        return self.exchange
 
     @property
     def position(self) -> Position:
@@ -136,7 +137,7 @@ class ProgramRun:
         """The samples of all ranks, as a fraction of those in the epochs of this rank's program. 1 if unknown."""
         if self._data is None or self.averaging.has_joined:
             return 1.0
-        samples_by_rank = self.averaging.run_state.samples_by_rank
+        samples_by_rank = self.averaging.runtime.run_state.samples_by_rank
         own = samples_by_rank.get(self.averaging.rank, 0)
         if own < MIN_COVERAGE_BATCHES * self._data.batch_size or self.exchange.is_flexible:
             return 1.0
@@ -154,7 +155,7 @@ class ProgramRun:
             self._check_in_model(optimizer)
             return []
         self._swap.swap_out()
-        optimizers = self.averaging.runtime.optimizers
+        optimizers = self.averaging.runtime.workers.optimizers
         if optimizer not in optimizers:
             self._add_optimizer(optimizer)
         rates = learning_rates(optimizers)
@@ -181,15 +182,15 @@ class ProgramRun:
             self._check_for_duplicate_batches()
         if self.over_since_s is None:
             if self._data is not None and batches:
-                self.averaging.counters.batch_size = batches * self._data.batch_size
-                self.averaging.counters.samples += batches * self._data.batch_size
+                self.averaging.runtime.counters.batch_size = batches * self._data.batch_size
+                self.averaging.runtime.counters.samples += batches * self._data.batch_size
             if self.exchange.ended_by is not None:
                 self._leave_finished_run()
         if self._final is not None:
             self._swap.swap_in(self._final, keeps_replica=False)
 
     def _check_for_duplicate_batches(self) -> None:
-        check = self.averaging.duplicate_check
+        check = self.averaging.runtime.duplicate_check
         if self.steps == DUPLICATE_CHECK_STEP:
             check.restart(
                 self.objects.models[0], lambda ranks: say(describe_duplicate_batches(ranks))
@@ -201,7 +202,7 @@ class ProgramRun:
     def _add_optimizer(self, optimizer: Optimizer) -> None:
         """Attaches an optimizer that the program has created late, in place of those that it supersedes."""
         self._check_in_model(optimizer)
-        kept = list(self.averaging.runtime.optimizers)
+        kept = list(self.averaging.runtime.workers.optimizers)
         if id(optimizer) not in self._former_optimizers:  # otherwise the program uses both in turn
             parameters = set(map(id, optimizer_parameters([optimizer])))
             superseded = [
@@ -211,7 +212,7 @@ class ProgramRun:
             ]
             self._former_optimizers.update(map(id, superseded))
             kept = [each for each in kept if each not in superseded]
-        self.averaging.set_optimizers([*kept, optimizer])
+        self.averaging.runtime.set_optimizers([*kept, optimizer])
 
     def _check_in_model(self, optimizer: Optimizer) -> None:
         known = set(map(id, self._model.parameters()))
@@ -227,15 +228,15 @@ class ProgramRun:
 
     def show_shared_model(self) -> None:
         """Puts the mean of all ranks into the model until the next step, unless the program has loaded weights."""
-        if self._shown_at_step == self.steps or self.averaging.close_reason is not None:
+        if self._shown_at_step == self.steps or self.averaging.runtime.close_reason is not None:
             return
         self._shown_at_step = self.steps
         if self.over_since_s is None and self._has_foreign_weights():
             self._say_once(FOREIGN_WEIGHTS)
             return
         if (
-            self.averaging.run_state.treatment.unamplified
-            and len(self.averaging.run_state.members) > 1
+            self.averaging.runtime.run_state.treatment.unamplified
+            and len(self.averaging.runtime.run_state.members) > 1
         ):
             self._say_once(WRITTEN_WEIGHTS)
         snapshot = self._final or self._wait_snapshot()
@@ -254,8 +255,10 @@ class ProgramRun:
 
     def _has_foreign_weights(self) -> bool:
         """Returns whether the program has loaded other weights since its last step, such as a moving average."""
-        repeatedly_written = self.averaging.run_state.treatment.unamplified
-        return bool(self.averaging.runtime.write_monitor.changed_parameters(repeatedly_written))
+        repeatedly_written = self.averaging.runtime.run_state.treatment.unamplified
+        return bool(
+            self.averaging.runtime.workers.write_monitor.changed_parameters(repeatedly_written)
+        )
 
     def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:
         exchange = self.exchange
@@ -268,14 +271,14 @@ class ProgramRun:
             self._status = self._status._replace(learning_rates=())
         if not exchange.has_snapshot(position) and exchange.ended_by is None:
             if reads_model:
-                self.averaging.replica.renew_copies()
+                self.averaging.runtime.replica.renew_copies()
             self._status = self._status._replace(position=position, wants_snapshot=True)
             begin_s = time.monotonic()
             for _ in self._wait_rounds():
                 if exchange.has_snapshot(position) or exchange.ended_by is not None:
                     break
             self._status = self._status._replace(wants_snapshot=False)
-            self.averaging.counters.waited_s += time.monotonic() - begin_s
+            self.averaging.runtime.counters.waited_s += time.monotonic() - begin_s
         is_usable = exchange.has_snapshot(position) or exchange.ended_by is not None
         if is_usable and (snapshot := exchange.snapshot) is not None:
             self._status = self._status._replace(snapshot_round=snapshot.round)
@@ -291,7 +294,7 @@ class ProgramRun:
 
         Raises the run's failure.
         """
-        run_state = self.averaging.run_state
+        run_state = self.averaging.runtime.run_state
         runtime = self.averaging.runtime
         stall = NoProgressTimeout(
             SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s, run_state.round
@@ -329,7 +332,7 @@ class ProgramRun:
 
         Raises LasgdError.
         """
-        if self.averaging.is_running:
+        if self.averaging.runtime.is_running:
             self._swap.swap_out()
             self.averaging.leave()
             self.averaging.finish()
@@ -339,9 +342,9 @@ class ProgramRun:
         self._final = self._wait_snapshot(reads_model=False)
         self._swap.discard_replica()
         if self.exchange.ended_by is not None:
-            averaging.group.rendezvous.announce_end()
+            averaging.runtime.group.rendezvous.announce_end()
             try:
-                averaging.runtime.wait_finished(reads_model=False)
+                averaging.runtime.ending.wait_finished(reads_model=False)
             except LasgdError:  # the other ranks have left already, and this one has the result
                 averaging.close("the other ranks have finished")
         averaging.close()

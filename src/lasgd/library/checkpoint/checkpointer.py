@@ -14,7 +14,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from lasgd.library.checkpoint import node_state
+from lasgd.library.checkpoint.node_state import create_exchange
 from lasgd.library.checkpoint.selection import CheckpointSelector
 from lasgd.library.checkpoint.stateful import (
     RngState,
@@ -33,6 +33,7 @@ from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.data.local_loader import estimate_states
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.runtime.rank_runtime import RankRuntime
 
 FINAL_QUEUE_TIMEOUT_S = 60.0
 """How long the last checkpoint of a run waits for a free slot in the write queue."""
@@ -106,29 +107,23 @@ class Checkpointer:
             raise ConfigurationError(
                 "Checkpointer needs a dict of objects, with a torch.nn.Module named 'model'"
             )
-        self._node = node = averaging.node
-        if node is not None:
-            if node.weights is None:
-                raise ConfigurationError(
-                    "in a static run, save a fully_shard model with torch.distributed.checkpoint: "
-                    "examples/sharded.py"
-                )
-            objects = {**objects, "model": node.weights.whole}
-        self._is_follower = node is not None and node.is_follower
+        runtime = averaging.runtime
+        self._exchange = create_exchange(runtime)
+        objects = {**objects, "model": self._exchange.saved_model(objects["model"])}
         self._folder = Path(folder)
-        self._averaging = averaging
-        self._group = averaging.group
+        self._runtime = runtime
+        self._group = runtime.group
         self._objects: dict[str, Any] = {}
         # after resuming: what objects that are registered later need
         self._loaded: dict[str, Any] | None = None
         self.register(objects)
-        self._objects["rng"] = RngState(next(averaging.model.parameters()).device, averaging)
-        self._is_leader = is_leader or (lambda: not averaging.leadership.lower_ranks())
+        self._objects["rng"] = RngState(next(runtime.role.model.parameters()).device, runtime)
+        self._is_leader = is_leader or (lambda: not runtime.leadership.lower_ranks())
         self._warn = warn or logging.getLogger("lasgd").warning
         self._writer = BackgroundWriter(self._warn)
         self._last_trigger = self._trigger()
-        self._last_saved = averaging.counters.saved_checkpoint
-        self._averaged = averaging.replica.layout.names(objects["model"])
+        self._last_saved = runtime.counters.saved_checkpoint
+        self._averaged = runtime.replica.layout.names(objects["model"])
         self._initial_lrs = [
             str(group.get("lr")) for _, each in self._optimizers() for group in each.param_groups
         ]
@@ -136,11 +131,11 @@ class Checkpointer:
         self._attempt = "new"
         # of a checkpoint that is ahead of the run that this rank has joined
         self._samples_on_disk = 0
-        self._must_resume = not averaging.has_joined and any(
+        self._must_resume = not runtime.has_joined and any(
             find_paths(self._folder, "*/rank-*-of-*.pt")
         )
         # so that a stopped run resumes within the interrupted epoch
-        averaging.on_last_batch(self.save_if_due)
+        runtime.loop.on_last_batch(self.save_if_due)
 
     def __enter__(self) -> Checkpointer:
         return self
@@ -204,24 +199,24 @@ class Checkpointer:
         If the write queue is full, the checkpoint is skipped with a warning. Only the last one of a
         run waits.
         """
-        averaging = self._averaging
+        runtime = self._runtime
         if self._must_resume:
             raise ConfigurationError(
                 f"{self._folder} has checkpoints of an earlier run. Call resume() or use another "
                 "folder"
             )
         # the next round sends it to the other ranks
-        averaging.counters.saved_checkpoint = self._last_saved
-        if averaging.counters.local_steps and self._loaded:
+        runtime.counters.saved_checkpoint = self._last_saved
+        if runtime.counters.local_steps and self._loaded:
             self._loaded = {}
         # a node has saved when it agreed to leave
-        has_departed = averaging.run_state.end is EndReason.DEPARTED
+        has_departed = runtime.run_state.end is EndReason.DEPARTED
         if (trigger := self._trigger()) == self._last_trigger or (
-            has_departed and self._node is not None
+            has_departed and not runtime.role.is_alone
         ):
             return
-        is_only_shard = not self._group.policy.shards_checkpoints and self._node is None
-        if is_only_shard and not averaging.replica.is_healthy:
+        is_only_shard = not self._group.policy.shards_checkpoints and runtime.role.is_alone
+        if is_only_shard and not runtime.replica.is_healthy:
             # no run could resume from it, and it might replace a usable file of the same number
             return
         self._last_trigger = trigger
@@ -233,32 +228,28 @@ class Checkpointer:
         Call it once on all ranks, after the training loop. It does nothing unless the run has
         finished.
         """
-        run_state = self._averaging.run_state
+        run_state = self._runtime.run_state
         # an aborted run has saved when it stopped
         if run_state.has_final_average and not run_state.is_aborted:
-            self._save(self._averaging.checkpoint_due + 1, is_final=True)
+            self._save(self._runtime.loop_state.checkpoint + 1, is_final=True)
 
     def _save(self, number: int, is_final: bool = False) -> None:
-        averaging = self._averaging
+        runtime = self._runtime
         overrides = {"checkpoint": number}
-        collected = (
-            {}
-            if self._node is None
-            else node_state.wait_collected(self._node, averaging, self._objects)
-        )
-        if self._is_follower:
+        collected = self._exchange.wait_collected(self._objects)
+        if not runtime.role.is_member:
             return
         if self._group.policy.shards_checkpoints:
             storage = ShardStorage(
                 self._folder, self._group.members.index(self._group.rank), self._group.world_size
             )
-        elif self._is_leader() and averaging.run_state.samples >= self._samples_on_disk:
+        elif self._is_leader() and runtime.run_state.samples >= self._samples_on_disk:
             storage = ShardStorage(self._folder, index=0, num_shards=1)
             overrides |= {"rank": 0, "world_size": 1}
         else:
             self._last_saved = number
             return
-        timeout_s = FINAL_QUEUE_TIMEOUT_S if averaging.finished else 0.0
+        timeout_s = FINAL_QUEUE_TIMEOUT_S if runtime.finished else 0.0
         try:
             if (timeout_s or not self._writer.is_full) and self._writer.wait_submit(
                 self._prepare_write(storage, number, overrides, collected, is_final), timeout_s
@@ -273,7 +264,7 @@ class Checkpointer:
 
         A leaving rank saves too, as it may be the last.
         """
-        return self._averaging.checkpoint_due, self._averaging.counters.is_leaving
+        return self._runtime.loop_state.checkpoint, self._runtime.counters.is_leaving
 
     def _prepare_write(
         self,
@@ -284,16 +275,16 @@ class Checkpointer:
         is_final: bool,
     ) -> Callable[[], None]:
         """Copies the state or writes it to the page cache, and returns the job that completes the checkpoint."""
-        averaging = self._averaging
+        runtime = self._runtime
         begin_s = time.monotonic()
         states = {
             name: stateful.state_dict() for name, stateful in self._objects.items()
         } | collected
         copies = cpu_bytes(states) <= MAX_COPIED_BYTES
-        durable = averaging.durable_checkpoint
-        shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": averaging.rank}
+        durable = runtime.loop_state.durable_checkpoint
+        shard = plain_state(states, copies) | {"attempt": self._attempt, "writer": runtime.rank}
         shard["initial_lrs"], shard["run_budget"] = self._initial_lrs, self._budget
-        shard["averaging"] = averaging.state_dict(buffers=copies and not is_final) | overrides
+        shard["averaging"] = runtime.state_dict(buffers=copies and not is_final) | overrides
         # the only shard counts for all ranks, as of the same round
         if not self._group.policy.shards_checkpoints:
             shard["averaging"]["samples"] = shard["averaging"]["agreed_samples"]
@@ -306,7 +297,7 @@ class Checkpointer:
             complete = storage.start_save(number, shard)
             healthy = is_healthy(shard, self._averaged)
             shard = {}
-            averaging.counters.waited_s += time.monotonic() - begin_s
+            runtime.counters.waited_s += time.monotonic() - begin_s
 
         def write() -> None:
             (complete or storage.start_save(number, shard))()
@@ -333,33 +324,32 @@ class Checkpointer:
         has a checkpoint in the default folder. Raises ConfigurationError if no checkpoint is usable
         otherwise, or if a state does not fit its object.
         """
-        averaging = self._averaging
+        runtime = self._runtime
         source = self._folder if folder is None else Path(folder)
-        if averaging.has_joined:
+        if runtime.has_joined:
             self._attempt = os.urandom(8).hex()
-            if shard := self._wait_distributed(
-                {} if self._is_follower else self._read_after_joining(source)
+            if shard := self._exchange.wait_distributed(
+                lambda: self._read_after_joining(source), self._objects
             ):
                 self._restore(
                     shard, [name for name in self._objects if name not in ("model", "rng")]
                 )
-                averaging.load_loop_state(shard.pop("averaging"))
+                runtime.loop.load_state(shard.pop("averaging"))
                 self._loaded = shard
             return False
         warnings: list[str] = []
         if not (
-            shard := self._wait_distributed(
-                {} if self._is_follower else self._wait_selected(source, warnings)
+            shard := self._exchange.wait_distributed(
+                lambda: self._wait_selected(source, warnings), self._objects
             )
         ):
             if folder is not None:
                 raise ConfigurationError(f"{folder} has no checkpoint to resume from")
             return False
         self._restore(
-            shard, [name for name in self._objects if name != "model" or not self._is_follower]
+            shard, [name for name in self._objects if name != "model" or runtime.role.is_member]
         )
-        if self._node is not None and self._node.weights is not None:
-            self._node.weights.wait_distributed(self._node.weights.tensors())
+        self._exchange.wait_model_distributed()
         shard.pop("model", None)
         if (saved_lrs := shard.get("initial_lrs", self._initial_lrs)) != self._initial_lrs:
             warnings.append(
@@ -368,35 +358,26 @@ class Checkpointer:
                 "other values, use another folder"
             )
             self._initial_lrs = saved_lrs
-        averaging.load_state_dict(shard.pop("averaging"))
-        averaging.run_state.durable_checkpoint = averaging.counters.saved_checkpoint = (
-            self._last_saved
-        )
+        runtime.load_state_dict(shard.pop("averaging"))
+        runtime.run_state.durable_checkpoint = runtime.counters.saved_checkpoint = self._last_saved
         self._last_trigger = self._trigger()
         self._loaded = shard
         self._must_resume &= source.resolve() != self._folder.resolve()
-        for warning in warnings if averaging.rank == self._group.members[0] else ():
+        for warning in warnings if runtime.rank == self._group.members[0] else ():
             self._warn(warning)
         return True
-
-    def _wait_distributed(self, shard: dict[str, Any]) -> dict[str, Any]:
-        return (
-            shard
-            if self._node is None
-            else node_state.wait_distributed(self._node, shard, self._objects)
-        )
 
     def _wait_selected(self, folder: Path, warnings: list[str]) -> dict[str, Any]:
         """Returns this rank's shard of the checkpoint that all ranks agree on, or an empty dict.
 
         Adds to `warnings`.
         """
-        timeout_s = self._averaging.config.start_timeout_s
+        timeout_s = self._runtime.config.start_timeout_s
         self._attempt = self._group.wait_gather(
             "attempt", os.urandom(8).hex(), timeout_s, schema=RandomId
         )[0]
         selector = CheckpointSelector(
-            folder, self._folder, self._group, self._averaging, self._objects
+            folder, self._folder, self._group, self._runtime, self._objects
         )
         if (selected := selector.wait_selected()) is None:
             return {}
@@ -406,8 +387,8 @@ class Checkpointer:
 
     def _read_after_joining(self, folder: Path) -> dict[str, Any]:
         """Returns the newest shard on this rank's disk without its model, or an empty dict if it is unusable."""
-        averaging = self._averaging
-        run_state = self._averaging.run_state
+        runtime = self._runtime
+        run_state = self._runtime.run_state
         if not (files := [file for file in list_shards(folder) if not file.problem]):
             return {}
         newest = max(files, key=lambda file: file.samples)
@@ -417,7 +398,7 @@ class Checkpointer:
             self._warn(f"the optimizer and the other objects of this rank start anew: {error}")
             return {}
         state = shard.pop("averaging")
-        if state["layout"] != averaging.replica.initial_layout.digest():
+        if state["layout"] != runtime.replica.initial_layout.digest():
             raise ConfigurationError(
                 f"the checkpoint in {folder} belongs to another model. Use another folder"
             )
@@ -431,13 +412,13 @@ class Checkpointer:
             )
             return {}
         del shard["model"]
-        is_own = shard["writer"] not in run_state.members or shard["writer"] == averaging.rank
+        is_own = shard["writer"] not in run_state.members or shard["writer"] == runtime.rank
         loaders = state["loaders"] if is_own else estimate_states([state["loaders"]], 1)
         return shard | {"averaging": state | {"loaders": loaders}} if is_healthy(shard) else {}
 
     @property
     def _budget(self) -> list[float | None]:
-        return [self._averaging.run_state.budget, self._averaging.run_state.budget_s]
+        return [self._runtime.run_state.budget, self._runtime.run_state.budget_s]
 
     def _has_other_budget(self, shard: Mapping[str, Any]) -> bool:
         return shard.get("run_budget", self._budget) != self._budget
@@ -501,15 +482,15 @@ class Checkpointer:
 class AutomaticCheckpoints(RuntimeComponent):
     """Calls a Checkpointer between the iterations of the training loop and at its end, for `attach(run=...)`."""
 
-    def __init__(self, checkpointer: Checkpointer, averaging: Averaging):
+    def __init__(self, checkpointer: Checkpointer, runtime: RankRuntime):
         self._checkpointer = checkpointer
-        self._averaging = averaging
+        self._runtime = runtime
         self._is_checked = False
-        averaging.on_iteration(self._save_if_due)
+        runtime.loop.on_iteration(self._save_if_due)
 
     def _save_if_due(self) -> None:
         if not self._is_checked and self._checkpointer.lacks_scheduler:
-            self._averaging.metrics_logger.warn(
+            self._runtime.metrics_logger.warn(
                 "the optimizer has a learning rate scheduler that checkpoints do not include, so a "
                 "resumed run would restart its schedule. Call "
                 "averaging.register_state(scheduler=scheduler) before the first step"
@@ -525,6 +506,6 @@ class AutomaticCheckpoints(RuntimeComponent):
 
     def wait_closed(self, timeout_s: float) -> None:
         """Saves the checkpoint of a rank that has left the run, and waits for the disk."""
-        if self._averaging.run_state.end is EndReason.DEPARTED:
+        if self._runtime.run_state.end is EndReason.DEPARTED:
             self._checkpointer.save_if_due()
         self._checkpointer.close()

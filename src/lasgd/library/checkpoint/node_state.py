@@ -1,9 +1,9 @@
-"""Moves checkpoint state between the leader of a multi-GPU node, which handles the files, and its followers."""
+"""Moves checkpoint state between a node's leader, which handles the files, and its followers."""
 
 from __future__ import annotations
 
 import io
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -11,83 +11,171 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.library.checkpoint.stateful import plain_state
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
-from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.data.local_loader import estimate_states
-from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
+from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, WholeModelRank
 from lasgd.library.runtime.nodes.node_weights import sharded_like, unsharded
+from lasgd.library.runtime.rank_runtime import RankRuntime
+
+Shard = dict[str, Any]
+"""The contents of one checkpoint file, or an empty dict if there is none."""
 
 
-def wait_collected(
-    node: MultiGpuNode, averaging: Averaging, objects: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Returns the leader's entries of a checkpoint that depend on its followers. Collective.
+class StateExchange:
+    """The exchange of a lone rank, which has all of its state. On a node, it is collective."""
 
-    These are the whole state of sharded optimizers, and in a static run, what each follower has of
-    its own.
-    """
-    assert node.weights is not None
-    node.wait_gathered("a checkpoint", None)
-    node.weights.wait_collected()
-    entries = {}
-    own = {}
-    keeps_own = node.is_follower and averaging.group.policy.shards_checkpoints
-    for name, each in objects.items():
-        if isinstance(each, Optimizer) and node.weights.is_sharded:
-            state = entries[name] = each.state_dict()
-            state["state"] = {
-                index: {key: _on_leader(node, unsharded(value)) for key, value in values.items()}
-                for index, values in state["state"].items()
-            }
-        elif keeps_own and name != "model" and not isinstance(each, Optimizer):
-            own[name] = plain_state(each.state_dict(), copies=False)
-    followers = node.wait_gathered_bytes(_serialize(own and [own, averaging.loader_state()]))[1:]
-    return entries | {"followers": list(map(_deserialize, followers))}
+    def saved_model(self, model: torch.nn.Module) -> torch.nn.Module:
+        """Returns the module whose state is saved for the script's `model`."""
+        return model
+
+    def wait_collected(self, objects: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the entries of a checkpoint that depend on other ranks of the node."""
+        return {}
+
+    def wait_distributed(self, read: Callable[[], Shard], objects: Mapping[str, Any]) -> Shard:
+        """Returns this rank's form of the shard that `read` returns on the member."""
+        return read()
+
+    def wait_model_distributed(self) -> None:
+        """Gives all ranks of the node the model that the member has loaded."""
 
 
-def wait_distributed(
-    node: MultiGpuNode, shard: dict[str, Any], objects: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Returns this rank's form of the checkpoint `shard` that the leader has loaded, if any.
+class _NodeExchange(StateExchange):
+    """What the leader and the followers of a node have in common."""
 
-    Collective.
-    """
-    message = {name: state for name, state in shard.items() if name != "model"}
-    if shard:
-        message["averaging"] = {
-            key: v for key, v in shard["averaging"].items() if not isinstance(v, Tensor)
-        }
-    payload = _serialize(message)
-    size = node.wait_gathered("resume", len(payload))[0]
-    buffer = torch.frombuffer(bytearray(size if node.is_follower else payload), dtype=torch.uint8)
-    node.transport.wait_broadcast(buffer, 0, MAX_TIMEOUT_S)
-    if node.is_follower and (shard := _deserialize(buffer.numpy().data)):
+    def __init__(self, role: WholeModelRank):
+        self._node = role.node
+        self._weights = role.weights
+
+    def saved_model(self, model: torch.nn.Module) -> torch.nn.Module:
+        return self._weights.whole
+
+    def wait_collected(self, objects: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the whole state of sharded optimizers, and what followers have of their own."""
+        self._node.wait_gathered("a checkpoint", None)
+        self._weights.wait_collected()
+        entries = {}
+        for name, stateful in objects.items():
+            if isinstance(stateful, Optimizer) and self._weights.is_sharded:
+                entries[name] = self._wait_unsharded(stateful)
+        payloads = self._node.wait_gathered_bytes(_serialize(self._own_state(objects)))
+        entries["followers"] = [_deserialize(payload) for payload in payloads[1:]]
+        return entries
+
+    def wait_distributed(self, read: Callable[[], Shard], objects: Mapping[str, Any]) -> Shard:
+        shard = self._wait_shard(read)
+        for name, stateful in objects.items():
+            if isinstance(stateful, Optimizer) and name in shard:
+                _wait_sharded(stateful, shard[name]["state"])
+        return shard
+
+    def wait_model_distributed(self) -> None:
+        self._weights.wait_distributed(self._weights.tensors())
+
+    def _wait_unsharded(self, optimizer: Optimizer) -> dict[str, Any]:
+        state = optimizer.state_dict()
+        whole = {}
+        for index, values in state["state"].items():
+            whole[index] = {key: self._keep(unsharded(value)) for key, value in values.items()}
+        return state | {"state": whole}
+
+    def _keep(self, value: Any) -> Any:
+        """Returns what this rank keeps of an unsharded value."""
+        raise NotImplementedError
+
+    def _own_state(self, objects: Mapping[str, Any]) -> Any:
+        """Returns what the leader saves for this rank, besides the model and the optimizers."""
+        return {}
+
+    def _wait_shard(self, read: Callable[[], Shard]) -> Shard:
+        raise NotImplementedError
+
+
+class _LeaderExchange(_NodeExchange):
+    def _keep(self, value: Any) -> Any:
+        return plain_state(value, copies=True)
+
+    def _wait_shard(self, read: Callable[[], Shard]) -> Shard:
+        shard = read()
+        # The model travels over the node's process group, and only the leader averages.
+        message = {name: state for name, state in shard.items() if name != "model"}
+        if shard:
+            entries = shard["averaging"].items()
+            message["averaging"] = {key: v for key, v in entries if not isinstance(v, Tensor)}
+        payload = _serialize(message)
+        self._node.wait_gathered("resume", len(payload))
+        buffer = torch.frombuffer(bytearray(payload), dtype=torch.uint8)
+        self._node.transport.wait_broadcast(buffer, 0, MAX_TIMEOUT_S)
+        return shard
+
+
+class _FollowerExchange(_NodeExchange):
+    def __init__(self, role: WholeModelRank, runtime: RankRuntime):
+        super().__init__(role)
+        self._runtime = runtime
+
+    def _keep(self, value: Any) -> Any:
+        return None
+
+    def _own_state(self, objects: Mapping[str, Any]) -> Any:
+        # The only shard of an elastic run may be loaded by any node, so it has no such state.
+        if not self._runtime.group.policy.shards_checkpoints:
+            return {}
+        states = {}
+        for name, stateful in objects.items():
+            if name != "model" and not isinstance(stateful, Optimizer):
+                states[name] = plain_state(stateful.state_dict(), copies=False)
+        return [states, self._runtime.loop.loader_states()]
+
+    def _wait_shard(self, read: Callable[[], Shard]) -> Shard:
+        size = self._node.wait_first("resume", None)
+        buffer = torch.frombuffer(bytearray(size), dtype=torch.uint8)
+        self._node.transport.wait_broadcast(buffer, 0, MAX_TIMEOUT_S)
+        shard = _deserialize(buffer.numpy().data)
+        if not shard:
+            return shard
         saved = shard.get("followers", ())
-        estimate = estimate_states([shard["averaging"]["loaders"]], 1)
-        own = saved[node.local_rank - 1] if len(saved) == len(node.ranks) - 1 else None
-        states, shard["averaging"]["loaders"] = own or ({"rng": {}}, estimate)
-        shard |= states
-    for name, optimizer in objects.items():
-        if isinstance(optimizer, Optimizer) and name in shard:
-            parameters = [
-                parameter for group in optimizer.param_groups for parameter in group["params"]
-            ]
-            for index, parameter in enumerate(parameters):
-                values = (
-                    shard[name]["state"].get(index, {}) if hasattr(parameter, "device_mesh") else {}
-                )
-                for key, value in values.items():
-                    if isinstance(value, Tensor) and value.shape == parameter.shape:
-                        values[key] = sharded_like(parameter, value)
-    return shard
+        has_same_size = len(saved) == len(self._node.ranks) - 1
+        if has_same_size and saved[self._node.local_rank - 1]:
+            states, loaders = saved[self._node.local_rank - 1]
+        else:  # it keeps its random state, and continues where the leader's loader was
+            states = {"rng": {}}
+            loaders = estimate_states([shard["averaging"]["loaders"]], 1)
+        shard["averaging"]["loaders"] = loaders
+        return shard | states
 
 
-def _on_leader(node: MultiGpuNode, value: Any) -> Any:
-    return None if node.is_follower else plain_state(value, copies=True)
+def create_exchange(runtime: RankRuntime) -> StateExchange:
+    """Returns the exchange for the rank's role. Raises ConfigurationError if it cannot save."""
+    role = runtime.role
+    if not role.has_whole_model:
+        raise ConfigurationError(
+            "in a static run, save a fully_shard model with torch.distributed.checkpoint: "
+            "examples/sharded.py"
+        )
+    if isinstance(role, NodeLeader):
+        return _LeaderExchange(role)
+    if isinstance(role, NodeFollower):
+        return _FollowerExchange(role, runtime)
+    return StateExchange()
+
+
+def _wait_sharded(optimizer: Optimizer, state: dict[int, dict[str, Any]]) -> None:
+    """Shards the tensors in a whole optimizer `state` like their parameters, in place."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    for index, parameter in enumerate(parameters):
+        if not hasattr(parameter, "device_mesh"):
+            continue
+        values = state.get(index, {})
+        for key, value in values.items():
+            if isinstance(value, Tensor) and value.shape == parameter.shape:
+                values[key] = sharded_like(parameter, value)
 
 
 def _serialize(value: Any) -> bytes:
-    torch.save(value, buffer := io.BytesIO())
+    buffer = io.BytesIO()
+    torch.save(value, buffer)
     return buffer.getvalue()
 
 

@@ -16,9 +16,9 @@ from lasgd.library.checkpoint.storage import ShardFile, list_shards, load_shard
 from lasgd.library.checkpoint.transfer import wait_newest
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.data.local_loader import estimate_states
+from lasgd.library.runtime.rank_runtime import RankRuntime
 
 _ShardFiles = Annotated[list[ShardFile], Meta(max_length=2**16)]
 
@@ -48,7 +48,7 @@ class CheckpointSelector:
         folder: Path,
         scratch: Path,
         group: RankGroup,
-        averaging: Averaging,
+        runtime: RankRuntime,
         objects: Mapping[str, Any],
     ):
         """Received files are stored in `scratch` until they are loaded.
@@ -58,10 +58,10 @@ class CheckpointSelector:
         self._folder = folder
         self._scratch = scratch
         self._group = group
-        self._averaging = averaging
+        self._runtime = runtime
         self._objects = objects
-        self._timeout_s = averaging.config.start_timeout_s
-        self._averaged = averaging.replica.layout.names(objects["model"])
+        self._timeout_s = runtime.config.start_timeout_s
+        self._averaged = runtime.replica.layout.names(objects["model"])
         self.warnings: list[str] = []
         """What was skipped or converted. The list is equal on all ranks."""
         self.max_number = 0
@@ -83,7 +83,7 @@ class CheckpointSelector:
         def select() -> tuple[int, dict[str, Any]] | None:
             # a rank was lost, and its files with it
             if generation != self._group.rendezvous.generation:
-                self._averaging.run_state.change_due = True
+                self._runtime.run_state.change_due = True
                 if not self._wait_listed():
                     return None
             return self._wait_usable()
@@ -176,7 +176,7 @@ class CheckpointSelector:
 
     def _wait_loaded(self, candidate: _Candidate) -> tuple[dict[str, Any], list[str]]:
         """Returns this rank's shard of a checkpoint, which is empty if it is unusable, and any problems."""
-        averaging = self._averaging
+        runtime = self._runtime
         is_exact = self._is_exact(candidate)
         unreadable = [
             f"rank {file.index if file.num_shards > 1 else rank}: {file.problem}"
@@ -187,8 +187,8 @@ class CheckpointSelector:
         ]
         if unreadable and (candidate.num_shards > len(candidate.holders) or not candidate.attempt):
             return {}, unreadable
-        if not is_exact and not averaging.algorithm.shares_run_state:
-            kind = averaging.algorithm.name
+        if not is_exact and not runtime.algorithm.shares_run_state:
+            kind = runtime.algorithm.name
             return {}, [
                 f"checkpoints of {kind} cannot be resharded, so they need all shards and as many "
                 "ranks"
@@ -279,7 +279,7 @@ class CheckpointSelector:
                 yield shard
 
         shards = renumbered()
-        shard = self._averaging.reshard_checkpoint(shards)
+        shard = self._runtime.reshard_checkpoint(shards)
         for _ in shards:  # all ranks must see the same states, also if one shard was enough
             pass
         for name in custom.keys() & shard.keys():

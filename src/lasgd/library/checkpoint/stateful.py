@@ -13,23 +13,23 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.data.random_state import get_random_state, set_random_state
+from lasgd.library.runtime.rank_runtime import RankRuntime
 
 
 class RngState:
     """Saves and restores the global random number generators, which determine dropout masks, for example."""
 
-    def __init__(self, device: torch.device, averaging: Averaging):
+    def __init__(self, device: torch.device, runtime: RankRuntime):
         self._device = device
-        self._averaging = averaging
+        self._runtime = runtime
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the generator states.
 
         Returns none after the end of the run, when all ranks share one seed again.
         """
-        if not self._averaging.is_running:
+        if not self._runtime.is_running:
             return {}
         state: dict[str, Any] = {"cpu": get_random_state()}
         if self._device.type == "cuda":

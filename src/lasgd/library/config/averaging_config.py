@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
-from lasgd.library.common.errors import ConfigurationError, format_count
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.sockets import parse_address
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.transport.base import TransportFactory
 from lasgd.library.communication.transport.selection import TRANSPORTS, TransportSelector
+from lasgd.library.config.checks import check_integers, check_range
 from lasgd.library.core.codecs import check_wire
 from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
 
@@ -52,8 +53,7 @@ class AveragingConfig:
     `mean_weights()` finds one."""
 
     evaluations: int = 0
-    """Divides the budget into this many intervals. `evaluation_due` is incremented after each but
-    the last."""
+    """Divides the budget into this many intervals, after which `lasgd train` evaluates."""
     checkpoints: int = 0
     """Divides the budget into this many intervals. `checkpoint_due` is incremented after each but
     the last."""
@@ -138,38 +138,3 @@ def attach_arguments(**options: Any) -> dict[str, Any]:
         if each.name in options
     }
     return options | {"config": replace(options.get("config") or AveragingConfig(), **overrides)}
-
-
-def check_integers(minimum: int, **values: int) -> None:
-    """Raises ConfigurationError unless every keyword argument is an integer of at least `minimum`."""
-    for name, value in values.items():
-        if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
-            raise ConfigurationError(
-                f"{name} should be an integer of at least {minimum}, got {value!r}"
-            )
-
-
-def check_range(minimum: float, maximum: float, **values: float) -> None:
-    """Raises ConfigurationError unless every keyword argument is a number from `minimum` to `maximum`."""
-    for name, value in values.items():
-        if (
-            not isinstance(value, int | float)
-            or isinstance(value, bool)
-            or not minimum <= value <= maximum
-        ):
-            raise ConfigurationError(
-                f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}"
-            )
-
-
-def check_budget(subject: str, samples: int, world_size: int, batch_size: int) -> None:
-    """Raises ConfigurationError if `samples` is less than one batch per rank.
-
-    The message starts with `subject`.
-    """
-    minimum = world_size * batch_size
-    if samples < minimum:
-        raise ConfigurationError(
-            f"{subject} is less than one batch on every rank: {format_count(world_size, 'rank')} "
-            f"times a batch of {batch_size} need at least {minimum:,}."
-        )

@@ -27,7 +27,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
@@ -56,6 +56,7 @@ from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica_health import DivergenceDetector, Health, NodeHealth
+from lasgd.library.core.replica_hooks import NO_HOOKS, ReplicaHooks
 from lasgd.library.core.stream_fences import StagingBuffer, create_fences
 from lasgd.library.core.tensor_survey import UNIFORM, TensorReport, TensorTreatment
 from lasgd.library.core.update_scales import UpdateScales
@@ -78,6 +79,8 @@ class Replica:
         *,
         keeps_mean: bool = False,
         averages_on_host: bool = False,
+        sends_from_device: bool = False,
+        hooks: ReplicaHooks = NO_HOOKS,
     ):
         """Allocates the residual (unapplied corrections) and, with `keeps_mean`, the latest mean for outer momentum.
 
@@ -92,37 +95,10 @@ class Replica:
         """The parameters that had been added to the layout in the run that this one resumes."""
         self.counters = counters
         self.fences = create_fences(self.layout.device, averages_on_host)
-        self.on_recovery: Callable[[], None] = lambda: None
-        """Called on the training thread after a diverged model has been overwritten with the other
-        ranks' mean."""
+        self.hooks = hooks
         self.reset_reason = Health.DIVERGED
         """The reason for the latest recovery."""
-        self.on_apply: Callable[[ModelFragment], None] = lambda fragment: None
-        """Called on the training thread for each fragment whose correction a merge applies to the
-        model."""
-        self.lr_scale: Callable[[], float | None] = lambda: None
-        """Returns the factor by which weighting by shard lengthens local steps, which is no sign of
-        divergence."""
-        self.on_mean: Callable[[FragmentViews, Callable[[], Tensor]], None] = (
-            lambda views, get_mean: None
-        )
-        """Called on the communicator thread with a getter of each mean to which this rank has
-        contributed."""
-        self.node_health = NodeHealth.NONE
-        """The combined health of the ranks that train this model synchronously within a node."""
-        self.may_merge: Callable[[ModelFragment], bool] | None = None
-        """If set, a merge is deferred unless it is true for every pending fragment, because a node
-        is not ready."""
-        self.is_in_use: Callable[[Tensor], bool] | None = None
-        """If set, a merge skips the tensors for which it is true, and their corrections stay in the
-        residual."""
-        self.momentum_limit: Callable[[Tensor], float] | None = None
-        """If set, it returns the largest outer momentum for a parameter. The communicator calls it.
-        """
-        self.training_stage: Callable[[], object] = int
-        """Returns a value that changes when earlier drift is no longer comparable, as when more
-        layers are trained."""
-        self.sends_from_device = False
+        self.sends_from_device = sends_from_device
         """If True, snapshots and means stay on the residual's device, because the averager
         compresses them there."""
         self.deferred_merges = 0
@@ -345,11 +321,7 @@ class Replica:
         def momentum_of(slot: FlatTensorEntry) -> float:
             if slot.name in treatment.unamplified:
                 return 0.0
-            return (
-                momentum
-                if self.momentum_limit is None
-                else min(momentum, self.momentum_limit(slot.tensor()))
-            )
+            return min(momentum, self.hooks.momentum_limit(slot.tensor()))
 
         parameters = (
             rows
@@ -404,9 +376,9 @@ class Replica:
                 )
             momenta = self._momenta(fragment, momentum, treatment)
             if sent.weight and latest is not None and outcome.is_sparse:
-                self.on_mean(views, partial(latest.without_gain, views, mean, momenta))
+                self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
             elif sent.weight:
-                self.on_mean(views, mean.detach)
+                self.hooks.on_mean(views, mean.detach)
             boost = 0.0 if outcome.is_sparse else boost
             if latest is not None:
                 excluded = treatment.unamplified
@@ -505,16 +477,16 @@ class Replica:
         """Starts a reset to the other ranks' mean if the weights to send hold NaN or Inf, or have drifted too far."""
         if not is_finite:
             self._set_health(Health.NOT_FINITE)
-        elif self.node_health is NodeHealth.UNHEALTHY and self.is_healthy:
+        elif self.hooks.node_health() is NodeHealth.UNHEALTHY and self.is_healthy:
             self._set_health(Health.DIVERGED)
         elif self._latest is not None and not self.is_frozen:
             # divergence must not make the final average fail
-            if (stage := self.training_stage()) != self._stage:
+            if (stage := self.hooks.training_stage()) != self._stage:
                 self._stage = stage
                 self._divergence.reset()
             drift = self._latest.drift(entry.views)
             norm = partial(self._latest.norm, entry.views)
-            drift /= max(1.0, self.lr_scale() or 1.0)
+            drift /= max(1.0, self.hooks.lr_scale() or 1.0)
             if self._divergence.has_diverged(
                 entry.views.fragment.index, drift, entry.sent_step, norm
             ):
@@ -712,17 +684,14 @@ class Replica:
         """
         if not any(entry.is_pending for entry in self._states):
             return
-        if not self.node_health.allows_merge(self.is_healthy):
+        node_health = self.hooks.node_health()
+        if not node_health.allows_merge(self.is_healthy):
             return
-        if not self._lock.acquire(blocking=self.node_health is NodeHealth.READY):
+        if not self._lock.acquire(blocking=node_health is NodeHealth.READY):
             self.deferred_merges += 1
             return
         try:
-            if (
-                self.is_frozen
-                or self.is_recovering
-                or (self.may_merge and not all(map(self.may_merge, self.pending)))
-            ):
+            if self.is_frozen or self.is_recovering or not self.hooks.may_merge(self.pending):
                 return
             has_recovered = all(
                 entry.state is WeightMergeMode.REPLACEMENT for entry in self._states
@@ -730,9 +699,9 @@ class Replica:
             self.fences.before_merge()
             pending = [entry for entry in self._states if entry.is_pending]
             for entry in pending:
-                self.on_apply(entry.views.fragment)
+                self.hooks.on_apply(entry.views.fragment)
                 self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
-                entry.apply(self.is_in_use)
+                entry.apply(self.hooks.tensors_in_use())
                 self._has_remainders |= entry.state is WeightMergeMode.REMAINDER
             if has_recovered and self.writes is not None:
                 self.writes.discard()
@@ -745,7 +714,7 @@ class Replica:
         finally:
             self._lock.release()
         if has_recovered:
-            self.on_recovery()
+            self.hooks.on_recovery()
 
     @torch.no_grad()
     def hand_over(self) -> None:
@@ -862,7 +831,7 @@ class Replica:
         for slot in slots:
             slot.values().copy_(flat[slot.begin : slot.end].view(slot.shape))
         for fragment in self.fragments:
-            self.on_apply(fragment)
+            self.hooks.on_apply(fragment)
 
     @torch.no_grad()
     def apply_final_average(self) -> None:
@@ -876,7 +845,7 @@ class Replica:
             was_unhealthy = self._health is not Health.HEALTHY
             self._health = Health.HEALTHY
         if was_unhealthy:
-            self.on_recovery()
+            self.hooks.on_recovery()
 
     @torch.no_grad()
     def parameters(self, flat: Tensor | None = None) -> Tensor:
@@ -980,6 +949,7 @@ class Replica:
                 "saved from"
             )
         with self._lock:
+            self.resumed_additions = state.get("added", {})
             self._residual.copy_(state["residual"])
             for entry in self._states:
                 entry.move("load")

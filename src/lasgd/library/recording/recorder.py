@@ -15,8 +15,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from torch import nn
-
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout
@@ -38,9 +36,9 @@ from lasgd.library.run_folder.records import (
     write_run,
 )
 from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
-from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.monitoring.metrics_logger import LogEntry
+from lasgd.library.runtime.rank_runtime import RankRuntime
 
 MAX_TIMELINE_INTERVALS = 200_000
 """Limit on the timeline intervals of all ranks together. They take about 1 MB, which every rank
@@ -110,6 +108,13 @@ class Recorder(RuntimeComponent):
         # the logging thread and the training thread both write to the folder
         self._write_lock = threading.Lock()
 
+    @property
+    def model_file(self) -> Path | None:
+        """Where this recorder writes the final model, or None if it is managed."""
+        if self._managed:
+            return None
+        return self.folder / "model.safetensors"
+
     def extend(self, samples: int | None, seconds: float | None) -> None:
         """Reopens a finished run in the folder if this budget exceeds its own.
 
@@ -134,33 +139,29 @@ class Recorder(RuntimeComponent):
         self._group, self.settings = self._report_group or group, self.settings or dict(settings)
         self._registration = RankFolderLock(self.folder, rank, run_id, validate=not self._managed)
 
-    def bind(self, averaging: Averaging, model: nn.Module) -> None:
-        """Subscribes to the metrics, warnings and timeline events of `averaging`.
+    def bind(self, runtime: RankRuntime) -> None:
+        """Subscribes to the metrics, warnings and timeline events of `runtime`.
 
         `attach` calls it.
         """
-        self._averaging = averaging
-        self._model = model
-        self._timeline = Timeline(averaging.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
+        self._runtime = runtime
+        self._model = runtime.role.whole
+        self._timeline = Timeline(runtime.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
         # a later leader continues the files of this run instead
         self._must_truncate = self.is_leader()
-        averaging.leadership.has_other_saver = True
-        if not self._managed:
-            averaging.collective_guard.model_file = self.folder / "model.safetensors"
-        averaging.on_record(self._add_interval)
-        averaging.metrics_logger.add_sink(self)
-        averaging.metrics_logger.warn = self.warnings.add
+        runtime.on_record(self._add_interval)
+        runtime.metrics_logger.add_sink(self)
 
     def is_leader(self) -> bool:
         """Returns whether this rank comes first in the order of leaders, among those that share the run folder."""
         return not any(
-            map(self._registration.shares_folder_with, self._averaging.leadership.lower_ranks())
+            map(self._registration.shares_folder_with, self._runtime.leadership.lower_ranks())
         )
 
     def can_lead(self) -> bool:
         """Returns whether this rank is the leader of the run folder or would take over from a lost leader."""
         # unlike the followers of a multi-GPU node
-        is_member = self._averaging.rank == self._averaging.group.rank
+        is_member = self._runtime.rank == self._runtime.group.rank
         return is_member and (self._group.policy.survives_lost_rank or self.is_leader())
 
     def add(self, entry: LogEntry) -> None:
@@ -182,12 +183,12 @@ class Recorder(RuntimeComponent):
                 )
                 if (
                     self._record is not None
-                    and evaluation.samples >= self._averaging.run_state.samples
+                    and evaluation.samples >= self._runtime.run_state.samples
                 ):
                     self._record.final = EvalResult(top5=None, **scores)
                     write_run(self.folder, self._record)
             # before the first step, a checkpoint may still be loaded
-            if self._averaging.counters.local_steps:
+            if self._runtime.counters.local_steps:
                 title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
                 header = {"title": title, "started_at": self._started_at, "logged": entry.logged}
                 progress = self._open_files()
@@ -201,12 +202,12 @@ class Recorder(RuntimeComponent):
         Call it on every rank, after `Averaging.wait_end` and before `close`. If a rank is lost
         meanwhile, the results contain what has arrived until then, and a warning.
         """
-        averaging = self._averaging
+        runtime = self._runtime
         group = self._group
-        timeout_s = self._averaging.config.start_timeout_s
-        was_stopped = averaging.run_state.end is EndReason.STOP
-        layout = averaging.replica.layout if self._report_group is None else FlatLayout(self._model)
-        self._timeline.start_s = averaging.first_step_s
+        timeout_s = self._runtime.config.start_timeout_s
+        was_stopped = runtime.run_state.end is EndReason.STOP
+        layout = runtime.replica.layout if self._report_group is None else FlatLayout(self._model)
+        self._timeline.start_s = runtime.counters.started_s
         reports, timelines, identical = [], [self._timeline], None
 
         def senders() -> list[str]:
@@ -216,7 +217,9 @@ class Recorder(RuntimeComponent):
             nonlocal reports, identical
             report = self._report().model_dump_json().encode()
             payloads = group.wait_exchange(
-                "report", report, REPORT_TIMEOUT_S + averaging.stall_timeout_s
+                "report",
+                report,
+                REPORT_TIMEOUT_S + runtime.context.peer_stats.stall_detector.limit_s,
             )
             reports = list(map(RankReport.from_bytes, payloads, senders()))
             digests = group.wait_exchange(
@@ -263,13 +266,13 @@ class Recorder(RuntimeComponent):
 
         `Averaging.close` calls it.
         """
-        averaging = self._averaging
-        reason = self._averaging.close_reason
+        runtime = self._runtime
+        reason = self._runtime.close_reason
         if self._managed or self._is_complete:
             return
-        if averaging.run_state.end is EndReason.DEPARTED:
+        if runtime.run_state.end is EndReason.DEPARTED:
             reason = DEPARTED_MESSAGE
-        elif not reason and averaging.counters.local_steps:
+        elif not reason and runtime.counters.local_steps:
             reason = "closed before the final average"
         self._save_report(None if reason == DEPARTED_MESSAGE else reason)
         self.release()
@@ -291,8 +294,8 @@ class Recorder(RuntimeComponent):
         The first call discards what an earlier attempt logged after its checkpoint.
         """
         if self._progress is None:
-            run_state = self._averaging.run_state
-            starts_run = self._must_truncate and not self._averaging.has_joined
+            run_state = self._runtime.run_state
+            starts_run = self._must_truncate and not self._runtime.has_joined
             samples = run_state.resumed_samples if starts_run else run_state.samples
             self._progress = ProgressWriter(self.folder, samples)
             if self._must_truncate:
@@ -305,11 +308,13 @@ class Recorder(RuntimeComponent):
             self._compute_s += end_s - begin_s
 
     def _report(self) -> RankReport:
-        averaging = self._averaging
-        rounds = averaging.counters.exchanges if averaging.uses_p2p else averaging.run_state.round
+        runtime = self._runtime
+        rounds = (
+            runtime.counters.exchanges if runtime.algorithm.uses_p2p else runtime.run_state.round
+        )
         report = RankReport(
             record=rank_record(
-                averaging.rank, averaging.counters, rounds, self._compute_s, averaging.bytes_sent
+                runtime.rank, runtime.counters, rounds, self._compute_s, runtime.bytes_sent
             ),
             skipped_images=list(self.warnings.skipped_images),
             notes=list(self.warnings.messages),
@@ -324,13 +329,13 @@ class Recorder(RuntimeComponent):
 
     def _complete_reports(self, gathered: Sequence[RankReport]) -> list[RankReport]:
         """Adds reports for the ranks that sent none, from their files in the run folder or from the latest round."""
-        averaging = self._averaging
-        run_state = self._averaging.run_state
+        runtime = self._runtime
+        run_state = self._runtime.run_state
         reports = {report.record.rank: report for report in [*gathered, self._report()]}
         for rank in run_state.samples_by_rank.keys() - reports.keys():
             with contextlib.suppress(OSError, ValueError):
                 reports[rank] = RankReport.model_validate_json(self._registration.read_report(rank))
-        for row in averaging.stats().ranks:
+        for row in runtime.workers.stats().ranks:
             if row.rank not in reports or reports[row.rank].record.local_steps < row.local_steps:
                 record = RankSummary(
                     rank=row.rank,
@@ -341,17 +346,17 @@ class Recorder(RuntimeComponent):
                     waited_s=row.waited_s,
                     staleness_steps=StalenessSummary(mean=row.staleness_steps, max=None),
                     # all ranks send the same amount in an all-reduce
-                    bytes_sent=averaging.bytes_sent,
+                    bytes_sent=runtime.bytes_sent,
                 )
                 reports.setdefault(row.rank, RankReport(record=record)).record = record
         return [reports[rank] for rank in sorted(reports)]
 
     def _build_record(self, status: Status, gathered: Sequence[RankReport]) -> RunRecord:
-        averaging = self._averaging
-        run_state = self._averaging.run_state
+        runtime = self._runtime
+        run_state = self._runtime.run_state
         now_s = time.monotonic()
-        first_step_s = averaging.first_step_s or now_s
-        end_s = averaging.end_agreed_s or now_s
+        first_step_s = runtime.counters.started_s or now_s
+        end_s = runtime.end_agreed_s or now_s
         return build_record(
             self._complete_reports(gathered),
             run_state,
@@ -359,18 +364,16 @@ class Recorder(RuntimeComponent):
             condition="fast",
             settings=self.settings,
             start_s=first_step_s - self._created_s,
-            wall_s=run_state.elapsed_s if averaging.has_joined else end_s - first_step_s,
+            wall_s=run_state.elapsed_s if runtime.has_joined else end_s - first_step_s,
             finish_s=now_s - end_s,
-            fragments=len(averaging.replica.fragments),
-            resumed_from_samples=None
-            if averaging.has_joined
-            else run_state.resumed_samples or None,
+            fragments=len(runtime.replica.fragments),
+            resumed_from_samples=None if runtime.has_joined else run_state.resumed_samples or None,
         )
 
     def _write_results(self, record: RunRecord, timelines: Sequence[Timeline]) -> None:
         with self._write_lock:
             num_warnings = len(self.warnings.messages)
-            if record.status == "finished" or self._averaging.run_state.is_aborted:
+            if record.status == "finished" or self._runtime.run_state.is_aborted:
                 with self._warn_on_error():
                     self._save_model()
             with self._warn_on_error():

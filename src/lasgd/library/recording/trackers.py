@@ -10,7 +10,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from lasgd.library.common.errors import ConfigurationError, LasgdError, unknown_name_error
 from lasgd.library.common.extras import require
-from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.monitoring.metrics_logger import LogEntry
 
 
@@ -117,22 +117,22 @@ class TrackerSink:
     def __init__(
         self,
         spec: str | Tracker,
-        averaging: Averaging,
+        leadership: Leadership,
         folder: Path | None,
         settings: Mapping[str, Any],
     ):
         self._spec = spec
-        self._averaging = averaging
+        self._leadership = leadership
         self._settings = settings
         self._folder = folder or Path(
             "runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}"
         )
         self._is_closed = False
-        self._tracker = None if averaging.leadership.lower_ranks() else self._open()
+        self._tracker = None if leadership.lower_ranks() else self._open()
 
     def add(self, entry: LogEntry) -> None:
         """Logs the run's statistics and the user's metrics, opening or closing the tracker if the leader changed."""
-        if self._averaging.leadership.lower_ranks():
+        if self._leadership.lower_ranks():
             self._close_tracker()
         elif not self._is_closed:
             if self._tracker is None:

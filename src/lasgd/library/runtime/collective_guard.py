@@ -18,18 +18,17 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, TypeVar
 
 import torch.distributed as dist
-from torch import nn
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import decode_text
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.fallback_model import save_fallback_model
 from lasgd.library.runtime.monitoring.stall_detector import user_frames
-from lasgd.library.runtime.rank_runtime import RankRuntime
+from lasgd.library.runtime.run_plan import RunPlan
+from lasgd.library.runtime.workers import RankWorkers
 
 T = TypeVar("T")
 
@@ -63,18 +62,14 @@ _run_numbers = itertools.count()  # equal on all ranks, which attach in the same
 class CollectiveGuard:
     """Checks the training thread's collectives between `attach` and the end of the run."""
 
-    def __init__(self, runtime: RankRuntime, model: nn.Module, end_run: Callable[[], None]):
+    def __init__(self, plan: RunPlan, workers: RankWorkers, end_run: Callable[[], None]):
         """`end_run` waits for the end of the run and calls `wait_finalized`."""
-        self.model_file: Path | None = None
-        """Where a recorder writes the final model. Without one, the model is saved before an error
-        is raised."""
-        self.has_seen_end = False
-        """Whether `Averaging.finished` has returned True, which ends a loop that does not use
-        `batches`."""
-        self._runtime = runtime
-        self._context = runtime.context
-        self._model = model
+        self._role = plan.role
+        self._model_file = plan.model_file
+        self._workers = workers
+        self._context = workers.context
         self._end_run = end_run
+        self._has_seen_end = False
         self._in_batches: bool | None = None  # None until `batches` is used
         self._thread = threading.get_ident()
         self._calls = Counter[Any]()
@@ -95,6 +90,10 @@ class CollectiveGuard:
                 setattr(dist.ProcessGroup, name, _guarded(name))
             _guards.append(self)
 
+    def observe_finished(self, is_finished: bool) -> None:
+        """Learns what `Averaging.finished` has returned, which ends a loop without `batches`."""
+        self._has_seen_end = is_finished
+
     def watch(self, batches: Iterator[T]) -> Iterator[T]:
         """Yields from `batches`.
 
@@ -114,16 +113,15 @@ class CollectiveGuard:
         # the script has caught it, and goes on without the run
         if self._context.lifecycle.raised_failure is not None:
             return self.close()
-        node = self._runtime.node_sync
         world = dist.distributed_c10d._world
         if threading.get_ident() != self._thread or group not in world.pg_map or group.size() == 1:
             return
-        if node is not None and set(dist.get_process_group_ranks(group)) <= set(node.node.ranks):
+        if self._role.are_synchronous(dist.get_process_group_ranks(group)):
             return
         in_own_loop = (
             self._in_batches is None
-            and self._runtime.communicator.has_begun
-            and not self.has_seen_end
+            and self._workers.communicator.has_begun
+            and not self._has_seen_end
         )
         in_loop = self._in_batches or in_own_loop
         frames = user_frames(sys._getframe())
@@ -164,7 +162,7 @@ class CollectiveGuard:
             if not (self._in_batches or (in_loop and (has_left or context.run_state.end))):
                 expected_s = now_s  # another rank may be evaluating for a long time
             if now_s - expected_s > WAIT_FRACTION * context.timeout_s or (
-                self._runtime.loop_state.end and not in_loop
+                self._workers.sync.loop_state.end and not in_loop
             ):
                 break  # the other ranks may be waiting for this one to finish the run
             if now_s - begin_s > store.timeout.total_seconds():
@@ -187,11 +185,11 @@ class CollectiveGuard:
         problems = self._wait_gathered("unmatched collectives", self._problem)
         if not problems and not context.run_state.is_aborted:
             return
-        path = self.model_file
+        path = self._model_file
         rank = context.group.rank
         is_writer = context.group.policy.survives_lost_rank or rank == context.group.members[0]
-        if path is None and is_writer and not context.is_follower:
-            path = save_fallback_model(self._model, rank)
+        if path is None and is_writer and context.is_member:
+            path = save_fallback_model(self._role.module, rank)
         # Waiting for the file also keeps the launcher from ending its writer when another rank
         # exits.
         saved = self._wait_gathered("saved model", f" and in {path} on rank {rank}" if path else "")

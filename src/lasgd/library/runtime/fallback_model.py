@@ -63,7 +63,7 @@ class FallbackSaver(RuntimeComponent):
 
     def wait_finalized(self) -> None:
         """Registers the exit handler on the two ranks that may need it, or saves the model at once."""
-        if self._context.is_follower or self._leadership.has_other_saver:
+        if not self._context.is_member or self._leadership.has_other_saver:
             return
         members = self._context.run_state.members
         # whose script this rank cannot wait for

@@ -10,10 +10,9 @@ from pathlib import Path
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.common.signals import signal_handler
 from lasgd.library.core.run_state import EndReason
-from lasgd.library.runtime.averaging import Averaging
 from lasgd.library.runtime.fallback_model import FallbackSaver
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.membership.min_ranks import MinRanksGuard
+from lasgd.library.runtime.rank_runtime import RankRuntime
 
 STARTUP_STEPS = 3
 """A program that fails within its first steps would fail again, so the launcher does not restart
@@ -23,35 +22,31 @@ it."""
 class LauncherLink(RuntimeComponent):
     """Writes the rank's state to `state_file`, and handles the stop signals for which the script has no handler."""
 
-    def __init__(
-        self, averaging: Averaging, min_ranks: MinRanksGuard, saver: FallbackSaver, state_file: Path
-    ):
+    def __init__(self, runtime: RankRuntime, saver: FallbackSaver, state_file: Path):
+        self._runtime = runtime
         self._saver = saver
-        self._averaging = averaging
         self._state_file = state_file
         self._state = ""
         self._signal = 0
-        self._min_ranks = min_ranks
-        self._handlers = contextlib.ExitStack()
         self._pid = os.getpid()
-        self._handlers.enter_context(
-            signal_handler(self._request, [signal.SIGTERM, signal.SIGINT], signal.SIG_DFL)
-        )
-        averaging.on_iteration(self._after_iteration)
+        self._handlers = contextlib.ExitStack()
+        signals = [signal.SIGTERM, signal.SIGINT]
+        self._handlers.enter_context(signal_handler(self._request, signals, signal.SIG_DFL))
+        runtime.loop.on_iteration(self._after_iteration)
 
     def on_idle(self) -> None:
         """Leaves on a stop signal although no iteration follows."""
-        if self._averaging.node is None:
+        if self._runtime.role.is_alone:
             self._after_iteration()
 
     def wait_finalized(self) -> None:
         """Reports that training has finished, after which a failed rank is not replaced, and names the leader."""
-        self._report("finished", leader=self._averaging.run_state.members[0])
+        self._report("finished", leader=self._runtime.run_state.members[0])
         self.close()
 
     def close(self) -> None:
         """Restores the signal handlers."""
-        if self._averaging.run_state.end is EndReason.DEPARTED:
+        if self._runtime.run_state.end is EndReason.DEPARTED:
             self._report("left")
         with contextlib.suppress(ValueError):  # not on the main thread
             self._handlers.close()
@@ -61,21 +56,21 @@ class LauncherLink(RuntimeComponent):
             signal.signal(signum, signal.SIG_DFL)
             signal.raise_signal(signum)
         self._signal = signum
-        if self._averaging.node is None:
-            self._min_ranks.pauses = False
+        if self._runtime.role.is_alone:
+            self._runtime.workers.min_ranks.stop_pausing()
         else:  # the ranks of a node must end a pause together
-            self._averaging.leave()
+            self._runtime.leave()
 
     def _after_iteration(self) -> None:
-        if not self._state and self._averaging.counters.local_steps >= STARTUP_STEPS:
+        if not self._state and self._runtime.counters.local_steps >= STARTUP_STEPS:
             self._report("training")
-        if self._signal and not self._averaging.finished:
-            self._averaging.leave()
-        if self._signal and self._averaging.counters.is_leaving and self._averaging.finished:
-            self._averaging.wait_end()
+        if self._signal and not self._runtime.finished:
+            self._runtime.leave()
+        if self._signal and self._runtime.counters.is_leaving and self._runtime.finished:
+            self._runtime.wait_end()
             # the rest of the script would take this replica for the trained model
             if self._state != "finished":
-                self._averaging.close()
+                self._runtime.close()
                 if self._signal == signal.SIGINT:
                     raise SystemExit(INTERRUPTED)
                 self._saver.save_if_last_to_leave()

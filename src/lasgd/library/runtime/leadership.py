@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
+from lasgd.library.runtime.nodes.role import Role
 
 LEADER_TIMEOUT_S = 300.0
 """How long others wait after training for the leader's script to end. torchrun's exit barrier has
@@ -17,30 +17,29 @@ the same limit."""
 
 
 class Leadership:
-    """The leader is the lowest member of the run.
-
-    Any thread may call the methods, which never block.
+    """The leader is the lowest member of the run. Any thread may call the methods; none blocks.
 
     All members have the same list of members, so no election is needed. Only a rank that has lost
     contact or has left can have an outdated list, and the lighthouse decides for it.
     """
 
-    def __init__(self, group: RankGroup, run_state: SharedRunState, node: MultiGpuNode | None):
-        self._group = group
-        self._run_state = run_state
-        self._node = node
+    def __init__(
+        self, group: RankGroup, run_state: SharedRunState, role: Role, has_other_saver: bool = False
+    ):
+        self.has_other_saver = has_other_saver
+        """Whether a recorder or the program saves the final model, even if the leader is lost."""
         self.was_asked_at_end = False
         """Whether the script has read `Averaging.is_leader` after training, and so does not depend
         on rank 0."""
-        self.has_other_saver = False
-        """Whether a recorder or an unchanged program saves the final model, even if the leader is
-        lost."""
+        self._group = group
+        self._run_state = run_state
+        self._role = role
 
     def is_leader(self) -> bool:
         """Returns whether this rank is the leader of the run."""
         group = self._group
-        rendezvous = self._group.rendezvous
-        if self._node is not None and self._node.local_rank > 0:
+        rendezvous = group.rendezvous
+        if self._role.local_rank > 0:
             return False
         is_lowest = not self.lower_ranks()
         are_members_final = rendezvous.is_complete or not group.policy.survives_lost_rank
@@ -50,18 +49,16 @@ class Leadership:
             return rendezvous.was_last_to_leave
         return is_lowest and rendezvous.is_member(group.is_connected)
 
+    def answer_script(self) -> bool:
+        """Returns `is_leader()`, and remembers whether the script has asked after training."""
+        if self._run_state.end is not None:
+            self.was_asked_at_end = True
+        return self.is_leader()
+
     def lower_ranks(self) -> Sequence[int]:
         """Returns the live ranks that precede this one as the leader.
 
         Checkpoints, records and trackers follow this order alone, so that they continue on a rank
-        that is cut off. A joining rank, or one that averages only with a subgroup, lacks the full
-        member list and assumes all are alive.
+        that is cut off.
         """
-        group = self._group
-        node = self._node
-        if node is not None and node.is_follower:
-            return [group.rank]
-        is_waiting_to_join = group.is_joining and not group.rendezvous.has_model
-        if is_waiting_to_join or (node is not None and node.weights is None):
-            return range(group.rank)
-        return [rank for rank in self._run_state.members if rank < group.rank]
+        return self._role.lower_ranks(self._group, self._run_state.members)

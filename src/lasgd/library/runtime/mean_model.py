@@ -13,7 +13,9 @@ from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.flat_layout import memory_key
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.library.runtime.rank_runtime import RankRuntime
+from lasgd.library.runtime.nodes.role import Role
+from lasgd.library.runtime.run_ending import RunEnding
+from lasgd.library.runtime.workers import RankWorkers
 
 
 class MeanModelProvider:
@@ -25,10 +27,12 @@ class MeanModelProvider:
     tensors in place.
     """
 
-    def __init__(self, runtime: RankRuntime, model: nn.Module):
-        self._runtime = runtime
-        self._context = runtime.context
-        self._model = model
+    def __init__(self, role: Role, workers: RankWorkers, ending: RunEnding):
+        self._role = role
+        self._model = role.module
+        self._workers = workers
+        self._context = workers.context
+        self._ending = ending
         self._final_average: dict[str, Tensor] | None = None
         self._final_vector: Tensor | None = None  # while the model holds other weights
         self._copy: nn.Module | None = None
@@ -68,41 +72,42 @@ class MeanModelProvider:
         self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
     ) -> dict[str, Tensor]:
         state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
-        if self._runtime.node_sync is not None:
-            self._runtime.node_sync.complete(model, state, vector)
+        self._workers.sync.wait_mean_distributed(model, state, vector)
         return state
 
     def _wait_if_finished(self) -> bool:
-        """Waits for the final average if the run has finished.
-
-        Returns whether the model holds it.
-        """
-        runtime = self._runtime
-        without_average = (EndReason.STOP, EndReason.DEPARTED)
+        """Waits for the final average if the run is over. Returns whether the model holds it."""
         is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
-        if runtime.loop_state.end is not None and not runtime.has_finished and is_open:
-            # The script may have swapped in other weights, which must neither be averaged nor
-            # overwritten yet.
-            is_swapped = runtime.node_sync is None and bool(
-                runtime.write_monitor.changed_parameters()
-            )
-            swapped = self._state_of(self._model, None) if is_swapped else None
-            runtime.wait_finished(reads_model=not is_swapped)
-            if self._context.run_state.end not in without_average:
-                self._final_average = self._state_of(self._model, None)
-            if swapped is not None:
-                self._final_vector = self._context.replica.parameters()
-                load(self._model, swapped)
-        return runtime.has_finished and self._context.run_state.end not in without_average
+        is_over = self._workers.sync.loop_state.end is not None
+        if is_over and is_open and not self._ending.has_finished:
+            self._wait_final_average()
+        return self._ending.has_finished and self._ends_with_average
+
+    @property
+    def _ends_with_average(self) -> bool:
+        return self._context.run_state.end not in (EndReason.STOP, EndReason.DEPARTED)
+
+    def _wait_final_average(self) -> None:
+        # The script may have swapped in other weights, which must neither be averaged nor
+        # overwritten yet.
+        swapped = None
+        if self._role.is_alone and self._workers.write_monitor.changed_parameters():
+            swapped = self._state_of(self._model, None)
+        self._ending.wait_finished(reads_model=swapped is None)
+        if self._ends_with_average:
+            self._final_average = self._state_of(self._model, None)
+        if swapped is not None:
+            self._final_vector = self._context.replica.parameters()
+            load(self._model, swapped)
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model equals the mean, as before the first step."""
         context = self._context
-        communicator = self._runtime.communicator
+        communicator = self._workers.communicator
         name = self._context.algorithm.name
         if self._wait_if_finished():
             return self._final_vector
-        if not communicator.has_begun or context.is_follower:
+        if not communicator.has_begun or not context.is_member:
             return None
         if context.algorithm.uses_p2p or not context.algorithm.shares_run_state:
             raise ConfigurationError(

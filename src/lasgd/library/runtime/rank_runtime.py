@@ -1,465 +1,552 @@
-"""Creates the background threads, hooks and monitors of one rank, and starts, finishes and closes them together."""
+"""Connects one rank's training loop to its background workers, from the start to `close`."""
 
 from __future__ import annotations
 
+import atexit
+import functools
 import logging
+import os
+import sys
 import time
-import warnings
-from collections.abc import Sequence
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
-from torch import nn
+import torch
 from torch.optim import Optimizer
 
-from lasgd.library.common.errors import ConfigurationError, InternalError, format_count
+from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
-from lasgd.library.core.replica_health import WARM_UP_STEPS
-from lasgd.library.core.run_state import UNLIMITED_SAMPLES, EndReason
-from lasgd.library.core.shard_weighting import ShardWeighting
-from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
-from lasgd.library.runtime.engine.communicator import Communicator
-from lasgd.library.runtime.engine.ddp import DDPGradientSync
-from lasgd.library.runtime.engine.p2p_worker import P2PWorker
-from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.engine.rounds import RoundExecutor
-from lasgd.library.runtime.engine.step_driver import StepDriver
-from lasgd.library.runtime.engine.write_monitor import WriteMonitor
+from lasgd.library.core.mean_collector import MeanSnapshot
+from lasgd.library.core.rank_counters import IntervalCallback
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.timeouts import NoProgressTimeout
+from lasgd.library.runtime.checkpoint_resharding import reshard
+from lasgd.library.runtime.collective_guard import CollectiveGuard
+from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator
+from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.library.runtime.membership.final_buffers import wait_equal_buffers
-from lasgd.library.runtime.membership.frozen_weights import FrozenWeightServer
-from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
-from lasgd.library.runtime.membership.manager import MembershipManager
-from lasgd.library.runtime.membership.min_ranks import MinRanksGuard
-from lasgd.library.runtime.membership.trained_parameters import TrainedParameterMonitor
-from lasgd.library.runtime.monitoring.metrics_logger import MetricsLogger
-from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
-from lasgd.library.runtime.monitoring.stats import TrainingStats, stats
-from lasgd.library.runtime.nodes.intra_node_sync import IntraNodeSync
-from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
-from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
-from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
-from lasgd.library.runtime.shard_detector import ShardDetector
+from lasgd.library.runtime.mean_model import MeanModelProvider
+from lasgd.library.runtime.monitoring.usage_checks import DuplicateBatchDetector, LocalScheduleCheck
+from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks
+from lasgd.library.runtime.run_ending import RunEnding
+from lasgd.library.runtime.run_plan import RunPlan
+from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
+from lasgd.library.runtime.state_dict import AveragingStateSaver
+from lasgd.library.runtime.workers import RankWorkers
 
-POLL_INTERVAL_S = 0.05
-JOIN_TIMEOUT_S = 2.0
+JOIN_POLL_INTERVAL_S = 0.01
+THREAD_TIMEOUT_S = 2.0
 """The maximum time that `close` waits for each background thread."""
-WARN_AFTER_IDLE_STEPS = 10
-"""A rank warns if its loop has ended and it has waited for the other ranks for this many step
-durations."""
-LOOP_ADVICE = (
-    "Loop over your data with `for batch in averaging.batches(loader)`, which ends when the budget "
-    "is used, and set no limit of your own"
-)
+
+_attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
+"""The runtime to which each optimizer was attached most recently."""
 
 
 class RankRuntime:
-    """Owns the background threads, hooks and monitors of one rank.
+    """One rank's part in a run. Only the training thread calls its methods, unless they say so.
 
-    Only the training thread calls its methods.
+    A training loop uses it through `Averaging`. Checkpointers, recorders, the image recipe and the
+    instrumentation of unchanged programs use it directly, as `averaging.runtime`. It is not stable.
     """
 
-    def __init__(
-        self,
-        context: RankContext,
-        model: nn.Module,
-        optimizers: Sequence[Optimizer],
-        node_sync: IntraNodeSync | None,
-        adapts_steps: bool,
-    ):
-        """Creates the rank's workers and monitors, and opens the connections that the algorithm needs.
+    def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):
+        """Creates the workers and hooks into the optimizers. Collective.
 
-        Collective.
+        It takes ownership of the plan's group and role.
         """
-        algorithm = context.algorithm
-        config = context.config
-        group = context.group
-        replica = context.replica
-        run_state = context.run_state
-        peer_stats = context.peer_stats
-        if config.wait_for_ranks and group.world_size < config.min_ranks:
-            group.policy.require(
-                MembershipPolicy.CONTINUE, "wait_for_ranks: ranks can only join an elastic run"
-            )
-        optimizers = list(optimizers)  # `set_optimizers` changes it in place, for all components
-        self.context = context
-        self.model = model
-        self.optimizers = optimizers
-        self.node_sync = node_sync
-        self.loop_state = run_state if node_sync is None else node_sync.agreed
-        """The run's progress as the training loop sees it, which is equal on all ranks of a node.
-        """
-        self.has_finished = self.has_warned_of_idling = False
-        self._averaged_model = model if node_sync is None else node_sync.node.averaged
-        self._unamplified = run_state.treatment.unamplified
+        self.role = plan.role
+        self.group = plan.group
+        self.algorithm = plan.algorithm
+        self.config = plan.config
+        self.has_joined = False
+        """Whether this rank has received its model from a run in progress."""
+        self.close_reason: str | None = None
+        """The reason why this rank left before the run finished, or None."""
 
-        replica.take_model_as_mean()
-        # The leader's copy of a sharded model changes whenever it is collected, so only its first
-        # state can be checked.
-        is_copy = (
-            node_sync is not None
-            and node_sync.node.weights is not None
-            and node_sync.node.weights.is_sharded
+        # The workers' optimizer hooks must precede ours, which may raise an error after a step.
+        self.workers = workers = RankWorkers(
+            plan, batch_sizes, self._reset_optimizers, lambda: self._hooks.is_in_use
         )
-        self.write_monitor = WriteMonitor(
-            context, algorithm.supports_fragments and not context.is_follower, not is_copy
-        )
-        self.averager = (
-            CompressingAverager(group, replica, run_state)
-            if run_state.may_compress
-            else Averager(group, replica)
-        )
-        frozen = sent_to_joining_ranks(self._averaged_model, replica.layout)
-        membership = MembershipManager(
-            group, replica, run_state, config.start_timeout_s, self.averager.mean_transfer
-        )
-        extends = algorithm.supports_fragments and node_sync is None
-        self._trained = TrainedParameterMonitor(
-            model, optimizers, replica, context.lifecycle, extends
-        )
-        replica.training_stage = lambda: (
-            sum(len(optimizer.state) for optimizer in optimizers),
-            min(replica.counters.local_steps, WARM_UP_STEPS),
-        )
-        membership.find_unfrozen = self._trained.find
-        membership.layout_callbacks += [self.averager.set_layout, context.means.set_layout]
-        self.rounds = RoundExecutor(context, self.averager, membership)
-        self.communicator = Communicator(context, self.rounds)
-        if context.shared_data is not None:
-            context.shared_data.has_begun = lambda: self.communicator.has_begun
-        self.ddp = DDPGradientSync(context, model, self.communicator) if config.ddp else None
-        self.p2p = group.transport.wait_p2p(config.start_timeout_s) if algorithm.uses_p2p else None
-        per_step = [
-            self.ddp,
-            self.communicator,
-            ParentWatchdog(
-                replica.counters,
-                group.rank,
-                self.leave if group.policy.survives_lost_rank else None,
-            ),
-            self._trained,
-            FrozenWeightServer(context, self._averaged_model, frozen)
-            if group.rendezvous.messenger
-            else None,
-            node_sync,
-            P2PWorker(context, self.p2p) if self.p2p else None,
-        ]
-        self.components: list[RuntimeComponent] = [
-            component for component in per_step if component is not None
-        ]
-        # later components do nothing at step boundaries
-        self.steps = StepDriver(context, tuple(self.components))
+        self.context = context = workers.context
+        self.replica = context.replica
+        self.counters = context.replica.counters
+        self.run_state = context.run_state
+        self.lifecycle = context.lifecycle
+        self.loop_state = workers.sync.loop_state
+        """The progress of the run as the training loop sees it, equal on all ranks of a node."""
+        self.metrics_logger = workers.metrics_logger
+        self._hooks = self._create_hooks()
 
-        self.metrics_logger = MetricsLogger(
-            replica.counters, self.stats, samples=lambda: run_state.samples
+        self.leadership = Leadership(plan.group, self.run_state, plan.role, plan.has_other_saver)
+        self.ending = RunEnding(plan, workers)
+        self.mean = MeanModelProvider(plan.role, workers, self.ending)
+        self.loop = BatchIterator(
+            self.loop_state,
+            self.counters,
+            self._on_batch,
+            self.wait_end,
+            context.shared_data,
+            shard=lambda: self.role.data_shard(self.group, self.loop_state.members),
+            on_idle=self._on_idle,
         )
-        self.components += [self.metrics_logger, context.scalars]
-        membership.callbacks.append(context.scalars.set_members)
-        for monitor in (peer_stats.stall_detector, peer_stats.checksum_verifier):
-            monitor.set_logger(group.rank, self._warn)
-        self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self._warn)
-        membership.callbacks += [self.averager.set_members, peer_stats.set_members]
-        # the ranks of a node must react in the same step
-        step_callbacks = (node_sync or membership).callbacks
-        step_callbacks.append(self.min_ranks.set_members)
-        self.override: HyperparameterOverride | None = None
-        # its hooks must precede those of Averaging, which may raise an error after a step
-        if adapts_steps:
-            is_default = "outer_momentum" not in (config.algorithm_settings or {})
-            local = [
-                parameter
-                for name, parameter in model.named_parameters()
-                if name in replica.layout.local
-            ]
-            self.override = HyperparameterOverride(
-                optimizers,
-                group.world_size,
-                algorithm.outer_momentum,
-                algorithm.boost,
-                is_default,
-                local,
-            )
-            originals = (
-                node_sync.node.weights.originals if node_sync and node_sync.node.weights else {}
-            )
-            limit = self.override.outer_momentum_of
-            replica.momentum_limit = lambda parameter: limit(
-                originals.get(id(parameter), parameter)
-            )
-            self.override.lr_scale = replica.lr_scale = lambda: (
-                run_state.lr_scale(group.rank) if node_sync is None else node_sync.lr_scale
-            )
-            self.components.append(self.override)
-            step_callbacks.append(self.override.set_members)
-        self.shard_detector: ShardDetector | None = None
-        if config.keep_mean:
-            context.means.keep()
-        if group.policy.planned_world_size(group.world_size) > 1:
-            if not algorithm.averages_gradients:
-                others = [optimizer for optimizer in optimizers if not is_from_torch(optimizer)]
-                self.components += [
-                    OverwriteProbe(each, self.write_monitor, context.lifecycle) for each in others
-                ]
-            if group.rank == group.members[0] and (
-                node_sync is None or node_sync.node.local_rank == 0
-            ):
-                logging.getLogger("lasgd.hyperparameters").warning(self._describe_hyperparameters())
+        self._state = AveragingStateSaver(context, self.loop, workers.averager)
+        self._create_usage_checks(plan)
 
-    def _describe_hyperparameters(self) -> str:
-        algorithm = self.context.algorithm
-        override = self.override
-        start = (
-            f"{algorithm.name} on {format_count(self.context.group.world_size, 'rank')}: each steps"
+        self._recovery_callbacks: list[Callable[[], None]] = []
+        self._replica_callback: Callable[[MeanSnapshot], None] | None = None
+        self._replicas_delivered = 0
+        self._error_at_start: BaseException | None = None
+        self._register_with_process()
+
+    def _create_hooks(self) -> OptimizerHooks:
+        return OptimizerHooks(
+            self.workers.optimizers,
+            self._before_step,
+            self._after_step,
+            self.algorithm.averages_gradients,
+            self.workers.write_monitor,
         )
-        if override is None:
-            return (
-                f"{start} with your hyperparameters, and the outer momentum is "
-                f"{algorithm.outer_momentum:g}"
-            )
-        groups = (
-            override.describe(each, index)
-            for each in self.optimizers
-            for index in range(len(each.param_groups))
+
+    def _create_usage_checks(self, plan: RunPlan) -> None:
+        """Creates the checks for mistakes that would otherwise give a wrong result silently."""
+        self.duplicate_check = DuplicateBatchDetector(
+            plan.role.module, self.counters, self.ensure_started
         )
-        description = f"{start} {'; '.join(dict.fromkeys(groups))}"
-        # an unchanged program, which does not call `attach`
-        if self.context.run_state.budget == UNLIMITED_SAMPLES:
-            return description
-        return f"{description}. Pass adapt_steps=False to use your values unchanged"
+        self._collective_guard = CollectiveGuard(plan, self.workers, self._start_and_wait_end)
+        self._schedule_check = None
+        if plan.program is None:  # the instrumentation keeps the learning rates on one schedule
+            mean_of_ranks = functools.partial(self.context.scalars.reduce, op="mean")
+            self._schedule_check = LocalScheduleCheck(plan.optimizers[0], mean_of_ranks)
 
-    def set_weighting(self, weighting: str, model: nn.Module, can_weight: bool) -> None:
-        """Sets up the `weighting` of `attach`, before the first round.
+    def _register_with_process(self) -> None:
+        self._pid = os.getpid()
+        for optimizer in self.workers.optimizers:
+            _attached[optimizer] = weakref.ref(self)
+        # Closing at exit notifies the other ranks, and joins threads that could abort a finalized
+        # interpreter.
+        self._at_exit = functools.partial(_close_at_exit, weakref.ref(self))
+        atexit.register(self._at_exit)
+        seed_per_rank(self.rank, self)
+        self._seeded_state = torch.get_rng_state()
 
-        Without `can_weight`, "auto" only warns.
-        """
-        if weighting == "shard" and self.override is not None:
-            self.context.run_state.shard_weighting = ShardWeighting(is_active=True)
-            self.context.replica.counters.wants_weighting = True
-        elif weighting == "auto" and not self.context.algorithm.is_synchronous:
-            self.shard_detector = ShardDetector(self.context, model, can_weight, self._warn)
-            self.components.append(self.shard_detector)
-        # The ranks of a node must keep equal gradients, but only its leader knows the drift.
-        if (
-            can_weight
-            and (shards := self.context.run_state.shard_weighting)
-            and self.node_sync is None
-        ):
-            self.components.append(
-                correction := DriftCorrection(self.optimizers, self.context.replica, shards)
-            )
-            self.rounds.membership.callbacks.append(correction.set_members)
+    # Status
+
+    @property
+    def rank(self) -> int:
+        """The rank of this process, which is unique in the run."""
+        return self.role.rank_in(self.group)
+
+    @property
+    def finished(self) -> bool:
+        """Whether the training loop should exit, because the run is over or this rank leaves it."""
+        is_finished = self.loop_state.end is not None or self.counters.is_leaving
+        self._collective_guard.observe_finished(is_finished)
+        return is_finished
+
+    @property
+    def is_running(self) -> bool:
+        """Whether training has started, and has not finished, failed or been closed."""
+        active = (LifecyclePhase.RUNNING, LifecyclePhase.ENDING, LifecyclePhase.AVERAGED)
+        return self.lifecycle.phase in active and not self.ending.has_finished
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self.lifecycle.phase is LifecyclePhase.CLOSED
+
+    @property
+    def end_agreed_s(self) -> float | None:
+        """The `time.monotonic()` of the round in which the ranks agreed to finish, or None."""
+        return self.workers.communicator.end_agreed_s
+
+    @property
+    def bytes_sent(self) -> int:
+        """The payload bytes that this rank has sent in collectives and point-to-point messages."""
+        if self.workers.p2p is None:
+            return self.group.bytes_sent
+        return self.group.bytes_sent + self.workers.p2p.bytes_sent
+
+    # Extensions
+
+    def add_component(self, component: RuntimeComponent, before: Any = None) -> None:
+        """Starts, finalizes and closes `component` with the run, last or `before` another one."""
+        components = self.workers.components
+        index = len(components) if before is None else components.index(before)
+        components.insert(index, component)
+
+    def on_record(self, callback: IntervalCallback) -> None:
+        """Registers a callback that any thread calls for each timed step, wait or round."""
+        self.context.interval_callbacks.append(callback)
+
+    def on_replica(self, callback: Callable[[MeanSnapshot], None]) -> None:
+        """Registers a callback that gets a copy of the local model when an evaluation is due."""
+        self._replica_callback = callback
+
+    def on_evaluation(self, callback: Callable[[MeanSnapshot], None]) -> None:
+        """Registers a callback that gets the mean on the communicator thread at each evaluation."""
+        self.context.means.deliver_evaluations(callback)
+
+    def on_recovery(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs after this rank was reset to the mean of the others."""
+        self._recovery_callbacks.append(callback)
 
     def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
-        """Makes the components follow other optimizers."""
-        self.optimizers[:] = optimizers
-        if self.override is not None:
-            self.override.set_optimizers(optimizers)
+        """Replaces the attached optimizers by others of the model, outside of `batches`."""
+        self._hooks.end_step()
+        self._hooks.remove()
+        self.workers.set_optimizers(optimizers)
+        self._hooks = self._create_hooks()
 
     def keep_local(self, prefix: str) -> None:
-        """Stops averaging the tensors whose names start with `prefix`, unless they are averaged parameters."""
-        layout = self.context.replica.layout
-        if not any(name.startswith(prefix) for name in layout.added):
-            layout.excluded.update(name for name in layout.slot_names if name.startswith(prefix))
-            self._trained.ignore(name for name in layout.frozen if name.startswith(prefix))
+        """Stops averaging the tensors whose names start with `prefix`, unless they are trained."""
+        layout = self.replica.layout
+        if any(name.startswith(prefix) for name in layout.added):
+            return
+        layout.excluded.update(name for name in layout.slot_names if name.startswith(prefix))
+        frozen = [name for name in layout.frozen if name.startswith(prefix)]
+        self.workers.trained_parameters.ignore(frozen)
 
-    def stats(self) -> TrainingStats:
-        """Returns the current statistics of the run and of all ranks. Thread-safe."""
-        context = self.context
-        per_node = self.node_sync is not None
-        links = context.group.links()
-        return stats(
-            context.group.rank,
-            context.replica,
-            context.run_state,
-            context.peer_stats,
-            links,
-            per_node,
-        )
+    # Starting
 
     def start(self) -> None:
         """Starts the algorithm, the run's clock and the background threads."""
-        self.context.lifecycle.move("start")
-        self.steps.start()
-        self.context.replica.counters.start_clock(time.monotonic())
-        for component in self.components:
+        self.lifecycle.move("start")
+        self.workers.steps.start()
+        self.counters.start_clock(time.monotonic())
+        for component in self.workers.components:
             component.start()
-        if not self.context.group.is_joining:
-            self.min_ranks.set_members(self.context.group.members)
+        if not self.group.is_joining:
+            self.workers.min_ranks.set_members(self.group.members)
+        self._error_at_start = sys.exception()
 
-    def step_done(self, skipped: int) -> None:
-        """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
-        self.steps.step_done(time.monotonic(), skipped)
-        self.write_monitor.step_done()
-        unamplified = self.loop_state.treatment.unamplified
-        if self.override is not None and unamplified != self._unamplified:
-            self._unamplified = unamplified
-            model = self.model if self.node_sync is None else self.node_sync.node.module
-            self.override.set_unamplified(
-                each for name, each in model.named_parameters() if name in unamplified
+    def ensure_started(self) -> None:
+        """Calls `start` unless that has been done."""
+        if self.lifecycle.phase is LifecyclePhase.READY:
+            self.start()
+
+    def check_open(self) -> None:
+        """Raises ConfigurationError after `close`."""
+        if self.is_closed:
+            raise ConfigurationError(
+                "this averaging is closed; call lasgd.attach again for another run"
             )
+
+    def wait_joined(self, timeout_s: float) -> None:
+        """Waits until this joining rank holds the run's model.
+
+        Raises PeerError if no round completes for `timeout_s`.
+        """
+        if self.role.is_member:  # a follower gets the model from its leader afterwards
+            self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
+        self.start()
+        self.workers.communicator.begin()
+        self._wait_healthy(timeout_s)
+        self.workers.write_monitor.continue_run()
+        self.has_joined = True
+        self._skip_evaluations()
+        self.counters.start_clock(time.monotonic())
+
+    def _wait_healthy(self, timeout_s: float) -> None:
+        idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
+        while not self.replica.is_healthy:
+            has_ended = self.workers.communicator.ended.wait(JOIN_POLL_INTERVAL_S)
+            self.lifecycle.raise_failure()
+            # Only a merge makes the replica healthy. It is deferred while the communicator holds
+            # the replica's lock, so it may take several attempts.
+            self.replica.merge()
+            if self.replica.is_healthy:
+                return
+            where = self.lifecycle.where
+            if has_ended and not self.run_state.has_final_average:
+                raise PeerError(
+                    f"{where}: the run was stopped before this rank had received its model"
+                )
+            if has_ended:
+                self.mean.apply_final_average()
+            elif idle_timer.has_expired(self.run_state.round):
+                raise PeerError(
+                    f"{where}: no fragment of the model has arrived for {timeout_s:g} s"
+                )
+
+    # The training loop
+
+    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Implements `Averaging.batches`."""
+        return self._collective_guard.watch(self._hooks.iterate(self.loop.batches(loader)))
+
+    def epochs(self, n: int) -> Iterator[int]:
+        """Implements `Averaging.epochs`."""
+        # These algorithms have the mean only within a step, so it must be kept for evaluation.
+        if self.algorithm.communicate is None:
+            self.context.means.keep()
+        # A resumed run may repeat the end of an epoch before its first step, and must keep what
+        # that writes. A joining rank repeats the ends of epochs that the others have completed.
+        if not self.has_joined:
+            self.workers.write_monitor.undo_initial_writes()
+        return self.loop.epochs(n, self.run_state.budget)
+
+    def step_boundary(self) -> None:
+        """Implements `Averaging.step_boundary`."""
+        if self.is_closed:
+            return
+        ran_no_hooks = self._hooks.boundary()
+        if ran_no_hooks and self.workers.override is not None:
+            self.workers.override.count_manual_step()
+
+    def _on_batch(self, batch: Any) -> None:
+        self.check_open()
+        # Otherwise a loop that catches the errors of optimizer.step() would never end.
+        self.lifecycle.raise_failure()
+        self.duplicate_check.observe(batch)
+        if self.workers.shard_detector is not None:
+            self.workers.shard_detector.observe(batch)
+        self.ensure_started()
+
+    def _on_idle(self) -> None:
+        """Does what a step would, while this rank has no samples."""
+        self._on_batch(None)
+        self.workers.communicator.begin()
+        self.workers.sync.wait_synchronized()
+        for component in self.workers.components:
+            component.on_idle()
+
+    def _before_step(self) -> None:
+        if os.getpid() != self._pid:  # a forked worker inherits the hooks, but not the threads
+            return
+        workers = self.workers
+        self.ensure_started()
+        workers.sync.wait_before_step()
+        workers.write_monitor.before_step(workers.communicator.has_begun)
+        workers.steps.gradient_done()
+
+    def _after_step(self, skipped: int) -> None:
+        """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
+        if os.getpid() != self._pid:
+            return
+        workers = self.workers
+        self.lifecycle.raise_failure()
+
+        # The algorithm applies the pending corrections, and hands over the next fragments.
+        workers.steps.step_done(time.monotonic(), skipped)
+        workers.write_monitor.step_done()
+        workers.update_unamplified()
+        if self.context.shared_data is not None:
+            self.context.shared_data.step_done(skipped)
+        self.mean.restore_final_average()
+
+        if self._schedule_check is not None:
+            self._schedule_check.step_done()
+        self.duplicate_check.compare(self.context.peer_stats.latest)
+        self._deliver_replica()
+        self.loop.step_done()
+        self._wait_enough_ranks()
+
+    def _deliver_replica(self) -> None:
+        evaluation = self.run_state.evaluation
+        if self._replica_callback is None or evaluation <= self._replicas_delivered:
+            return
+        self._replicas_delivered = evaluation
+        weights = self.replica.parameters()
+        snapshot = MeanSnapshot(weights, self.run_state.samples, time.monotonic(), evaluation)
+        self._replica_callback(snapshot)
+
+    def _skip_evaluations(self) -> None:
+        """Skips the evaluations that were due before this rank joined or resumed."""
+        self._replicas_delivered = self.run_state.evaluation
+        self.context.means.resume_from(self.run_state.evaluation)
+
+    def _wait_enough_ranks(self) -> None:
+        """Pauses training, but only if the user has asked for that with `wait_for_ranks`."""
+        if waited_s := self.workers.min_ranks.wait(self._is_pause_over):
+            self.counters.waited_s += waited_s
+            self.counters.start_clock(time.monotonic())
+
+    def _is_pause_over(self) -> bool:
+        self.lifecycle.raise_failure()
+        self.workers.sync.wait_synchronized()
+        return self.finished
+
+    @torch.no_grad()
+    def _reset_optimizers(self) -> None:
+        """Clears the optimizer state, which belongs to weights that have just been replaced."""
+        has_lost_training = self.counters.local_steps > 0  # unlike a rank that is new to the run
+        if has_lost_training and self.role.is_member:
+            health = self.replica.reset_reason
+            reason = "missed rounds" if health.is_joining else health.description
+            logging.getLogger("lasgd").warning(
+                f"{self.lifecycle.where}: this rank {reason}. Its weights have been reset to the "
+                "mean of the other ranks, and its optimizer state has been cleared"
+            )
+        for optimizer in self.workers.optimizers:
+            _clear_state(optimizer)
+        for callback in self._recovery_callbacks:
+            callback()
+
+    # Checkpoints
+
+    def state_dict(self, buffers: bool) -> dict[str, Any]:
+        """Implements `Averaging.state_dict`."""
+        return self._state.state_dict(buffers)
+
+    def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+        """Implements `Averaging.reshard_checkpoint`."""
+        index = self.group.members.index(self.group.rank)
+        layout = self.replica.initial_layout
+        return reshard(saved, index, self.group.world_size, model=self.role.whole, layout=layout)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Implements `Averaging.load_state_dict`."""
+        self._check_may_load()
+        self.workers.sync.wait_collected()
+        if self.role.is_member:
+            self._state.wait_loaded(state)
+        else:
+            self.counters.resume(state["local_steps"], state["samples"], 0, state["elapsed_s"])
+        if not self.role.is_alone:  # the leader has agreed on the epoch with the other nodes
+            epoch = self.role.wait_first("load_state_dict", self.loop.epoch_state())
+            self.loop.load_state(state | epoch)
+        self.replica.renew_copies()
+        self.workers.sync.wait_synchronized()
+        reseed_after_resume(self.run_state.samples, self._seeded_state)
+        self._skip_evaluations()
+
+    def _check_may_load(self) -> None:
+        if self.has_joined:
+            raise ConfigurationError(
+                f"rank {self.rank} has joined a run in progress and has its model already. Load "
+                "the checkpoint, including the model, only `if not averaging.has_joined`"
+            )
+        is_early = self.lifecycle.phase in (LifecyclePhase.READY, LifecyclePhase.RUNNING)
+        if self.counters.local_steps or not is_early:
+            raise ConfigurationError("load_state_dict comes before the first local step")
+
+    # Ending
+
+    def stop(self, final_average: bool = False) -> None:
+        """Implements `Averaging.stop`. Signal-safe."""
+        if final_average:
+            self.counters.wants_finish = True
+        else:
+            self.counters.wants_stop = True
+        self.workers.communicator.begin()  # the request travels in a round
 
     def leave(self) -> None:
-        """Marks this rank as leaving the run, or asks its node to leave. Signal-safe."""
-        counters = self.context.replica.counters
-        if self.node_sync is None or counters.has_left:
-            counters.is_leaving = True
-        else:
-            self.node_sync.wants_leave = True
+        """Implements `Averaging.leave`. Signal-safe."""
+        message = "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
+        self.group.policy.require(MembershipPolicy.CONTINUE, message)
+        self.workers.sync.request_leave()
+        self.workers.communicator.begin()
 
-    def wait_finished(self, reads_model: bool = True) -> None:
-        """Keeps averaging without local steps until all ranks finish, then applies the final average.
+    def wait_end(self) -> None:
+        """Waits until all ranks have finished and applies the final average, without closing.
 
-        Idempotent.
-
-        Without `reads_model`, the model may hold temporary weights, and the latest copies are
-        averaged instead.
+        All replicas are then identical, unless the run was stopped early. Raises PeerError if a
+        round times out, and warns if all loops ended before the budget was used.
         """
-        algorithm = self.context.algorithm
-        lifecycle = self.context.lifecycle
-        run_state = self.context.run_state
-        if self.has_finished:
+        self._hooks.end_step()
+        self.ending.wait_finished()
+        self.mean.restore_final_average()
+        restore_common_seed(self)
+        self._collective_guard.wait_finalized()
+
+    def _start_and_wait_end(self) -> None:
+        self.ensure_started()
+        self.wait_end()
+
+    def finish(self) -> None:
+        """Implements `Averaging.finish`."""
+        if self.is_closed:
             return
-        if lifecycle.phase in (LifecyclePhase.READY, LifecyclePhase.CLOSED):
-            raise ConfigurationError(
-                f"call wait_end between start and close; this averaging is {lifecycle.phase.value}"
-            )
-        counters = self.context.replica.counters
-        node_sync = self.node_sync
-        if node_sync is not None:
-            node_sync.wait_loop_ended()
-        self._hand_over_model(reads_model)
-        counters.has_left = True
-        if not algorithm.shares_run_state:
-            run_state.update_locally(counters)
-        for component in self.components:
-            component.begin()
-        if algorithm.communicate is None or algorithm.uses_p2p:
-            self._run_compute_to_end()
-        begin_s = time.monotonic()
-        self._wait_communicator(begin_s + max(1.0, WARN_AFTER_IDLE_STEPS * counters.step_s))
-        lifecycle.raise_failure()
-        if run_state.has_final_average:
-            self.context.replica.apply_final_average()
-            if names := list(self._trained.find(is_last=True)):
-                self._warn(
-                    f"{names[0]!r} changed too late in the run to be averaged, and differs between "
-                    "ranks"
-                )
-            if self.ddp is not None:
-                self.ddp.wait_equal_buffers()
-            elif algorithm.shares_run_state and not self.context.is_follower:
-                group = self.context.group
-                layout = self.context.replica.layout
-                timeout_s = self.context.timeout_s
-                wait_equal_buffers(
-                    group, self._averaged_model, layout, counters.local_steps > 0, timeout_s
-                )
-        elif (
-            node_sync is None
-            and self.context.replica.is_released
-            and self.context.replica.is_healthy
-        ):
-            # which is this rank's own weights with their last corrections
-            self.context.replica.apply_final_average()
-        if node_sync is not None:
-            node_sync.wait_ended()
-        self.has_finished = True
-        counters.waited_s += max(0.0, (self.communicator.end_agreed_s or begin_s) - begin_s)
-        if run_state.end is not EndReason.DEPARTED:
-            for component in self.components:
-                component.wait_finalized()
-            if node_sync is not None:
-                node_sync.wait_synchronized()  # for the final values of `all_reduce`
-        if (
-            self.loop_state.end or run_state.end
-        ) is EndReason.LEFT and run_state.budget != UNLIMITED_SAMPLES:
-            self._warn_of_unused_budget()
+        self.ensure_started()
+        error = sys.exception()
+        if error is self._error_at_start:  # the whole run is inside an `except` block
+            error = self.lifecycle.raised_failure
+        self.finish_unless(error)
 
-    def close(self, reason: str | None) -> None:
-        """Stops all background threads and monitors, and leaves the group without waiting for the other ranks."""
-        for component in self.components:
+    def finish_unless(self, error: BaseException | None) -> None:
+        """Waits for the final average and closes. After an `error`, closes without waiting."""
+        if error is not None:
+            self.close(f"{type(error).__name__}: {error}")
+            return
+        try:
+            if not self.is_closed:
+                self.wait_end()
+        except BaseException as failure:
+            self.close(f"{type(failure).__name__}: {failure}")
+            raise
+        self.close()
+
+    def close(self, reason: str | None = None) -> None:
+        """Implements `Averaging.close`."""
+        if self.is_closed or os.getpid() != self._pid:
+            return
+        has_started = self.lifecycle.phase is not LifecyclePhase.READY
+        if reason is None and has_started and not self.workers.communicator.ended.is_set():
+            reason = "its averaging was closed before the run finished"
+        self.close_reason = reason
+
+        atexit.unregister(self._at_exit)
+        self._hooks.remove()
+        self.duplicate_check.close()
+        self._collective_guard.close()
+        self.loop.close()
+        restore_common_seed(self)
+
+        for component in self.workers.components:
             component.close()
-        self.context.lifecycle.move("close")
-        self.steps.close()
-        # this fails a pending collective, so that the communicator can exit
-        self.context.group.leave(reason)
-        if self.node_sync is not None:
-            self.node_sync.node.transport.leave(reason)
-        for component in self.components:
-            component.wait_closed(JOIN_TIMEOUT_S)
+        self.lifecycle.move("close")
+        self.workers.steps.close()
+        # Leaving fails a pending collective, so that the communicator can exit and be joined.
+        self.group.leave(reason)
+        self.role.close(reason)
+        for component in self.workers.components:
+            component.wait_closed(THREAD_TIMEOUT_S)
 
-    def warn_if_unfinished(self) -> None:
-        """Warns if the process exits after training without having waited for the final average."""
-        if not self.has_finished and self.context.replica.counters.local_steps:
-            warnings.warn(
-                f"{self.context.lifecycle.where}: the script ended without averaging.finish(), at "
-                f"{self.context.run_state.progress:.1%} of the budget. The final average is "
-                f"missing, so the ranks' models differ. {LOOP_ADVICE}",
-                stacklevel=2,
-            )
 
-    def _hand_over_model(self, reads_model: bool) -> None:
-        """Gives the communicator all that it lacks of this rank's local steps."""
-        replica = self.context.replica
-        if (
-            reads_model
-            and self.context.algorithm.communicate
-            and not self.context.algorithm.uses_p2p
-        ):
-            if replica.is_released and (
-                names := self.write_monitor.changed_parameters(self._unamplified)
-            ):
-                self._warn(
-                    f"{names[0]!r} was written after the final average had begun, which overwrites "
-                    "it. Call averaging.finish() before changing the trained weights"
-                )
-            self.write_monitor.check()
-            replica.release()
-        self.communicator.has_loop_ended.set()
+def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
+    """Closes finished runs whose hooks are still on these optimizers.
 
-    def _warn(self, message: str) -> None:
-        self.metrics_logger.warn(message)  # looked up on each call, because a recorder replaces it
-
-    def _run_compute_to_end(self) -> None:
-        """Runs the `compute` coroutine without gradients, because other ranks depend on its communication."""
-        algorithm = self.context.algorithm
-        lifecycle = self.context.lifecycle
-        if not self.steps.has_ended and not algorithm.supports_uneven_steps:
+    Raises ConfigurationError for one that is in progress.
+    """
+    for optimizer in optimizers:
+        if optimizer not in _attached:
+            continue
+        earlier = _attached[optimizer]()
+        if earlier is None:
+            continue
+        if earlier.is_running:
             raise ConfigurationError(
-                f"{lifecycle.where}: its loop has ended after "
-                f"{self.context.replica.counters.samples:,} samples, but {algorithm.name} needs "
-                f"every rank in every step until the run finishes. {LOOP_ADVICE}"
+                "this optimizer belongs to a run that is in progress. Call its finish() or close() "
+                "first"
             )
-        if not algorithm.must_run_after_leaving:
-            while self.context.run_state.end is None and not self.communicator.ended.wait(
-                POLL_INTERVAL_S
-            ):
-                lifecycle.raise_failure()
-        while not self.steps.has_ended:
-            lifecycle.raise_failure()
-            self.steps.advance()
+        earlier.close()
 
-    def _wait_communicator(self, warn_at_s: float) -> None:
-        while not self.communicator.ended.wait(1.0):
-            where = self.context.lifecycle.where
-            if not self.communicator.is_alive and not self.communicator.ended.is_set():
-                raise InternalError(f"{where}: the communicator's thread is gone")
-            is_idle = self.loop_state.end is None and not self.context.replica.counters.is_leaving
-            if is_idle and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
-                self.has_warned_of_idling = True
-                warnings.warn(
-                    f"{where}: its loop has ended at {self.context.run_state.progress:.1%} of the "
-                    f"budget, so it is idle until the other ranks finish. {LOOP_ADVICE}",
-                    stacklevel=4,
-                )
 
-    def _warn_of_unused_budget(self) -> None:
-        state = self.context.run_state
-        if state.budget is None:
-            used = f"{state.elapsed_s:,.0f} of {state.budget_s:,.0f} seconds"
-        else:
-            used = f"{state.samples:,} of {state.budget:,} samples"
-        warnings.warn(
-            f"the run has ended after {used} ({state.progress:.1%} of the budget), because every "
-            f"rank's loop had ended. {LOOP_ADVICE}",
-            stacklevel=4,
-        )
+def _close_at_exit(reference: weakref.ref[RankRuntime]) -> None:
+    runtime = reference()
+    if runtime is None:
+        return
+    reason = "its process ended without closing the averaging"
+    # sys.last_value holds the uncaught exception. In an interactive session it may be an old one.
+    error = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
+    if error is not None:
+        runtime.close(f"{reason}, after {type(error).__name__}: {error}")
+        return
+    runtime.ending.warn_if_unfinished()
+    if runtime.end_agreed_s is None:
+        runtime.close(reason)
+    else:
+        runtime.close()
+
+
+def _clear_state(optimizer: Optimizer) -> None:
+    if not isinstance(optimizer, torch.optim.Adagrad):
+        optimizer.state.clear()
+        return
+    # Adagrad is the only optimizer that does not create its state lazily.
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            optimizer.state[parameter]["step"].zero_()
+            optimizer.state[parameter]["sum"].fill_(group["initial_accumulator_value"])

@@ -148,7 +148,6 @@ class AveragingStateSaver:
             writes.accept()
             writes.mark(state.get("written", ()))
         self._loop.load_state(state | agreed)
-        self._replica.resumed_additions = state.get("added", {})
         elapsed_s = agreed["elapsed_s"]
         checkpoint = agreed["checkpoint"]
         self._replica.counters.resume(state["local_steps"], state["samples"], checkpoint, elapsed_s)

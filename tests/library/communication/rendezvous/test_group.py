@@ -59,7 +59,7 @@ def test_a_second_transport_needs_only_a_factory(elastic, monkeypatch):
         )
         with lasgd.attach(model, optimizer, samples=5, batch_size=1, config=config) as averaging:
             until_finished(0, model, averaging, optimizer)
-    assert averaging.group.policy is MembershipPolicy.select(elastic)
+    assert averaging.runtime.group.policy is MembershipPolicy.select(elastic)
     assert network.collectives > averaging.stats().rounds > 0
 
 

@@ -41,28 +41,25 @@ class BatchIterator:
         on_batch: Callable[[Any], None],
         wait_end: Callable[[], None],
         shared: SharedData | None = None,
+        *,
+        shard: Callable[[], tuple[int, int]] = lambda: (0, 1),
+        on_idle: Callable[[], None] = lambda: None,
     ):
         """`on_batch` is called with each batch before it is yielded, and `wait_end` when the run has finished.
 
-        Without `shared`, as for algorithms whose ranks take equally many steps, shared loaders have
-        fixed shards.
+        Without `shared`, as for algorithms whose ranks take equally many steps, shared loaders have fixed shards. `shard` returns the index of this rank among all ranks, and their
+        number. `on_idle` is called repeatedly while this rank has no samples.
         """
         self._run_state = run_state
         self._counters = counters
         self._on_batch = on_batch
         self._wait_end = wait_end
         self.shared = shared
-        self.shard: Callable[[], tuple[int, int]] = lambda: (0, 1)
-        """Returns the index of this rank among all ranks, and their number."""
-        self.on_idle: Callable[[], None] = lambda: None
-        """Called repeatedly while this rank has no samples. It starts the rounds and raises
-        background errors."""
-        self.step_callbacks: list[Callable[[], None]] = []
-        """Called between two iterations of the loop if the first of them has stepped the optimizer.
-        """
-        self.end_callbacks: list[Callable[[], None]] = []
-        self.is_used = False
-        """Whether the training loop gets its batches from this object."""
+        self._shard = shard
+        self._on_idle = on_idle
+        self._iteration_callbacks: list[Callable[[], None]] = []
+        self._end_callbacks: list[Callable[[], None]] = []
+        self._is_used = False  # whether the training loop gets its batches from this object
         self._epochs_done = self._resumed_epochs = 0
         self._is_within_epoch = False
         self._epoch: tuple[int, int] | None = None  # the samples per epoch, as a fraction
@@ -74,6 +71,23 @@ class BatchIterator:
         # the dataset whose loop has ended the current epoch, or the run
         self._exhausted: list[Any] = []
         self._wrapped: dict[int, tuple[Any, SharedLoader | None]] = {}
+
+    def on_iteration(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs after each iteration in which the optimizer has stepped."""
+        self._iteration_callbacks.append(callback)
+
+    def on_last_batch(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs when `batches` stops at the end of the run.
+
+        The epoch has not been counted as complete at that point.
+        """
+        self._end_callbacks.append(callback)
+
+    def step_done(self) -> None:
+        """Takes a step for the end of an iteration, if the loop does not use `batches`."""
+        if not self._is_used:
+            for callback in self._iteration_callbacks:
+                callback()
 
     def close(self) -> None:
         """Stops the worker processes of the loaders. The position remains available."""
@@ -154,7 +168,7 @@ class BatchIterator:
         loader = loader if bar is None else bar.iterable
         inner = find_wrapped(loader)
         dataset = getattr(inner, "dataset", inner)
-        self.is_used = True
+        self._is_used = True
         # An iterator over the same dataset has been abandoned rather than being used at the same
         # time.
         slot = next(
@@ -173,7 +187,7 @@ class BatchIterator:
                         bar.update()
                     without_step = without_step + 1 if self._counters.local_steps == steps else 0
                     steps = self._counters.local_steps
-                    for callback in () if without_step or slot else self.step_callbacks:
+                    for callback in () if without_step or slot else self._iteration_callbacks:
                         callback()
                     if without_step == WARN_AFTER_BATCHES:
                         warnings.warn(
@@ -184,7 +198,7 @@ class BatchIterator:
                             stacklevel=2,
                         )
             self._exhausted = [dataset]
-            for callback in self.end_callbacks if self._is_over else ():
+            for callback in self._end_callbacks if self._is_over else ():
                 callback()
         finally:
             self._active = [other for other in self._active if other is not dataset]
@@ -231,7 +245,7 @@ class BatchIterator:
                 if shared is None
                 else None
                 if shared.schedule or shared.is_elastic
-                else self.shard()[1]
+                else self._shard()[1]
             )
             if (previous := self._wrapped.get(slot, (None, None))[1]) is not None:
                 previous.close()
@@ -239,7 +253,7 @@ class BatchIterator:
             if shared is None and not slot:
                 self._warn_if_not_shared(inner)
         if (wrapped := self._wrapped[slot][1]) is not None:
-            wrapped.shard = self.shard()
+            wrapped.shard = self._shard()
             if shared is not None:
                 shared.bind(wrapped, self._epoch)
                 return self._shared_batches(shared, wrapper)
@@ -257,7 +271,7 @@ class BatchIterator:
 
     def _warn_if_not_shared(self, loader: Any) -> None:
         """Warns if the epochs of a loader that could be shared are not passes over its dataset, as this run cannot."""
-        ranks = self.shard()[1]
+        ranks = self._shard()[1]
         if ranks == 1 or (shareable := SharedLoader.find(loader, ranks)) is None:
             return
         if self.shared is not None:
@@ -299,7 +313,7 @@ class BatchIterator:
                 )
             if not could_share or shards == 1:
                 continue
-            spans_run = shards == self.shard()[1]
+            spans_run = shards == self._shard()[1]
             remedy = (
                 "Use lasgd.ElasticSampler, or build the sampler for one rank and pass "
                 "lasgd.SharedLoader(loader)"
@@ -340,7 +354,7 @@ class BatchIterator:
         begin_s = time.monotonic()
         has_waited = False
         while (position := shared.cursor.next_position()) is None and not self._is_over:
-            self.on_idle()
+            self._on_idle()
             time.sleep(POLL_INTERVAL_S)
             has_waited = True
         if has_waited and position is not None:

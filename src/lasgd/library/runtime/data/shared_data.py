@@ -7,7 +7,7 @@ import math
 import threading
 import zlib
 from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from lasgd.library.common.errors import ConfigurationError, DataError, format_count
 from lasgd.library.core.ranges import Ranges, count, subtract, union
@@ -19,7 +19,6 @@ from lasgd.library.runtime.data.fingerprint import differs
 from lasgd.library.runtime.data.loader_wrapper import through_wrapper
 from lasgd.library.runtime.data.local_loader import set_epoch
 from lasgd.library.runtime.data.shared_loader import SharedLoader
-from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 
 WINDOW_STEPS = 8
 """Streams and orders that are not plain shuffles are divided among the ranks in windows of this
@@ -30,6 +29,15 @@ REREADS = 6
 augmentation."""
 
 REMEDY = "Resume with the original data and seed, or start a new run in another folder"
+
+
+class BatchSplit(NamedTuple):
+    """How the ranks of a multi-GPU node divide the batches that they draw as one member."""
+
+    local_rank: int
+    ranks: int
+    wait_first: Callable[[str, Any], Any]
+    """Returns the value of local rank 0, for a topic and this rank's value. Collective."""
 
 
 class SharedData:
@@ -46,17 +54,17 @@ class SharedData:
         counters: RankCounters,
         batch_sizes: Mapping[int, int],
         is_elastic: bool = False,
-        node: MultiGpuNode | None = None,
+        split: BatchSplit | None = None,
+        has_begun: Callable[[], bool] = lambda: False,
     ):
         """`batch_sizes` has the samples per optimizer step of each initial member.
 
-        A `node` divides its batches.
+        `has_begun` returns whether the first round may have started, after which it is too late to
+        create a schedule.
         """
         self.is_elastic = is_elastic
-        self._node = node
-        self.has_begun: Callable[[], bool] = lambda: False
-        """Returns whether the first round may have started, after which it is too late to create a
-        schedule."""
+        self._split = split
+        self._has_begun = has_begun
         self.cursor: SampleCursor | None = None
         """None until the first shared loader is used. The communicator reads it for its reports."""
         self._run_state = run_state
@@ -79,7 +87,7 @@ class SharedData:
     @property
     def is_too_late(self) -> bool:
         """Whether training has begun without a shared dataset."""
-        return self.schedule is None and self.has_begun()
+        return self.schedule is None and self._has_begun()
 
     def bind(self, loader: SharedLoader, epoch: tuple[int, int] | None) -> None:
         """Makes `loader` the source of the samples.
@@ -113,14 +121,10 @@ class SharedData:
                     window,
                 )
             self.cursor = SampleCursor(self._counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
-        if (node := self._node) is not None:
-            loader.part, topic = (
-                (node.local_rank, len(node.ranks)),
-                f"a batch of {loader.batch_size}",
-            )
-            self.cursor.agree = lambda ranges: tuple(
-                map(tuple, node.wait_gathered(topic, ranges)[0])
-            )
+        if (split := self._split) is not None:
+            loader.part = (split.local_rank, split.ranks)
+            topic = f"a batch of {loader.batch_size}"
+            self.cursor.agree = lambda ranges: tuple(map(tuple, split.wait_first(topic, ranges)))
         if self._loader is not None and self._loader.dataset is not loader.dataset:
             self._summaries = None
         self._loader = loader
@@ -146,7 +150,7 @@ class SharedData:
             cursor.expect_step(loader.prepare(position))
         self._loop_thread = loop_thread = threading.get_ident()
         # The ranks of a node draw collectively, and a stream borrows the global random state.
-        needs_one_thread = self._node is not None or not loader.size
+        needs_one_thread = self._split is not None or not loader.size
         is_open = True
         has_wrong_thread = False
 

@@ -114,7 +114,6 @@ class CompressingAverager(Averager):
         self._transfer = self.mean_transfer = MeanTransfer(
             self._all_reduce, group, replica, run_state
         )
-        replica.sends_from_device = True
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float

@@ -120,7 +120,7 @@ class Communicator(BackgroundComponent):
     # Called on the background thread
 
     def _run(self) -> None:
-        if self._context.is_follower:
+        if not self._context.is_member:
             return
         if self._coroutine is not None:
             self._drive(self._coroutine, self._handle)

@@ -159,8 +159,7 @@ class DDPGradientSync(RuntimeComponent):
 
     def __init__(self, context: RankContext, model: nn.Module, communicator: Communicator):
         """Opens a process group for the gradients. Collective."""
-        self.before_bucket: Callable[[], None] = lambda: None
-        """Called when a gradient bucket is ready, before its all-reduce starts. It may sleep."""
+        self._bucket_callbacks: list[Callable[[], None]] = []
         self.waited_s = 0.0
         """The total time for which forward and backward passes have blocked on the network."""
         self._context = context
@@ -193,6 +192,10 @@ class DDPGradientSync(RuntimeComponent):
             # parameter is watched.
             first.register_post_accumulate_grad_hook(CopySafeHook(self._on_accumulate)),
         ]
+
+    def on_bucket(self, callback: Callable[[], None]) -> None:
+        """Registers a callback that runs before the all-reduce of each bucket. It may sleep."""
+        self._bucket_callbacks.append(callback)
 
     def request_handlers(self) -> RequestHandlers:
         """Returns a handler that all-reduces only the per-rank status header, because DDP has averaged the gradients.
@@ -296,7 +299,8 @@ class DDPGradientSync(RuntimeComponent):
         self._is_reduced = False
 
     def _reduce(self, state, bucket):
-        self.before_bucket()
+        for callback in self._bucket_callbacks:
+            callback()
         tensor = bucket.buffer().div_(self._context.group.world_size)
         future = torch.futures.Future(devices=[tensor.device] if tensor.is_cuda else [])
         ready_s = time.monotonic()

@@ -36,6 +36,10 @@ class HeaderExtension(Protocol):
         """Returns this rank's values for the round that begins."""
         ...
 
+    def set_members(self, members: Sequence[int]) -> None:
+        """Learns of a membership change, before the next round."""
+        ...
+
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Receives the values of all `members` after a round. Raises MalformedMessageError."""
         ...
@@ -54,10 +58,8 @@ class RankContext:
     shared_data: SharedData | None = None
     """None if ranks take equally many steps or have their own data, so that no samples are
     rebalanced."""
-    is_follower: bool = False
-    """Whether this rank takes no part in rounds, because the leader of its multi-GPU node does."""
-    extension: HeaderExtension | None = None
-    """It must be set before the first round."""
+    is_member: bool = True
+    """False if this rank takes no part in rounds, because the leader of its node does."""
 
     def __post_init__(self) -> None:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)

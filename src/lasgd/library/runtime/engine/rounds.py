@@ -21,7 +21,7 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import HEADER_COLUMNS, check_header
 from lasgd.library.core.timeouts import AdaptiveTimeout
 from lasgd.library.runtime.engine.averager import Averager
-from lasgd.library.runtime.engine.rank_context import RankContext
+from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
 
 MIN_TRANSFERS = 0.15
@@ -34,8 +34,15 @@ many rounds in a row."""
 class RoundExecutor:
     """Runs and times the all-reduce of each round on the communicator thread."""
 
-    def __init__(self, context: RankContext, averager: Averager, membership: MembershipManager):
+    def __init__(
+        self,
+        context: RankContext,
+        averager: Averager,
+        membership: MembershipManager,
+        extension: HeaderExtension | None = None,
+    ):
         self.membership = membership
+        self._extension = extension
         self.arrived_s: float | None = None
         """The `time.monotonic()` at which the latest mean arrived."""
         self._context = context
@@ -49,7 +56,7 @@ class RoundExecutor:
 
     def schedule(self, delay_s: float) -> float:
         """Schedules the next round `delay_s` after the end of the previous one, and returns that `time.monotonic()`."""
-        if self._context.extension is not None and self._context.extension.is_urgent:
+        if self._extension is not None and self._extension.is_urgent:
             delay_s = 0.0
         self._due_s = (self.arrived_s or time.monotonic()) + delay_s
         return self._due_s
@@ -111,11 +118,11 @@ class RoundExecutor:
         except PeerError:
             self._timeout.reset()
             raise
-        if context.extension is not None:
+        if self._extension is not None:
             header = extended[:, :HEADER_COLUMNS]
         check_header(header.numpy(), run_state.members)
-        if context.extension is not None:
-            context.extension.update(run_state.members, extended.numpy()[:, HEADER_COLUMNS:])
+        if self._extension is not None:
+            self._extension.update(run_state.members, extended.numpy()[:, HEADER_COLUMNS:])
         self._timeout.record(kind, arrived_s - begin_s)
         self._warn_if_link_too_slow()
         self._warn_of_partial_writes()
@@ -139,9 +146,9 @@ class RoundExecutor:
     def _extend(self, header: Tensor) -> Tensor:
         """Returns `header` with the columns of the extension, if there is one."""
         context = self._context
-        if context.extension is None:
+        if self._extension is None:
             return header
-        row = context.extension.row()
+        row = self._extension.row()
         # NumPy holds the GIL, which PyTorch would release in every operation.
         table = np.zeros((len(header), HEADER_COLUMNS + len(row)))
         table[:, :HEADER_COLUMNS] = header.numpy()

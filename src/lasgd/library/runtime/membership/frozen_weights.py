@@ -27,9 +27,10 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from lasgd.library.core.status_header import RankStatusField
-from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent
+from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized
+from lasgd.library.runtime.monitoring.stats import RankStatusHistory
 
 CHANNEL = "frozen weights"
 POLL_INTERVAL_S = 0.1
@@ -108,9 +109,22 @@ def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> i
 class FrozenWeightServer(BackgroundComponent):
     """Answers `wait_frozen_weights` from this rank's first step on, with one thread per joining rank."""
 
-    def __init__(self, context: RankContext, model: nn.Module, tensors: Sequence[Tensor]):
-        super().__init__("weight-server", None, context.lifecycle)
-        self._context = context
+    def __init__(
+        self,
+        group: RankGroup,
+        model: nn.Module,
+        tensors: Sequence[Tensor],
+        lifecycle: RunLifecycle,
+        peer_stats: RankStatusHistory,
+        *,
+        transfer_timeout_s: float,
+        close_timeout_s: float,
+    ):
+        super().__init__("weight-server", None, lifecycle)
+        self._group = group
+        self._peer_stats = peer_stats
+        self._transfer_timeout_s = transfer_timeout_s
+        self._close_timeout_s = close_timeout_s
         self._tensors = tensors
         self._buffer_owners = {
             id(buffer): (module, name)
@@ -126,8 +140,8 @@ class FrozenWeightServer(BackgroundComponent):
         return current if isinstance(current, Tensor) and current.dtype == tensor.dtype else tensor
 
     def _run(self) -> None:
-        group = self._context.group
-        messenger = self._context.group.rendezvous.messenger
+        group = self._group
+        messenger = self._group.rendezvous.messenger
         transfers = {}
         assert messenger is not None
         self._wait_begun()
@@ -148,14 +162,14 @@ class FrozenWeightServer(BackgroundComponent):
             transfers[pair].start()
         for pair, thread in transfers.items():
             pair.leave()
-            thread.join(self._context.timeout_s)
+            thread.join(self._close_timeout_s)
 
     def _serve(self, pair: RankGroup, messenger: Messenger, name: str) -> None:
-        round_s = float(self._context.peer_stats.latest[:, RankStatusField.ROUND_S].min())
+        round_s = float(self._peer_stats.latest[:, RankStatusField.ROUND_S].min())
         # a round passes the queue twice
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))
         with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
-            timeout_s = self._context.config.start_timeout_s
+            timeout_s = self._transfer_timeout_s
             tensors = [self._current(tensor) for tensor in self._tensors]
             wait_resized(pair, tensors, True, timeout_s)
             wait_broadcast(pair, tensors, timeout_s, what="frozen weights")

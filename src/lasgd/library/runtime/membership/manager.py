@@ -85,17 +85,23 @@ class MembershipManager:
         run_state: SharedRunState,
         timeout_s: float,
         mean_transfer: MeanTransfer | None = None,
+        *,
+        on_members: Callable[[Sequence[int]], None] = lambda members: None,
+        on_layout: Callable[[FlatLayout], None] = lambda layout: None,
+        find_unfrozen: Callable[[], dict[str, bool]] = dict,
     ):
-        """Without a `mean_transfer`, rounds are not quantized while a rank catches up."""
-        self.callbacks: list[Callable[[Sequence[int]], None]] = []
-        """Functions that are called with the new members after each change, before the next round.
+        """Creates the manager of one rank.
+
+        Args:
+            mean_transfer: Without one, rounds are not quantized while a rank catches up.
+            on_members: Called with the new members after each change, before the next round.
+            on_layout: Called with the new layout after the averaged parameters have changed.
+            find_unfrozen: Returns the parameters that this rank wants to add to the layout, in the
+                form of `FlatLayout.added`.
         """
-        self.layout_callbacks: list[Callable[[FlatLayout], None]] = []
-        """Functions that are called with the new layout after the averaged parameters have changed.
-        """
-        self.find_unfrozen: Callable[[], dict[str, bool]] = dict
-        """Returns the parameters that this rank wants to add to the layout, in the form of
-        `FlatLayout.added`."""
+        self._on_members = on_members
+        self._on_layout = on_layout
+        self._find_unfrozen = find_unfrozen
         self._unfrozen: dict[str, bool] = {}
         self._group = group
         self._rendezvous = group.rendezvous
@@ -172,8 +178,7 @@ class MembershipManager:
         if added != self._replica.layout.added:
             self._replica.extend(added)
             self._departure.restart()
-            for callback in self.layout_callbacks:
-                callback(self._replica.layout)
+            self._on_layout(self._replica.layout)
 
     def wait_mean(
         self, request: AllReduceMean, run_round: RoundFunction
@@ -191,7 +196,7 @@ class MembershipManager:
                 PeerError("training has finished in a round that this rank missed")
             )
         counters = self._replica.counters
-        self._unfrozen = self.find_unfrozen()
+        self._unfrozen = self._find_unfrozen()
         counters.wants_extension, counters.lacks_mean = (
             bool(self._unfrozen),
             self._replica.lacks_mean,
@@ -365,5 +370,4 @@ class MembershipManager:
                 group.members[index] for index in sorted(others, key=lambda index: -rates[index])
             ]
             self._mean_transfer.begin(senders if have_mean else [], receivers)
-        for callback in self.callbacks:
-            callback(group.members)
+        self._on_members(group.members)

@@ -14,7 +14,7 @@ class MinRanksGuard:
 
     def __init__(self, min_ranks: int, pauses: bool, warn: Callable[[str], None]):
         self._min_ranks = min_ranks
-        self.pauses = pauses
+        self._pauses = pauses
         self._warn = warn
         self._has_enough = threading.Event()
         self._has_enough.set()
@@ -23,20 +23,24 @@ class MinRanksGuard:
         """Compares the number of members with the minimum after a membership change."""
         has_enough = len(members) >= self._min_ranks
         if has_enough != self._has_enough.is_set():
-            action = "waits for others to join" if self.pauses and not has_enough else "continues"
+            action = "waits for others to join" if self._pauses and not has_enough else "continues"
             self._warn(
                 f"{len(members)} of at least {self._min_ranks} ranks take part: the run {action}"
             )
             (self._has_enough.set if has_enough else self._has_enough.clear)()
+
+    def stop_pausing(self) -> None:
+        """Ends the current pause, and prevents later ones. Signal-safe."""
+        self._pauses = False
 
     def wait(self, is_over: Callable[[], bool]) -> float:
         """Blocks the training thread while the run is paused and `is_over()` is false.
 
         Returns the seconds waited.
         """
-        if not self.pauses or self._has_enough.is_set():
+        if not self._pauses or self._has_enough.is_set():
             return 0.0
         begin_s = time.monotonic()
-        while self.pauses and not (self._has_enough.wait(POLL_INTERVAL_S) or is_over()):
+        while self._pauses and not (self._has_enough.wait(POLL_INTERVAL_S) or is_over()):
             pass
         return time.monotonic() - begin_s

@@ -85,13 +85,17 @@ class MetricsLogger(RuntimeComponent):
     """Averages one rank's logged metrics on a background thread and writes them to the sinks once per second."""
 
     def __init__(
-        self, counters: RankCounters, stats: Callable[[], TrainingStats], samples: Callable[[], int]
+        self,
+        counters: RankCounters,
+        stats: Callable[[], TrainingStats],
+        samples: Callable[[], int],
+        warn: Callable[[str], None] | None = None,
     ):
         """Creates a logger without sinks.
 
         `samples` returns the number of samples processed by all ranks together.
         """
-        self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
+        self.warn = warn or logging.getLogger("lasgd").warning
         """The function that receives warnings, such as the first failure of each sink."""
         self._counters = counters
         self._stats = stats

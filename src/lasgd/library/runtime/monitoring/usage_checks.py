@@ -25,7 +25,7 @@ class LocalScheduleCheck:
     MAX_DIFFERENCE = 0.05
 
     def __init__(self, optimizer: Optimizer, mean_of_ranks: Callable[[str, float], float]):
-        self.is_enabled = True
+        self._is_enabled = True
         self._is_reported = False
         self._optimizer = optimizer
         self._mean_of_ranks = mean_of_ranks
@@ -35,7 +35,7 @@ class LocalScheduleCheck:
     def step_done(self) -> None:
         """Observes the learning rate of a step."""
         lr = self._optimizer.param_groups[0].get("lr")
-        if not self.is_enabled or not isinstance(lr, float):
+        if not self._is_enabled or not isinstance(lr, float):
             return
         self._changes = 0 if lr == self._lr else self._changes + 1
         self._lr, self._max_lr = lr, max(lr, self._max_lr)
@@ -47,7 +47,7 @@ class LocalScheduleCheck:
         )
         self._differences = self._differences + 1 if differs else 0
         if self._differences == 2 * self.MIN_STEPS:
-            self.is_enabled = False
+            self._is_enabled = False
             warnings.warn(
                 f"the learning rate is {lr:.3g} on this rank and {mean:.3g} on average. A "
                 "scheduler that is stepped after every local step runs ahead on fast ranks. Follow "

@@ -1,42 +1,34 @@
-"""The ranks of a multi-GPU node, which train synchronously and take part in the run as one member.
-
-                local rank 0   local rank 1
-    node 0      rank 0         rank 1          a row trains with DistributedDataParallel (DDP) or fully_shard
-    node 1      rank 2
-
-Local rank 0 is the node's leader. It averages the whole model like any other rank, and its
-followers copy its results (intra_node_sync.py). Only with fully_shard in a static run does every
-rank average its own shard, within its column. See docs/design/0029-elastic-nodes.md.
-"""
+"""The connection between the ranks of a multi-GPU node."""
 
 from __future__ import annotations
 
 import json
-import logging
 import os
-from collections.abc import Hashable
+from collections.abc import Callable
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
+from torch import nn
 
 from lasgd.library.common.cpu_cores import ranks_sharing_cores, usable_cores
-from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
+from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Rank, decode_all, encode
-from lasgd.library.communication.rendezvous.base import StaticRendezvous
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.torchrun import (
-    is_single_host,
-    wait_rendezvous,
-    wait_transport,
-)
+from lasgd.library.communication.rendezvous.torchrun import wait_rendezvous, wait_transport
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.library.core.flat_layout import local_names, local_tensor, memory_key
-from lasgd.library.runtime.nodes.node_weights import NodeWeights
+
+Nodes = tuple[tuple[int, ...], ...]
+"""The ranks of every node in torch's default process group, which in an elastic run spans only one
+machine."""
+
+LENGTH_BYTES = 8
+"""The size of the length field that precedes a payload."""
+INITIAL_MESSAGE_BYTES = 1024
+MAX_MESSAGE_BYTES = 2**16
+"""Larger payloads are rare, so they take a second all-gather instead of slowing all others."""
 
 
 class MultiGpuNode:
@@ -46,125 +38,60 @@ class MultiGpuNode:
     """
 
     def __init__(
-        self,
-        module: nn.Module,
-        process_group: dist.ProcessGroup,
-        is_sharded: bool,
-        config: AveragingConfig,
+        self, module: nn.Module, process_group: dist.ProcessGroup, nodes: Nodes, timeout_s: float
     ):
         """Connects the ranks of the node. Collective over torch's default process group."""
-        timeout_s = config.start_timeout_s
-        self.process_group = process_group
         self.module = module
         """The model without its DDP wrapper."""
-        self.nodes = _wait_nodes(dist.get_process_group_ranks(process_group), timeout_s)
-        """The ranks of every node in torch's default process group. In an elastic run, that spans
-        one machine."""
-        self.ranks = next(ranks for ranks in self.nodes if dist.get_rank() in ranks)
-        self.rank, self.local_rank = dist.get_rank(), self.ranks.index(dist.get_rank())
-        self.weights: NodeWeights | None = None
-        """Moves tensors between the leader and its followers. It is None if every rank averages its
-        own shard."""
-        if is_sharded and not config.lighthouse:
-            _check_equal_sizes(self.nodes)
-            self.averaged = _local_shards(module, config.broadcast_buffers)
-        else:
-            self.weights = NodeWeights(module, process_group, is_sharded, config.broadcast_buffers)
-            self.averaged = (
-                _placeholder(nn.Module(), module) if self.is_follower else self.weights.whole
-            )
+        self.process_group = process_group
+        self.nodes = nodes
+        self.ranks = next(ranks for ranks in nodes if dist.get_rank() in ranks)
+        self.local_rank = self.ranks.index(dist.get_rank())
+        self.rank = dist.get_rank()
+        """The rank of this process in the run."""
         _, _, self._store, hosts_store, self._relay = wait_rendezvous(timeout_s)
         store = dist.PrefixStore(f"node/{self.ranks[0]}", self._store)
         options = TransportOptions(hosts_store)
         self.transport = GlooTransport(store, self.local_rank, len(self.ranks), timeout_s, options)
-        self._message_bytes = 1024
-
-    @classmethod
-    def wait_detected(cls, model: nn.Module, config: AveragingConfig) -> MultiGpuNode | None:
-        """Returns the node over whose ranks `model` is wrapped or sharded, or None.
-
-        Collective if there is a node.
-
-        In a static run, a wrapper over all ranks counts as a node only on a single host and with a
-        device mesh.
-        """
-        model = getattr(model, "_orig_mod", model)  # unwraps torch.compile
-        if isinstance(model, DistributedDataParallel):
-            module = model.module
-            process_group = model.process_group
-            has_mesh = hasattr(model, "device_mesh")
-        elif isinstance(model, nn.Module) and (mesh := _mesh_of(model)) is not None:
-            module = model
-            process_group = mesh.get_group()
-            has_mesh = True
-        else:
-            return None
-        if process_group is None:
-            return None
-        if (world_size := dist.get_world_size()) == dist.get_world_size(
-            process_group
-        ) and not config.lighthouse:
-            if not (has_mesh and is_single_host(world_size)):
-                return None
-            if dist.get_rank() == 0:
-                logging.getLogger("lasgd").warning(
-                    "all ranks are on one node and wait for each other in every step, so nothing "
-                    "is averaged in the background. With several nodes, or a mesh of smaller ones, "
-                    "lasgd averages between them"
-                )
-        return cls(module, process_group, module is model, config)
-
-    @property
-    def is_follower(self) -> bool:
-        """Whether this rank averages nothing itself, because the node's leader does."""
-        return self.local_rank > 0 and self.weights is not None
+        self._message_bytes = INITIAL_MESSAGE_BYTES
 
     def wait_static_group(self, config: AveragingConfig) -> RankGroup:
         """Returns the group of the ranks that have this local rank on all nodes of a static run."""
         store = dist.PrefixStore(f"local_rank/{self.local_rank}", self._store)
-        options = TransportOptions(
-            cores=max(1, usable_cores() // ranks_sharing_cores()), relay=self._relay
-        )
-        index = self.nodes.index(self.ranks)
+        cores = max(1, usable_cores() // ranks_sharing_cores())
+        options = TransportOptions(cores=cores, relay=self._relay)
         members = [ranks[self.local_rank] for ranks in self.nodes]
+        index = self.nodes.index(self.ranks)
         transport = config.transport_factory(
             store, index, len(members), config.start_timeout_s, options
         )
         return RankGroup.from_transport(transport, members)
 
-    def wait_introduced(self, group: RankGroup | None, config: AveragingConfig) -> RankGroup:
-        """Returns the leader's `group`, or for a follower, a group without connections that has the leader's rank.
+    def wait_ranks_assigned(
+        self, config: AveragingConfig, assign: Callable[[list[int]], list[int] | None]
+    ) -> list[int]:
+        """Returns the ranks of the node's processes in the run, and sets `rank`.
 
-        In an elastic run, the followers get ranks that no other process has, for their seeds and
-        their files.
+        The leader's `assign` derives them from the ranks that the processes were started with.
         """
-        ranks = self.wait_gathered(
-            "rank", int(os.environ.get("LASGD_RANK") or -1) if config.lighthouse else self.rank
-        )
-        ranks = self.wait_gathered(
-            "connect", group and [group.rank, *map(group.rendezvous.reserve_rank, ranks[1:])]
-        )[0]
+        started_as = self.rank
+        if config.lighthouse:
+            started_as = int(os.environ.get("LASGD_RANK") or -1)
+        proposed = self.wait_gathered("rank", started_as)
+        ranks = self.wait_first("connect", assign(proposed))
         self.rank = ranks[self.local_rank]
-        if group is None:
-            alone = GlooTransport(dist.HashStore(), 0, 1, config.start_timeout_s)
-            group = RankGroup(StaticRendezvous(alone, ranks[:1]), config.policy)
-        self.wait_members(group)
-        return group
+        return ranks
 
-    def wait_members(self, group: RankGroup) -> None:
-        """Makes the group of a follower show the leader's members, and whether the node is joining."""
-        members, is_joining = self.wait_gathered("members", [group.members, group.is_joining])[0]
-        if self.is_follower:
-            group.rendezvous.members = tuple(members)
-            group.rendezvous.is_joining = is_joining
+    def wait_first(self, topic: str, value: Any, timeout_s: float = MAX_TIMEOUT_S) -> Any:
+        """Returns the JSON-serializable `value` of local rank 0. See `wait_gathered`."""
+        return self.wait_gathered(topic, value, timeout_s)[0]
 
     def wait_gathered(self, topic: str, value: Any, timeout_s: float = MAX_TIMEOUT_S) -> list[Any]:
         """Returns the JSON-serializable `value` of every rank of the node.
 
-        Raises PeerError at once if one has exited.
-
         The default timeout allows for a leader that waits for other machines, with timeouts of its
-        own.
+        own. Raises PeerError at once if a rank has exited, and ConfigurationError if one has
+        another `topic`.
         """
         payloads = self.wait_gathered_bytes(json.dumps([topic, value]).encode(), timeout_s)
         topics, values = zip(*map(json.loads, payloads), strict=True)
@@ -179,9 +106,9 @@ class MultiGpuNode:
     def wait_gathered_bytes(self, payload: bytes, timeout_s: float = MAX_TIMEOUT_S) -> list[bytes]:
         """Returns the `payload` of every rank.
 
-        It takes one all-gather, unless a payload is larger than before.
+        It takes one all-gather, unless a payload is larger than the earlier ones.
         """
-        message = len(payload).to_bytes(8) + payload
+        message = len(payload).to_bytes(LENGTH_BYTES) + payload
         size = self._message_bytes
         while True:
             chunk = torch.frombuffer(bytearray(message[:size].ljust(size)), dtype=torch.uint8)
@@ -193,88 +120,27 @@ class MultiGpuNode:
                     f"rank {self.rank} has lost another rank of its node: {error}"
                 ) from error
             rows = received.numpy()
-            ends = [8 + int.from_bytes(row[:8].tobytes()) for row in rows]
+            ends = [LENGTH_BYTES + int.from_bytes(row[:LENGTH_BYTES].tobytes()) for row in rows]
             if max(ends) <= size:
-                return [row[8:end].tobytes() for row, end in zip(rows, ends, strict=True)]
+                return [
+                    row[LENGTH_BYTES:end].tobytes() for row, end in zip(rows, ends, strict=True)
+                ]
+            # All ranks have seen the same lengths, so all repeat the all-gather with the same size.
             size = max(ends)
-            self._message_bytes = min(2 * size, 2**16)
+            self._message_bytes = min(2 * size, MAX_MESSAGE_BYTES)
 
 
-def _wait_nodes(local_ranks: list[int], timeout_s: float) -> tuple[tuple[int, ...], ...]:
-    """Returns the ranks of every node. Collective over all ranks of the run.
+def wait_nodes(process_group: dist.ProcessGroup, timeout_s: float) -> Nodes:
+    """Returns the ranks of every node, given that of this rank. Collective over all ranks.
 
     The ranks are exchanged as integers through the authenticated store. The default process group
     is not authenticated, and using it could start NCCL between hosts.
     """
+    own_ranks = dist.get_process_group_ranks(process_group)
     world = wait_transport(timeout_s)
     try:
-        payloads = world.wait_exchange("node ranks", encode(local_ranks), timeout_s)
+        payloads = world.wait_exchange("node ranks", encode(own_ranks), timeout_s)
     finally:
         world.leave()
     nodes = decode_all(payloads, range(world.world_size), "node ranks", schema=list[Rank])
     return tuple(sorted({tuple(sorted(ranks)) for ranks in nodes}))
-
-
-def _local_shards(module: nn.Module, broadcast_buffers: bool) -> nn.Module:
-    """Returns a module that shares the model's persistent buffers and this rank's shards of its parameters.
-
-    The shards are captured once, because fully_shard swaps in unsharded parameters during the
-    forward pass.
-    """
-    shards = nn.Module()
-    local = local_names(module, broadcast_buffers)
-    seen: set[Hashable] = set()
-    for name, tensor in module.state_dict(keep_vars=True).items():
-        if isinstance(tensor, Tensor) and name not in local and memory_key(tensor) not in seen:
-            seen.add(memory_key(tensor))
-            # with dots in their names, which register_parameter refuses
-            if isinstance(tensor, nn.Parameter):
-                shards._parameters[name] = nn.Parameter(local_tensor(tensor), tensor.requires_grad)
-            else:
-                shards._buffers[name] = tensor
-    return (
-        shards
-        if any(p.requires_grad and p.numel() for p in shards.parameters())
-        else _placeholder(shards, module)
-    )
-
-
-def _placeholder(shards: nn.Module, model: nn.Module) -> nn.Module:
-    """Adds a one-element parameter to a module that has nothing to train, on the device of `model`."""
-    device = next((parameter.device for parameter in model.parameters()), None)
-    shards.placeholder = nn.Parameter(torch.zeros(1, device=device))
-    return shards
-
-
-def _mesh_of(model: nn.Module) -> Any:
-    """Returns the device mesh of a sharded model, or None.
-
-    Raises ConfigurationError unless it is a single 1-D mesh.
-    """
-    meshes = {
-        id(mesh): mesh
-        for p in model.parameters()
-        if (mesh := getattr(p, "device_mesh", None)) is not None
-    }
-    if not meshes:
-        return None
-    mesh = next(iter(meshes.values()))
-    if len(meshes) > 1 or mesh.ndim > 1 or any(local_tensor(p) is p for p in model.parameters()):
-        raise ConfigurationError(
-            "the model is sharded in several ways. Shard all of it, with fully_shard(model, "
-            "mesh=...) on the root module, over the ranks of one node, such as "
-            "mesh=init_device_mesh(device, (nodes, ranks), mesh_dim_names=('nodes', "
-            "'ranks'))['ranks']"
-        )
-    return mesh
-
-
-def _check_equal_sizes(nodes: tuple[tuple[int, ...], ...]) -> None:
-    sizes = {len(ranks): ranks for ranks in nodes}
-    if len(sizes) > 1:
-        (few, smallest), *_, (many, largest) = sorted(sizes.items())
-        raise ConfigurationError(
-            f"nodes have different numbers of ranks: {format_ranks(smallest)} are {few}, "
-            f"{format_ranks(largest)} are {many}. With fully_shard, start the same number on every "
-            "node, or make the run elastic"
-        )

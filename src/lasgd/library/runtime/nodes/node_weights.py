@@ -138,7 +138,6 @@ def _host_copy(module: nn.Module, copies: dict[int, Any]) -> nn.Module:
                 getattr(result, kind)[key] = copies[id(tensor)]
     for key, child in module.named_children():
         result._modules[key] = _host_copy(child, copies)
-    result._ddp_params_and_buffers_to_ignore = getattr(
-        module, "_ddp_params_and_buffers_to_ignore", ()
-    )  # type: ignore
+    ignored: Any = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    result._ddp_params_and_buffers_to_ignore = ignored
     return result

@@ -62,7 +62,6 @@ class DriftCorrection(RuntimeComponent):
         self._first_step: int | None = None  # the first one with weighting, which allocates h
         hook: Any = torch.compiler.disable(self._before_step)
         self._handles = [optimizer.register_step_pre_hook(hook) for optimizer in optimizers]
-        replica.on_mean = self._add_drift
 
     def close(self) -> None:
         """Removes the optimizer hooks and frees the memory."""
@@ -76,7 +75,8 @@ class DriftCorrection(RuntimeComponent):
             for history, _ in list(self._states.values()):
                 history.zero_()
 
-    def _add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+    def add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+        """Accumulates the distance between a snapshot and its mean, on the communicator thread."""
         if not self._weighting.corrects_drift:
             return
         mean = get_mean()

@@ -61,18 +61,18 @@ class HyperparameterOverride(RuntimeComponent):
         boost: BoostStrength = 0.0,
         limits_momentum: bool = False,
         local: Iterable[Tensor] = (),
+        lr_scale: Callable[[], float | None] = lambda: None,
     ):
         """With `limits_momentum`, a group's outer momentum may be lower.
 
-        `local` parameters keep the user's values.
+        `local` parameters keep the user's values. `lr_scale` returns the factor of this rank's
+        learning rate if ranks are weighted by shard, and otherwise None.
         """
         self._ranks = ranks
         self._outer_momentum = outer_momentum
         self._limits_momentum = limits_momentum
         self._boost: BoostStrength = boost
-        self.lr_scale: Callable[[], float | None] = lambda: None
-        """Returns the factor of this rank's learning rate if ranks are weighted by shard, and
-        otherwise None."""
+        self._weighting_lr_scale = lr_scale
         self._bypassed_steps = 0
         self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
         # with the number of parameters
@@ -211,7 +211,7 @@ class HyperparameterOverride(RuntimeComponent):
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
     ) -> dict[str, Any]:
         values = self._local_values(optimizer, group, momentum)
-        if (weight := self.lr_scale()) is not None:
+        if (weight := self._weighting_lr_scale()) is not None:
             values["lr"] = values.get("lr", group["lr"]) * weight
         return values
 

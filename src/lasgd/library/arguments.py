@@ -1,77 +1,149 @@
-"""Validates the arguments of `lasgd.attach`."""
+"""Validates and normalizes the arguments of `lasgd.attach`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
+from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
-from lasgd.library.config.averaging_config import (
-    MAX_TIMEOUT_S,
-    AveragingConfig,
-    check_integers,
-    check_range,
-)
+from lasgd.library.communication.transport.base import Transport
+from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.library.config.checks import check_integers, check_range
 from lasgd.library.core.flat_layout import check_not_lazy
+from lasgd.library.run_files import RunFiles, create_run_files
+from lasgd.library.runtime.membership.initial_sync import check_writable
+from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers
 
+DEFAULT_CHECKPOINTS = 10
+DEFAULT_CHECKPOINT_EVERY_S = 300.0
+"""The checkpoint schedule of `attach(run=...)`, unless the config has one."""
 
-def check_arguments(
-    samples: int | None, seconds: float | None, batch_size: int, timeout_s: float, config: Any
-) -> None:
-    """Raises ConfigurationError for an argument of `attach` with a wrong type or range."""
-    if (samples is None) == (seconds is None):
-        raise ConfigurationError("give the budget as samples or as seconds: one of the two")
-    check_integers(1, samples=1 if samples is None else samples, batch_size=batch_size)
-    check_range(1e-3, MAX_TIMEOUT_S, seconds=1 if seconds is None else seconds, timeout_s=timeout_s)
+
+@dataclass(frozen=True, kw_only=True)
+class AttachArguments:
+    """The valid arguments of `attach`, each in a single form."""
+
+    model: nn.Module
+    optimizers: list[Optimizer]
+    samples: int | None
+    seconds: float | None
+    batch_size: int
+    algorithm: Algorithm
+    adapt_steps: bool
+    weighting: str
+    can_weight: bool
+    """Whether learning rates can be scaled to weight the ranks by shard."""
+    timeout_s: float
+    files: RunFiles
+    config: AveragingConfig
+    group: RankGroup | Transport | None
+
+
+def parse_arguments(
+    model: Any,
+    optimizer: Any,
+    *,
+    samples: int | None,
+    seconds: float | None,
+    batch_size: int,
+    algorithm: str,
+    adapt_steps: bool,
+    weighting: str,
+    timeout_s: float,
+    run: Any,
+    trackers: Any,
+    config: AveragingConfig | None,
+    group: RankGroup | Transport | None,
+) -> AttachArguments:
+    """Checks what needs no other rank, and applies defaults. Raises ConfigurationError."""
+    optimizers = unwrap_optimizers(optimizer)
+    _check_numbers(samples, seconds, batch_size, timeout_s)
+    if config is None:
+        config = AveragingConfig()
     if not isinstance(config, AveragingConfig):
         raise ConfigurationError(
             f"config should be a lasgd.AveragingConfig, got {type(config).__name__}"
         )
+    found = registry.find(algorithm, config.algorithm_settings)
+    config = replace(config, wire=found.wire(config.wire))
+    _check_algorithm(found, config, group)
+    can_weight = check_weighting(weighting, found, adapt_steps, optimizers)
+    files = create_run_files(run, trackers)
+    if files.saves_checkpoints and not (config.checkpoints or config.checkpoint_every_s):
+        config = replace(
+            config, checkpoints=DEFAULT_CHECKPOINTS, checkpoint_every_s=DEFAULT_CHECKPOINT_EVERY_S
+        )
+    return AttachArguments(
+        model=_combine_models(model),
+        optimizers=optimizers,
+        samples=samples,
+        seconds=seconds,
+        batch_size=batch_size,
+        algorithm=found,
+        adapt_steps=adapt_steps,
+        weighting=weighting,
+        can_weight=can_weight,
+        timeout_s=timeout_s,
+        files=files,
+        config=config,
+        group=group,
+    )
 
 
-def check_algorithm(
-    algorithm: Algorithm, config: AveragingConfig, group: object, node: Any
+def check_for_role(arguments: AttachArguments, role: Role) -> None:
+    """Raises ConfigurationError if the options or the unwrapped model do not suit this role."""
+    role.check(arguments.algorithm, arguments.config, has_group=arguments.group is not None)
+    check_model(role.module, arguments.optimizers)
+    check_writable(role.module)
+
+
+def _check_numbers(
+    samples: int | None, seconds: float | None, batch_size: int, timeout_s: float
 ) -> None:
-    """Raises ConfigurationError for an unsupported combination of algorithm, DDP, elasticity and multi-GPU nodes."""
+    if (samples is None) == (seconds is None):
+        raise ConfigurationError("give the budget as samples or as seconds: one of the two")
+    if samples is not None:
+        check_integers(1, samples=samples)
+    check_integers(1, batch_size=batch_size)
+    if seconds is not None:
+        check_range(1e-3, MAX_TIMEOUT_S, seconds=seconds)
+    check_range(1e-3, MAX_TIMEOUT_S, timeout_s=timeout_s)
+
+
+def _check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object) -> None:
+    """Raises ConfigurationError if the algorithm does not support DDP or an elastic run."""
     name = algorithm.name
-    policy = group.policy if isinstance(group, RankGroup) else config.policy
     if config.ddp and not algorithm.averages_gradients:
         raise ConfigurationError(
             f"ddp=True is for algorithms that average gradients, and {name} averages replicas"
         )
     if not algorithm.supports_elastic:
-        policy.require(
-            MembershipPolicy.ABORT, f"{name} does not support elastic runs; remove the lighthouse"
-        )
-    if node is not None:
-        if not algorithm.supports_fragments:
-            raise ConfigurationError(
-                f"{name} averages whole replicas; only lasgd averages nodes of several ranks"
-            )
-        if group is not None and (node.local_rank or not config.lighthouse):
-            raise ConfigurationError(
-                "nodes of several ranks create their own groups; remove the argument `group`"
-            )
+        policy = group.policy if isinstance(group, RankGroup) else config.policy
+        message = f"{name} does not support elastic runs; remove the lighthouse"
+        policy.require(MembershipPolicy.ABORT, message)
 
 
-def combine_models(argument: Any) -> Any:
-    """Returns a ModuleList or ModuleDict for a list or dict of modules, and any other argument unchanged."""
-    if isinstance(argument, dict) and all(
-        isinstance(module, nn.Module) for module in argument.values()
-    ):
+def _combine_models(argument: Any) -> Any:
+    """Returns one module for a list or dict of modules, and any other argument unchanged."""
+
+    def are_modules(values: Any) -> bool:
+        return all(isinstance(value, nn.Module) for value in values)
+
+    if isinstance(argument, dict) and are_modules(argument.values()):
         return nn.ModuleDict(argument)
-    is_list = isinstance(argument, list | tuple) and all(
-        isinstance(module, nn.Module) for module in argument
-    )
-    return nn.ModuleList(argument) if is_list else argument
+    if isinstance(argument, list | tuple) and are_modules(argument):
+        return nn.ModuleList(argument)
+    return argument
 
 
 def check_weighting(

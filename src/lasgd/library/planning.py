@@ -1,0 +1,175 @@
+"""Derives the plan of a run from the arguments of `attach`, and checks that all ranks share it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Literal, NamedTuple
+
+from lasgd.library.algorithms import registry
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.arguments import AttachArguments
+from lasgd.library.common.protocol import PROTOCOL_VERSION, Amount, decode
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.config.checks import check_budget
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
+from lasgd.library.runtime.membership.initial_sync import wait_initial_sync
+from lasgd.library.runtime.nodes.role import Role
+from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
+from lasgd.library.runtime.run_plan import RunPlan, UnchangedProgram
+
+
+class InitialState(NamedTuple):
+    """What the ranks have learned from each other before the first round."""
+
+    batch_sizes: Mapping[int, int]
+    """The samples per step of each initial member."""
+    must_resume: bool
+    """Whether the weights were not synchronized, because some rank has a checkpoint."""
+
+
+def wait_plan(
+    arguments: AttachArguments, role: Role, group: RankGroup, program: UnchangedProgram | None
+) -> RunPlan:
+    """Decides which tensors are averaged, and with which outer momentum. Collective."""
+    batch_size = role.wait_batch_size(arguments.batch_size)
+    layout = _create_layout(arguments, role)
+    world_size = group.policy.planned_world_size(group.world_size)
+    can_adapt = arguments.algorithm.supports_outer_momentum and world_size > 1
+    adapts_steps = arguments.adapt_steps and can_adapt
+
+    if adapts_steps:
+        algorithm = _derive_momentum(arguments, world_size, role.max_fragments(layout))
+        algorithm = _wait_agreed_momentum(algorithm, arguments, role, group)
+    else:
+        algorithm = arguments.algorithm
+        momenta = [param_group.get("momentum", 0.0) for param_group in _param_groups(arguments)]
+        algorithm.check_momentum(max(momenta, default=0))
+        group.rendezvous.share_startup_value("outer", b"{}")
+
+    files = arguments.files
+    return RunPlan(
+        role=role,
+        group=group,
+        optimizers=arguments.optimizers,
+        layout=layout,
+        algorithm=algorithm,
+        config=arguments.config,
+        samples=arguments.samples,
+        seconds=arguments.seconds,
+        batch_size=batch_size,
+        timeout_s=arguments.timeout_s,
+        weighting=arguments.weighting,
+        can_weight=arguments.can_weight,
+        adapts_steps=adapts_steps,
+        warn=files.warn,
+        has_other_saver=files.is_recorded or program is not None,
+        model_file=files.model_file,
+        program=program,
+    )
+
+
+def shared_settings(plan: RunPlan, adapt_steps: bool) -> dict[str, Any]:
+    """Returns the settings that must be equal on all ranks."""
+    config = plan.config
+    algorithm_settings = {}
+    if plan.algorithm.settings is not None:
+        algorithm_settings = asdict(plan.algorithm.settings)
+    return {
+        "samples": plan.samples,
+        "seconds": plan.seconds,
+        "wire": config.wire,
+        "steps_per_round": config.steps_per_round,
+        "evaluations": config.evaluations,
+        "checkpoints": config.checkpoints,
+        "checkpoint_every_s": config.checkpoint_every_s,
+        "the version of the lasgd protocol": PROTOCOL_VERSION,
+        "algorithm": plan.algorithm.name,
+        "fragments": config.fragments,
+        "ddp": config.ddp,
+        "transport": config.transport if isinstance(config.transport, str) else "custom",
+        "algorithm_settings": algorithm_settings,
+        "adapt_steps": adapt_steps,
+        **(config.must_match or {}),
+        "weighting": plan.weighting,
+    }
+
+
+def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> InitialState:
+    """Compares the settings and models of all ranks, and gives them the same weights. Collective.
+
+    Raises ConfigurationError if they differ, and PeerError.
+    """
+    role = plan.role
+    group = plan.group
+    if not role.is_member:  # it gets the weights from its leader
+        batch_sizes = dict.fromkeys(group.members, plan.batch_size)
+        role.wait_members(group)
+        return InitialState(batch_sizes, must_resume=False)
+
+    settings = shared_settings(plan, arguments.adapt_steps) | {"run": arguments.files.kind}
+    batch_sizes, must_resume = wait_initial_sync(
+        group,
+        settings,
+        plan.batch_size,
+        role.averaged,
+        plan.layout,
+        plan.config.start_timeout_s,
+        has_checkpoint=role.has_whole_model and arguments.files.has_checkpoint(),
+    )
+    role.wait_members(group)  # a lost rank may have changed the members
+    if plan.samples is not None:
+        smallest_batch = min(batch_sizes.values())
+        check_budget(f"samples: {plan.samples:,}", plan.samples, group.world_size, smallest_batch)
+    return InitialState(batch_sizes, must_resume)
+
+
+def _create_layout(arguments: AttachArguments, role: Role) -> FlatLayout:
+    # Only lasgd on a lone rank can add parameters later. Otherwise the layout has all parameters
+    # that might be trained.
+    optimized = None
+    if arguments.algorithm.supports_fragments and role.is_alone:
+        optimized = optimizer_parameters(arguments.optimizers)
+    return FlatLayout(role.averaged, optimized, arguments.config.broadcast_buffers)
+
+
+def _param_groups(arguments: AttachArguments) -> list[dict[str, Any]]:
+    return [group for optimizer in arguments.optimizers for group in optimizer.param_groups]
+
+
+def _derive_momentum(arguments: AttachArguments, world_size: int, max_fragments: int) -> Algorithm:
+    """Returns the algorithm with the outer momentum and the boost that suit the optimizers.
+
+    Raises ConfigurationError if the combination of local and outer momentum is unstable.
+    """
+    param_groups = _param_groups(arguments)
+    given = arguments.config.algorithm_settings
+    fragments = arguments.config.fragments
+    if max_fragments != MIN_FRAGMENTS:  # a very small model has fewer than outer momentum needs
+        fragments = max_fragments
+    settings = default_outer_settings(param_groups, world_size, fragments, given)
+    algorithm = registry.find(arguments.algorithm.name, settings)
+    if "outer_momentum" in (given or {}):  # otherwise each parameter group limits its own
+        check_momentum(param_groups, algorithm.outer_momentum)
+    return algorithm
+
+
+def _wait_agreed_momentum(
+    algorithm: Algorithm, arguments: AttachArguments, role: Role, group: RankGroup
+) -> Algorithm:
+    """Returns the algorithm with the settings that the run has started with."""
+    # A joining rank would derive other values, from another world size or from a later point of a
+    # schedule.
+    derived = json.dumps(asdict(algorithm.settings)).encode()
+    if initial := group.rendezvous.share_startup_value("outer", derived):
+        agreed = decode(
+            initial,
+            "the lighthouse",
+            "the outer momentum",
+            schema=dict[str, Amount | Literal["auto"]],
+        )
+        given = arguments.config.algorithm_settings or {}
+        algorithm = registry.find(algorithm.name, {**agreed, **given})
+    return registry.find(algorithm.name, role.wait_first("momentum", asdict(algorithm.settings)))

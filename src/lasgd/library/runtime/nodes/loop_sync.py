@@ -1,0 +1,83 @@
+"""Decides at which step the results of averaging take effect in the training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor, nn
+
+from lasgd.library.core.flat_layout import ModelFragment
+from lasgd.library.core.replica_health import NodeHealth
+from lasgd.library.runtime.engine.rank_context import RankContext
+from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+
+
+@dataclass(frozen=True)
+class LoopCallbacks:
+    """What the ranks of a node must do at the same optimizer step, to keep their weights equal."""
+
+    set_members: Callable[[Sequence[int]], None]
+    reset_optimizers: Callable[[], None]
+
+
+class LoopSync(RuntimeComponent):
+    """The synchronization of a lone rank, on which everything takes effect at once.
+
+    The subclasses in node_sync.py defer it until the ranks of a node have exchanged their status.
+    There, every `wait_...` method is collective over the node.
+    """
+
+    def __init__(self, context: RankContext, callbacks: LoopCallbacks):
+        self.loop_state = context.run_state
+        """The progress of the run as the training loop sees it, equal on all ranks of a node."""
+        self.node_health = NodeHealth.NONE
+        """The combined health of the ranks, if each averages its own shard of one model."""
+        self._context = context
+        self._callbacks = callbacks
+
+    def lr_scale(self) -> float | None:
+        """Returns the factor of the learning rate if ranks are weighted by shard, or None."""
+        return self._context.run_state.lr_scale(self._context.group.rank)
+
+    def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
+        """Returns whether the corrections of these fragments may be applied now."""
+        return True
+
+    def record_applied(self, fragment: ModelFragment) -> None:
+        """Learns that a correction has changed this fragment of the model."""
+
+    def record_recovery(self) -> None:
+        """Learns that the model has been reset to the mean of the other ranks."""
+        self._callbacks.reset_optimizers()
+
+    def record_members(self, members: Sequence[int]) -> None:
+        """Learns of a membership change. The communicator calls it."""
+        self._callbacks.set_members(members)
+
+    def request_leave(self) -> None:
+        """Makes this rank leave the run. Signal-safe."""
+        self._context.replica.counters.is_leaving = True
+
+    def wait_attached(self) -> None:
+        """Gives all ranks of the node the initial model and state."""
+
+    def wait_before_step(self) -> None:
+        """Prepares an optimizer step."""
+
+    def wait_collected(self) -> None:
+        """Updates the averaged copy of a sharded model, after the script has loaded weights."""
+
+    def wait_synchronized(self) -> None:
+        """Exchanges the status with the other ranks of the node, outside of a step boundary."""
+
+    def wait_mean_distributed(
+        self, model: nn.Module, state: dict[str, Tensor], mean: Tensor | None
+    ) -> None:
+        """Writes the leader's flat `mean` into `state`, a copy of the state dict of `model`."""
+
+    def wait_loop_ended(self) -> None:
+        """Passes the last local steps and requests to the leader, before the run ends."""
+
+    def wait_ended(self) -> None:
+        """Distributes the final average, if there is one, and the final state of the run."""

@@ -1,0 +1,106 @@
+"""The interface of a rank's role, and the usual role, in which a rank averages its own model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.config.averaging_config import AveragingConfig
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
+from lasgd.library.runtime.data.shared_data import BatchSplit
+from lasgd.library.runtime.engine.rank_context import RankContext
+from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks, LoopSync
+
+
+class Role:
+    """Everything that depends on whether a rank is alone or belongs to a multi-GPU node.
+
+    The defaults are those of a lone rank. On a node, the `wait_...` methods are collective.
+    """
+
+    is_member = True
+    """Whether this rank takes part in rounds."""
+    is_alone = True
+    """Whether the rank may change its model, its layout and its gradients without other ranks."""
+    has_whole_model = True
+    """Whether a member holds all of the model, and so can save it and follow a sample schedule."""
+    averages_a_copy = False
+    """Whether `averaged` is a copy that is updated from the trained model only when needed."""
+    local_rank = 0
+    batch_split: BatchSplit | None = None
+    """How the ranks of a node divide the batches that they draw as one member."""
+
+    def __init__(self, model: nn.Module):
+        self.model = model
+        """The model as the script has passed it, possibly wrapped with DDP."""
+        self.module = model
+        """The model without its DDP wrapper."""
+        self.averaged = model
+        """The module whose tensors this rank sends."""
+        self.whole = model
+        """The module that this rank saves."""
+
+    # While attaching
+
+    def check(self, algorithm: Algorithm, config: AveragingConfig, has_group: bool) -> None:
+        """Raises ConfigurationError if this role does not support these arguments of `attach`."""
+
+    def wait_batch_size(self, batch_size: int) -> int:
+        """Returns the samples per step of the member, given those of this rank."""
+        return batch_size
+
+    def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
+        """Returns the group of the members. `connect` returns that of a lone rank."""
+        return connect()
+
+    def wait_members(self, group: RankGroup) -> None:
+        """Makes `group` show the current members on all ranks of the node."""
+
+    def wait_first(self, topic: str, value: Any) -> Any:
+        """Returns the JSON-serializable `value` of local rank 0."""
+        return value
+
+    def max_fragments(self, layout: FlatLayout) -> int:
+        """Returns into how many fragments the model can be cut, counting up to MIN_FRAGMENTS."""
+        return len(layout.cut(MIN_FRAGMENTS))
+
+    def create_sync(self, context: RankContext, callbacks: LoopCallbacks) -> LoopSync:
+        """Returns the object that synchronizes the training loop with the results of rounds."""
+        return LoopSync(context, callbacks)
+
+    # During the run
+
+    def rank_in(self, group: RankGroup) -> int:
+        """Returns the rank of this process, which is unique in the run."""
+        return group.rank
+
+    def data_shard(self, group: RankGroup, members: Sequence[int]) -> tuple[int, int]:
+        """Returns the index of this process among all processes, and their number."""
+        index = members.index(group.rank) if group.rank in members else 0
+        return index, len(members)
+
+    def lower_ranks(self, group: RankGroup, members: Sequence[int]) -> Sequence[int]:
+        """Returns the live ranks that precede this one as the leader of the run."""
+        if group.is_joining and not group.rendezvous.has_model:
+            return range(group.rank)  # it does not know the members yet, so assumes all are alive
+        return [rank for rank in members if rank < group.rank]
+
+    def trained_tensor(self, averaged: Tensor) -> Tensor:
+        """Returns the tensor of `module` for which a tensor of `averaged` stands."""
+        return averaged
+
+    def are_synchronous(self, ranks: Iterable[int]) -> bool:
+        """Returns whether these ranks of torch's default group take the same steps as this one."""
+        return False
+
+    def close(self, reason: str | None = None) -> None:
+        """Disconnects from the other ranks of the node, whose errors quote `reason`."""
+
+
+class LoneRank(Role):
+    """A rank that trains and averages its own model."""

@@ -1,0 +1,183 @@
+"""Takes a rank from the end of its training loop to the final average."""
+
+from __future__ import annotations
+
+import time
+import warnings
+
+from lasgd.library.common.errors import ConfigurationError, InternalError
+from lasgd.library.core.run_state import EndReason
+from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.library.runtime.membership.final_buffers import wait_equal_buffers
+from lasgd.library.runtime.run_plan import RunPlan
+from lasgd.library.runtime.workers import RankWorkers
+
+POLL_INTERVAL_S = 0.05
+WARN_AFTER_IDLE_STEPS = 10
+"""A rank warns if its loop has ended and it has waited for others for this many step durations."""
+LOOP_ADVICE = (
+    "Loop over your data with `for batch in averaging.batches(loader)`, which ends when the budget "
+    "is used, and set no limit of your own"
+)
+
+
+class RunEnding:
+    """Finishes the run on one rank. Only the training thread calls its methods."""
+
+    def __init__(self, plan: RunPlan, workers: RankWorkers):
+        self.has_finished = False
+        """Whether the run has ended, and the model holds the final average if there is one."""
+        self.has_warned_of_idling = False
+        self._plan = plan
+        self._workers = workers
+        self._algorithm = plan.algorithm
+        self._communicator = workers.communicator
+        self._lifecycle = workers.context.lifecycle
+        self._run_state = workers.context.run_state
+        self._replica = workers.context.replica
+        self._counters = self._replica.counters
+
+    def wait_finished(self, reads_model: bool = True) -> None:
+        """Keeps averaging until all ranks have finished, then applies the final average.
+
+        Without `reads_model`, the model may hold temporary weights, and the latest copies are
+        averaged instead. Idempotent.
+        """
+        if self.has_finished:
+            return
+        phase = self._lifecycle.phase
+        if phase in (LifecyclePhase.READY, LifecyclePhase.CLOSED):
+            raise ConfigurationError(
+                f"call wait_end between start and close; this averaging is {phase.value}"
+            )
+        self._workers.sync.wait_loop_ended()
+        self._hand_over_model(reads_model)
+        self._end_local_steps()
+
+        begin_s = time.monotonic()
+        self._wait_communicator(begin_s + max(1.0, WARN_AFTER_IDLE_STEPS * self._counters.step_s))
+        self._lifecycle.raise_failure()
+        self._wait_final_weights()
+        self.has_finished = True
+        end_s = self._communicator.end_agreed_s or begin_s
+        self._counters.waited_s += max(0.0, end_s - begin_s)
+
+        if self._run_state.end is not EndReason.DEPARTED:
+            for component in self._workers.components:
+                component.wait_finalized()
+            self._workers.sync.wait_synchronized()  # for the final values of `all_reduce`
+        self._warn_of_unused_budget()
+
+    def warn_if_unfinished(self) -> None:
+        """Warns if the process exits after training without having waited for the final average."""
+        if not self.has_finished and self._counters.local_steps:
+            warnings.warn(
+                f"{self._lifecycle.where}: the script ended without averaging.finish(), at "
+                f"{self._run_state.progress:.1%} of the budget. The final average is missing, so "
+                f"the ranks' models differ. {LOOP_ADVICE}",
+                stacklevel=2,
+            )
+
+    def _hand_over_model(self, reads_model: bool) -> None:
+        """Gives the communicator all that it lacks of this rank's local steps."""
+        averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
+        if reads_model and averages_in_background:
+            if self._replica.is_released:
+                self._warn_of_late_writes()
+            self._workers.write_monitor.check()
+            self._replica.release()
+        self._communicator.has_loop_ended.set()
+
+    def _warn_of_late_writes(self) -> None:
+        if names := self._workers.overwritten_parameters():
+            self._workers.warn(
+                f"{names[0]!r} was written after the final average had begun, which overwrites it. "
+                "Call averaging.finish() before changing the trained weights"
+            )
+
+    def _end_local_steps(self) -> None:
+        """Tells the other ranks that this one takes no more steps."""
+        self._counters.has_left = True
+        if not self._algorithm.shares_run_state:
+            self._run_state.update_locally(self._counters)
+        # A rank that has never stepped must still take part in rounds.
+        for component in self._workers.components:
+            component.begin()
+        if self._algorithm.communicate is None or self._algorithm.uses_p2p:
+            self._run_compute_to_end()
+
+    def _run_compute_to_end(self) -> None:
+        """Runs the `compute` coroutine without gradients, for the ranks that communicate with it."""
+        steps = self._workers.steps
+        if not steps.has_ended and not self._algorithm.supports_uneven_steps:
+            raise ConfigurationError(
+                f"{self._lifecycle.where}: its loop has ended after {self._counters.samples:,} "
+                f"samples, but {self._algorithm.name} needs every rank in every step until the run "
+                f"finishes. {LOOP_ADVICE}"
+            )
+        if not self._algorithm.must_run_after_leaving:
+            ended = self._communicator.ended
+            while self._run_state.end is None and not ended.wait(POLL_INTERVAL_S):
+                self._lifecycle.raise_failure()
+        while not steps.has_ended:
+            self._lifecycle.raise_failure()
+            steps.advance()
+
+    def _wait_communicator(self, warn_at_s: float) -> None:
+        """Waits until the communicator has ended. Each of its rounds has a timeout."""
+        communicator = self._communicator
+        while not communicator.ended.wait(1.0):
+            where = self._lifecycle.where
+            if not communicator.is_alive and not communicator.ended.is_set():
+                raise InternalError(f"{where}: the communicator's thread is gone")
+            is_idle = self._workers.sync.loop_state.end is None and not self._counters.is_leaving
+            if is_idle and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
+                self.has_warned_of_idling = True
+                warnings.warn(
+                    f"{where}: its loop has ended at {self._run_state.progress:.1%} of the budget, "
+                    f"so it is idle until the other ranks finish. {LOOP_ADVICE}",
+                    stacklevel=4,
+                )
+
+    def _wait_final_weights(self) -> None:
+        replica = self._replica
+        if self._run_state.has_final_average:
+            replica.apply_final_average()
+            self._warn_of_late_parameters()
+            self._wait_equal_buffers()
+        elif self._plan.role.is_alone and replica.is_released and replica.is_healthy:
+            # Without a final average, these are the rank's own weights with their last corrections.
+            replica.apply_final_average()
+        self._workers.sync.wait_ended()
+
+    def _warn_of_late_parameters(self) -> None:
+        if names := list(self._workers.trained_parameters.find(is_last=True)):
+            self._workers.warn(
+                f"{names[0]!r} changed too late in the run to be averaged, and differs between "
+                "ranks"
+            )
+
+    def _wait_equal_buffers(self) -> None:
+        plan = self._plan
+        if self._workers.ddp is not None:
+            self._workers.ddp.wait_equal_buffers()
+        elif self._algorithm.shares_run_state and plan.role.is_member:
+            has_stepped = self._counters.local_steps > 0
+            layout = self._replica.layout
+            wait_equal_buffers(plan.group, plan.role.averaged, layout, has_stepped, plan.timeout_s)
+
+    def _warn_of_unused_budget(self) -> None:
+        state = self._run_state
+        end = self._workers.sync.loop_state.end or state.end
+        # An unchanged program has no budget, and always ends in this way.
+        if end is not EndReason.LEFT or self._plan.program is not None:
+            return
+        if state.budget is None:
+            used = f"{state.elapsed_s:,.0f} of {state.budget_s:,.0f} seconds"
+        else:
+            used = f"{state.samples:,} of {state.budget:,} samples"
+        warnings.warn(
+            f"the run has ended after {used} ({state.progress:.1%} of the budget), because every "
+            f"rank's loop had ended. {LOOP_ADVICE}",
+            stacklevel=4,
+        )

@@ -1,0 +1,406 @@
+"""Creates the replica, the background threads and the monitors of one rank, and connects them."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lasgd.library.common.errors import format_count
+from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
+from lasgd.library.core.communication_controller import fewest_fragments
+from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.fragment_views import FragmentViews
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_health import WARM_UP_STEPS
+from lasgd.library.core.replica_hooks import ReplicaHooks, TensorTest
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.shard_weighting import ShardWeighting
+from lasgd.library.runtime.data.shared_data import SharedData
+from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
+from lasgd.library.runtime.engine.communicator import Communicator
+from lasgd.library.runtime.engine.ddp import DDPGradientSync, GradientSyncedReplica
+from lasgd.library.runtime.engine.p2p_worker import P2PWorker
+from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
+from lasgd.library.runtime.engine.rounds import RoundExecutor
+from lasgd.library.runtime.engine.step_driver import StepDriver
+from lasgd.library.runtime.engine.write_monitor import WriteMonitor
+from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.runtime.membership.frozen_weights import FrozenWeightServer
+from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
+from lasgd.library.runtime.membership.manager import MembershipManager
+from lasgd.library.runtime.membership.min_ranks import MinRanksGuard
+from lasgd.library.runtime.membership.trained_parameters import TrainedParameterMonitor
+from lasgd.library.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
+from lasgd.library.runtime.monitoring.stats import TrainingStats, stats
+from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks
+from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
+from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
+from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
+from lasgd.library.runtime.run_plan import RunPlan
+from lasgd.library.runtime.shard_detector import ShardDetector
+
+
+class RankWorkers:
+    """The objects that average one rank's model. They reach each other through its methods."""
+
+    def __init__(
+        self,
+        plan: RunPlan,
+        batch_sizes: Mapping[int, int],
+        reset_optimizers: Callable[[], None],
+        tensors_in_use: Callable[[], TensorTest | None],
+    ):
+        """Creates everything and opens the algorithm's connections, but starts no thread.
+
+        Collective. `batch_sizes` has the samples per step of each initial member.
+        """
+        config = plan.config
+        if config.wait_for_ranks and plan.group.world_size < config.min_ranks:
+            message = "wait_for_ranks: ranks can only join an elastic run"
+            plan.group.policy.require(MembershipPolicy.CONTINUE, message)
+        self._plan = plan
+        self.optimizers = list(plan.optimizers)
+        """The attached optimizers. `set_optimizers` changes the list in place, for all users."""
+        self.components: list[RuntimeComponent] = []
+        """Everything that is started, finalized and closed with the run, in that order."""
+        self.override: HyperparameterOverride | None = None
+        self.shard_detector: ShardDetector | None = None
+        self._drift_correction: DriftCorrection | None = None
+
+        self.context = self._create_context(batch_sizes, tensors_in_use)
+        callbacks = LoopCallbacks(self._set_loop_members, reset_optimizers)
+        self.sync = plan.role.create_sync(self.context, callbacks)
+        self._unamplified = self.context.run_state.treatment.unamplified
+        self._create_rounds()
+        self._create_step_components()
+        # Components that are added from here on do nothing at step boundaries.
+        self.steps = StepDriver(self.context, tuple(self.components))
+        self._create_monitors()
+        if plan.adapts_steps:
+            self._create_override()
+        if plan.group.policy.planned_world_size(plan.group.world_size) > 1:
+            self._create_overwrite_probes()
+            self._log_hyperparameters()
+            self._create_weighting()
+
+    # Construction
+
+    def _create_context(
+        self, batch_sizes: Mapping[int, int], tensors_in_use: Callable[[], TensorTest | None]
+    ) -> RankContext:
+        plan = self._plan
+        run_state = _create_run_state(plan)
+        hooks = ReplicaHooks(
+            on_recovery=lambda: self.sync.record_recovery(),
+            on_apply=lambda fragment: self.sync.record_applied(fragment),
+            may_merge=lambda pending: self.sync.may_merge(pending),
+            node_health=lambda: self.sync.node_health,
+            tensors_in_use=tensors_in_use,
+            on_mean=self._add_drift,
+            momentum_limit=self._momentum_limit,
+            lr_scale=self._lr_scale,
+            training_stage=self._training_stage,
+        )
+        replica = _create_replica(plan, hooks, sends_from_device=run_state.may_compress)
+
+        shared_data = None
+        can_rebalance = plan.algorithm.supports_elastic and plan.role.has_whole_model
+        if can_rebalance and plan.weighting != "shard":
+            shared_data = SharedData(
+                run_state,
+                replica.counters,
+                batch_sizes,
+                is_elastic=plan.group.policy.survives_lost_rank,
+                split=plan.role.batch_split,
+                has_begun=lambda: self.communicator.has_begun,
+            )
+        return RankContext(
+            plan.algorithm,
+            plan.config,
+            plan.timeout_s,
+            plan.group,
+            replica,
+            run_state,
+            shared_data,
+            plan.role.is_member,
+        )
+
+    def _create_rounds(self) -> None:
+        """Creates what runs on the communicator thread."""
+        plan = self._plan
+        context = self.context
+        replica = context.replica
+        self.write_monitor = WriteMonitor(
+            context,
+            is_enabled=plan.algorithm.supports_fragments and plan.role.is_member,
+            # A copy changes whenever it is updated, so only its first state can be checked.
+            checks_steps=not plan.role.averages_a_copy,
+        )
+        if context.run_state.may_compress:
+            self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
+        else:
+            self.averager = Averager(plan.group, replica)
+        self.trained_parameters = TrainedParameterMonitor(
+            plan.role.model,
+            self.optimizers,
+            replica,
+            context.lifecycle,
+            extends=plan.algorithm.supports_fragments and plan.role.is_alone,
+        )
+        membership = MembershipManager(
+            plan.group,
+            replica,
+            context.run_state,
+            plan.config.start_timeout_s,
+            self.averager.mean_transfer,
+            on_members=self._set_members,
+            on_layout=self._set_layout,
+            find_unfrozen=self.trained_parameters.find,
+        )
+        self._extension: HeaderExtension | None = None
+        if plan.program is not None:
+            self._extension = plan.program.create_extension(context)
+        self.rounds = RoundExecutor(context, self.averager, membership, self._extension)
+        self.communicator = Communicator(context, self.rounds)
+
+    def _create_step_components(self) -> None:
+        """Creates the components that are called at every optimizer step."""
+        plan = self._plan
+        context = self.context
+        group = plan.group
+
+        self.ddp: DDPGradientSync | None = None
+        if plan.config.ddp:  # it comes first, to handle all-reduces in place of the communicator
+            self.ddp = DDPGradientSync(context, plan.role.model, self.communicator)
+            self.components.append(self.ddp)
+        self.components.append(self.communicator)
+
+        leave = self.sync.request_leave if group.policy.survives_lost_rank else None
+        self.components.append(ParentWatchdog(context.replica.counters, group.rank, leave))
+        self.components.append(self.trained_parameters)
+        if group.rendezvous.messenger:
+            self.components.append(self._create_weight_server())
+        self.components.append(self.sync)
+
+        self.p2p = None
+        if plan.algorithm.uses_p2p:
+            self.p2p = group.transport.wait_p2p(plan.config.start_timeout_s)
+            self.components.append(P2PWorker(context, self.p2p))
+
+    def _create_weight_server(self) -> FrozenWeightServer:
+        plan = self._plan
+        frozen = sent_to_joining_ranks(plan.role.averaged, plan.layout)
+        return FrozenWeightServer(
+            plan.group,
+            plan.role.averaged,
+            frozen,
+            self.context.lifecycle,
+            self.context.peer_stats,
+            transfer_timeout_s=plan.config.start_timeout_s,
+            close_timeout_s=plan.timeout_s,
+        )
+
+    def _create_monitors(self) -> None:
+        context = self.context
+        config = context.config
+        self.metrics_logger = MetricsLogger(
+            context.replica.counters,
+            self.stats,
+            samples=lambda: context.run_state.samples,
+            warn=self._plan.warn,
+        )
+        self.components += [self.metrics_logger, context.scalars]
+        context.peer_stats.stall_detector.set_logger(context.group.rank, self.warn)
+        context.peer_stats.checksum_verifier.set_logger(context.group.rank, self.warn)
+        self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self.warn)
+        if config.keep_mean:
+            context.means.keep()
+
+    def _create_override(self) -> None:
+        plan = self._plan
+        parameters = plan.role.model.named_parameters()
+        self.override = HyperparameterOverride(
+            self.optimizers,
+            plan.group.world_size,
+            plan.algorithm.outer_momentum,
+            plan.algorithm.boost,
+            limits_momentum="outer_momentum" not in (plan.config.algorithm_settings or {}),
+            local=[parameter for name, parameter in parameters if name in plan.layout.local],
+            lr_scale=self.sync.lr_scale,
+        )
+        self.components.append(self.override)
+
+    def _create_overwrite_probes(self) -> None:
+        if self._plan.algorithm.averages_gradients:
+            return
+        for optimizer in self.optimizers:
+            if not is_from_torch(optimizer):
+                probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
+                self.components.append(probe)
+
+    def _create_weighting(self) -> None:
+        """Sets up the `weighting` of `attach`, which only members decide on."""
+        plan = self._plan
+        context = self.context
+        if not plan.role.is_member:
+            return
+        if plan.weighting == "shard" and self.override is not None:
+            context.run_state.shard_weighting = ShardWeighting(is_active=True)
+            context.replica.counters.wants_weighting = True
+        elif plan.weighting == "auto" and not plan.algorithm.is_synchronous:
+            detector = ShardDetector(context, plan.role.module, plan.can_weight, self.warn)
+            self.shard_detector = detector
+            self.components.append(detector)
+        # The ranks of a node must keep equal gradients, but only its leader knows the drift.
+        weighting = context.run_state.shard_weighting
+        if weighting and plan.can_weight and plan.role.is_alone:
+            self._drift_correction = DriftCorrection(self.optimizers, context.replica, weighting)
+            self.components.append(self._drift_correction)
+
+    def _log_hyperparameters(self) -> None:
+        group = self._plan.group
+        if group.rank == group.members[0] and self._plan.role.local_rank == 0:
+            logging.getLogger("lasgd.hyperparameters").warning(self._describe_hyperparameters())
+
+    def _describe_hyperparameters(self) -> str:
+        algorithm = self._plan.algorithm
+        ranks = format_count(self._plan.group.world_size, "rank")
+        start = f"{algorithm.name} on {ranks}: each steps"
+        if self.override is None:
+            return (
+                f"{start} with your hyperparameters, and the outer momentum is "
+                f"{algorithm.outer_momentum:g}"
+            )
+        groups = []
+        for optimizer in self.optimizers:
+            for index in range(len(optimizer.param_groups)):
+                groups.append(self.override.describe(optimizer, index))
+        description = f"{start} {'; '.join(dict.fromkeys(groups))}"
+        if self._plan.program is not None:  # which has no call of `attach` to change
+            return description
+        return f"{description}. Pass adapt_steps=False to use your values unchanged"
+
+    # Called by the runtime
+
+    def warn(self, message: str) -> None:
+        """Reports a problem that does not end the run. Thread-safe."""
+        self.metrics_logger.warn(message)
+
+    def stats(self) -> TrainingStats:
+        """Returns the current statistics of the run and of all ranks. Thread-safe."""
+        context = self.context
+        group = context.group
+        per_node = not self._plan.role.is_alone
+        return stats(
+            group.rank,
+            context.replica,
+            context.run_state,
+            context.peer_stats,
+            group.links(),
+            per_node,
+        )
+
+    def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
+        """Makes the components follow other optimizers."""
+        self.optimizers[:] = optimizers
+        if self.override is not None:
+            self.override.set_optimizers(optimizers)
+
+    def update_unamplified(self) -> None:
+        """Gives the user's hyperparameters to the parameters that the ranks have stopped amplifying."""
+        names = self.sync.loop_state.treatment.unamplified
+        if self.override is None or names == self._unamplified:
+            return
+        self._unamplified = names
+        parameters = self._plan.role.module.named_parameters()
+        self.override.set_unamplified(parameter for name, parameter in parameters if name in names)
+
+    def overwritten_parameters(self) -> list[str]:
+        """Returns the parameters that were written since the last step, unless they always are."""
+        return self.write_monitor.changed_parameters(self._unamplified)
+
+    # Called by the workers
+
+    def _set_members(self, members: Sequence[int]) -> None:
+        """Passes on a membership change, on the communicator thread and before the next round."""
+        self.context.scalars.set_members(members)
+        self.averager.set_members(members)
+        self.context.peer_stats.set_members(members)
+        self.sync.record_members(members)
+        if self._drift_correction is not None:
+            self._drift_correction.set_members(members)
+        if self._extension is not None:
+            self._extension.set_members(members)
+
+    def _set_loop_members(self, members: Sequence[int]) -> None:
+        self.min_ranks.set_members(members)
+        if self.override is not None:
+            self.override.set_members(members)
+
+    def _set_layout(self, layout: FlatLayout) -> None:
+        self.averager.set_layout(layout)
+        self.context.means.set_layout(layout)
+
+    def _add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+        if self._drift_correction is not None:
+            self._drift_correction.add_drift(views, get_mean)
+
+    def _momentum_limit(self, parameter: Tensor) -> float:
+        if self.override is None:
+            return math.inf
+        return self.override.outer_momentum_of(self._plan.role.trained_tensor(parameter))
+
+    def _lr_scale(self) -> float | None:
+        if self.override is None:
+            return None
+        return self.sync.lr_scale()
+
+    def _training_stage(self) -> tuple[int, int]:
+        trained_parameters = sum(len(optimizer.state) for optimizer in self.optimizers)
+        return trained_parameters, min(self.context.replica.counters.local_steps, WARM_UP_STEPS)
+
+
+def _create_run_state(plan: RunPlan) -> SharedRunState:
+    config = plan.config
+    run_state = SharedRunState(
+        plan.group.world_size,
+        samples=plan.samples,
+        seconds=plan.seconds,
+        wire=config.wire,
+        steps_per_round=config.steps_per_round,
+        evaluations=config.evaluations,
+        checkpoints=config.checkpoints,
+        checkpoint_every_s=config.checkpoint_every_s,
+        fragments=plan.algorithm.fragments(config.fragments),
+        min_fragments=plan.algorithm.min_fragments,
+        model_size=(plan.layout.size, plan.layout.dtype.itemsize),
+        is_local=plan.group.is_local,
+    )
+    run_state.members = plan.group.members
+    if plan.program is not None:
+        run_state.sample_schedule = plan.program.sample_schedule
+    return run_state
+
+
+def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
+    """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
+    algorithm = plan.algorithm
+    fragments = algorithm.fragments(plan.config.fragments)
+    if fragments == "auto":
+        fragments = fewest_fragments(algorithm.min_fragments, plan.layout.size)
+    replica_class = GradientSyncedReplica if plan.config.ddp else Replica
+    return replica_class(
+        plan.layout,
+        RankCounters(plan.batch_size, plan.group.rank),
+        fragments,
+        keeps_mean=algorithm.supports_fragments or plan.group.policy.survives_lost_rank,
+        averages_on_host=plan.config.averages_on == "host",
+        sends_from_device=sends_from_device,
+        hooks=hooks,
+    )
