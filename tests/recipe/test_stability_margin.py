@@ -9,8 +9,10 @@ from lasgd.recipe.display.live import run_warnings
 from lasgd.recipe.display.lr_headroom import (
     MIN_STABILITY_MARGIN,
     run_stability_margin,
+    split_momentum,
     stability_margin,
 )
+from lasgd.recipe.settings import TrainSettings
 
 
 def run(
@@ -85,6 +87,25 @@ def test_momentum_is_taken_as_it_was_split():
     assert run_stability_margin(run(11.0, 100, 1, fragments=1)) == stability_margin(
         0.9, 0.0, 1, 11, 10.0
     )
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 4, 16])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"momentum": 0.0},
+        {"momentum": 0.6},
+        {"fragments": 1},
+        {"boost": 0.0},
+        {"boost": 2.0},
+        {"outer_momentum": 0.3},
+    ],
+)
+def test_recorded_settings_give_the_momenta_that_the_run_used(ranks, options):
+    settings = TrainSettings(ranks=ranks, **options)
+    used = (settings.local_momentum, settings.algorithm_settings()["outer_momentum"])
+    assert split_momentum(settings.model_dump(mode="json"), ranks) == used
 
 
 def test_the_rank_whose_means_came_latest_counts():
