@@ -33,6 +33,7 @@ def wait_same_data(group: RankGroup, name: str, data: ImageSplits, timeout_s: fl
 
     `name` is this rank's path. Collective.
     """
+    # Only one digest per section is exchanged, unless the datasets differ.
     sections = describe_dataset(data)
     report = [name, [_digest("\n".join(lines)) for lines in sections]]
     reports = _wait_all_gather(group, "data", report, timeout_s, schema=tuple[str, _SectionDigests])
@@ -46,31 +47,31 @@ def wait_same_data(group: RankGroup, name: str, data: ImageSplits, timeout_s: fl
 def _wait_raise_mismatch(
     group: RankGroup, names: Sequence[str], lines: Sequence[str], other: int, timeout_s: float
 ) -> None:
-    """Raises a ConfigurationError that quotes the first dataset difference between members 0 and `other`."""
+    """Raises a ConfigurationError with the first line in which members 0 and `other` differ."""
     if group.is_joining:  # the other ranks are training and exchange nothing more
         raise ConfigurationError(
             f"the images of --data {names[1]} differ from those that the run has: {lines[0]} and "
             "what follows. Copy the same images to every host, with the same names"
         )
-    line_digests = _wait_all_gather(
-        group, "data digests", [_digest(line)[:8] for line in lines], timeout_s, schema=list[Label]
-    )
-    ours = line_digests[0]
-    theirs = line_digests[other]
-    index = next((n for n, (a, b) in enumerate(zip_longest(ours, theirs)) if a != b), len(ours))
-    differing = _wait_all_gather(
-        group,
-        "data line",
-        lines[index] if index < len(lines) else "nothing more",
-        timeout_s,
-        schema=str,
-    )
+    # Find the line by its digest, and then exchange only that line.
+    digests = [_digest(line)[:8] for line in lines]
+    all_digests = _wait_all_gather(group, "data digests", digests, timeout_s, schema=list[Label])
+    index = _first_difference(all_digests[0], all_digests[other])
+    line = lines[index] if index < len(lines) else "nothing more"
+    differing = _wait_all_gather(group, "data line", line, timeout_s, schema=str)
     paths = " and ".join(dict.fromkeys([names[0], names[other]]))
     raise ConfigurationError(
         f"ranks disagree on the images of --data {paths}: rank {group.members[0]} has "
         f"{differing[0]}, where rank {group.members[other]} has {differing[other]}. Copy the same "
         "images to every host, with the same names"
     )
+
+
+def _first_difference(ours: Sequence[str], theirs: Sequence[str]) -> int:
+    for index, (our_digest, their_digest) in enumerate(zip_longest(ours, theirs)):
+        if our_digest != their_digest:
+            return index
+    return len(ours)
 
 
 def _wait_all_gather(
@@ -81,7 +82,7 @@ def _wait_all_gather(
 
 
 def describe_dataset(data: ImageSplits) -> list[list[str]]:
-    """Returns a fingerprint of the dataset as sections of readable lines, with the most informative section first."""
+    """Returns a fingerprint of the dataset as sections of lines, the most informative first."""
     classes = [[f"the class {name!r}" for name in data.classes]]
     splits = [_describe_split(images, list(data.classes)) for images in (data.train, data.val)]
     return classes + [train + val for train, val in zip(*splits, strict=True)]
@@ -90,39 +91,27 @@ def describe_dataset(data: ImageSplits) -> list[list[str]]:
 def _describe_split(
     images: Images, classes: Sequence[str]
 ) -> tuple[list[str], list[str], list[str], list[str]]:
-    """Returns a split's image counts per class, sampled file sizes, file name digests and sampled content digests."""
+    """Returns four sections of lines: images per class, file sizes, file names and contents."""
     if isinstance(images, InMemoryImageDataset):
-        return (
-            [f"{len(images):,} images"],
-            [],
-            [],
-            [f"images with the digest {_digest(images.pixels.tobytes())}"],
-        )
+        digest = _digest(images.pixels.tobytes())
+        return [f"{len(images):,} images"], [], [], [f"images with the digest {digest}"]
+
     files = images.files
-    counts = np.bincount(images.files.labels, minlength=len(classes)).tolist()
-    folders = [f"{files.split}/{name}" for name in classes]
-    return (
-        [
-            f"{format_count(count, 'image')} in {folder}"
-            for folder, count in zip(folders, counts, strict=True)
-        ],
-        [
-            f"{files.name(index)} of {_describe_size(files, index)}"
-            for index in _evenly_spaced(len(files), NUM_SIZE_PROBES)
-        ],
-        [
-            f"images in {folder} whose names have the digest {_digest(files.names(label))}"
-            for label, folder in enumerate(folders)
-        ],
-        [
-            f"{files.name(index)} {_describe_content(files, index)}"
-            for index in _evenly_spaced(len(files), NUM_CONTENT_PROBES)
-        ],
-    )
-
-
-def _evenly_spaced(length: int, max_count: int) -> list[int]:
-    return np.unique(np.linspace(0, length - 1, max_count).round().astype(int)).tolist()
+    class_sizes = np.bincount(files.labels, minlength=len(classes)).tolist()
+    counts = []
+    names = []
+    for label, class_name in enumerate(classes):
+        folder = f"{files.split}/{class_name}"
+        counts.append(f"{format_count(class_sizes[label], 'image')} in {folder}")
+        digest = _digest(files.names(label))
+        names.append(f"images in {folder} whose names have the digest {digest}")
+    sizes = []
+    for index in files.evenly_spaced(NUM_SIZE_PROBES):
+        sizes.append(f"{files.name(index)} of {_describe_size(files, index)}")
+    contents = []
+    for index in files.evenly_spaced(NUM_CONTENT_PROBES):
+        contents.append(f"{files.name(index)} {_describe_content(files, index)}")
+    return counts, sizes, names, contents
 
 
 def _describe_size(files: ImageFiles, index: int) -> str:
@@ -140,5 +129,6 @@ def _describe_content(files: ImageFiles, index: int) -> str:
 
 
 def _digest(content: str | bytes) -> str:
-    raw = content.encode(errors="surrogateescape") if isinstance(content, str) else content
-    return hashlib.blake2b(raw, digest_size=8).hexdigest()
+    if isinstance(content, str):
+        content = content.encode(errors="surrogateescape")  # file names need not be valid UTF-8
+    return hashlib.blake2b(content, digest_size=8).hexdigest()

@@ -1,4 +1,4 @@
-"""Unpacks a tar archive of images into a cache folder exactly once, even if several ranks request it concurrently.
+"""Unpacks a tar archive into a cache folder exactly once, even if several ranks request it.
 
 1. The folder name includes a digest of the archive's path, size and mtime, so a modified archive is
    unpacked again.
@@ -26,6 +26,7 @@ from pathlib import Path
 from lasgd.library.common.errors import ConfigurationError, DataError
 
 LOCK_TIMEOUT_S = 600.0
+LOCK_POLL_INTERVAL_S = 0.05
 MAX_GROWTH = 50
 MIN_SIZE_LIMIT_BYTES = 100 * 10**6
 """Guard against decompression bombs: an archive may expand by this factor or to this many bytes,
@@ -38,7 +39,7 @@ def default_cache() -> Path:
 
 
 def archive_stem(archive: Path) -> str:
-    """Returns the file name of an archive without its suffixes, such as `cifar10` for cifar10.tar.xz."""
+    """Returns an archive's name without its suffixes, such as `cifar10` for cifar10.tar.xz."""
     name = archive.name
     for suffix in (".gz", ".xz", ".bz2", ".tar", ".tgz", ".txz"):
         name = name.removesuffix(suffix)
@@ -49,24 +50,25 @@ def unpack_cached(
     archive: Path,
     cache: Path | None = None,
     check: Callable[[Path], object] = lambda folder: None,
-    timeout_s: float = LOCK_TIMEOUT_S,
 ) -> Path:
     """Returns the cache folder with the contents of `archive`, unpacking it first if necessary.
 
     `check` validates a newly unpacked folder; if it raises, nothing is cached. Raises DataError if
     the archive is damaged or unsafe, if the cache is not writable, or if another process holds the
-    lock for more than `timeout_s`.
+    lock for more than `LOCK_TIMEOUT_S`.
     """
     stat = archive.stat()
     identity = f"{archive.resolve()}\0{stat.st_size}\0{stat.st_mtime_ns}"
-    name = f"{archive_stem(archive)}-{hashlib.sha256(identity.encode(errors='surrogateescape')).hexdigest()[:16]}"
+    digest = hashlib.sha256(identity.encode(errors="surrogateescape")).hexdigest()[:16]
+    name = f"{archive_stem(archive)}-{digest}"
     cache = cache or default_cache()
     target = cache / name
     if target.is_dir():
         return target
     try:
         cache.mkdir(parents=True, exist_ok=True)
-        with wait_lock(cache / f".{name}.lock", timeout_s):
+        with wait_lock(cache / f".{name}.lock", LOCK_TIMEOUT_S):
+            # Another process may have unpacked it while this one waited for the lock.
             if not target.is_dir():
                 _unpack(archive, target, check)
     except OSError as error:
@@ -99,7 +101,7 @@ def _extract(archive: Path, folder: Path) -> None:
     try:
         with tarfile.open(archive, tarinfo=StrictTarInfo) as tar:
             tar.extractall(folder, filter=_member_filter(archive))
-            # decompressors verify their checksum at the end
+            # Decompressors verify their checksum only when they reach the end of the stream.
             while tar.fileobj and tar.fileobj.read(2**20):
                 pass
     except tarfile.FilterError as error:
@@ -120,7 +122,7 @@ def _extract(archive: Path, folder: Path) -> None:
 
 
 def _member_filter(archive: Path) -> Callable[[tarfile.TarInfo, str], tarfile.TarInfo | None]:
-    """Returns a tarfile extraction filter that rejects unsafe members and archives that expand too much."""
+    """Returns an extraction filter that rejects unsafe members and decompression bombs."""
     archive_bytes = archive.stat().st_size
     max_bytes = max(MAX_GROWTH * archive_bytes, MIN_SIZE_LIMIT_BYTES)
 
@@ -137,7 +139,7 @@ def _member_filter(archive: Path) -> Callable[[tarfile.TarInfo, str], tarfile.Ta
 
 
 class StrictTarInfo(tarfile.TarInfo):
-    """A TarInfo that raises on a corrupt member header, which tarfile would treat as the end of the archive."""
+    """A TarInfo that raises on a corrupt header, which tarfile would treat as the end of file."""
 
     @classmethod
     def fromtarfile(cls, tarfile_: tarfile.TarFile) -> tarfile.TarInfo:  # type: ignore[override]
@@ -156,7 +158,6 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
 
     Raises DataError after waiting for `timeout_s`.
     """
-
     deadline_s = time.monotonic() + timeout_s
     while True:
         with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600)) as file:
@@ -171,17 +172,20 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
                 f"{path}: another process has been unpacking for {timeout_s:.0f} s. Stop it if it "
                 "is stuck, or unpack the archive manually and pass the folder instead."
             )
-        time.sleep(0.05)
+        time.sleep(LOCK_POLL_INTERVAL_S)
 
 
 def _try_lock(file: int, path: Path) -> bool:
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # the previous holder may have removed the locked file
+        # The previous holder may have removed the file. A lock on it would then exclude nobody.
         return os.path.samestat(os.fstat(file), path.stat())
     except (BlockingIOError, FileNotFoundError):
         return False
 
 
 def _first_line(error: BaseException) -> str:
-    return (str(error).splitlines() or [type(error).__name__])[0].rstrip(":")
+    lines = str(error).splitlines()
+    if not lines:
+        return type(error).__name__
+    return lines[0].rstrip(":")

@@ -2,8 +2,8 @@
 
     shift        random crop of the zero-padded image             for small images
     crop         random resized crop of 8 to 100 % of the area    for large photographs
-    large crop   random resized crop of 35 to 100 % of the area   for those in short runs
-    none         the preprocessing of the validation
+    large crop   random resized crop of 35 to 100 % of the area   for photographs in short runs
+    none         the same preprocessing as in validation
 
 All but the last may be followed by a random horizontal flip, which mirrors the image.
 
@@ -44,14 +44,16 @@ class Augmentation:
         text = "random shifts"
         if self.kind in MIN_AREAS:
             text = f"random crops of {MIN_AREAS[self.kind]:.0%} to 100% of the area"
-        return f"{text} and left-right mirroring" if self.mirrors else f"{text}, no mirroring"
+        if self.mirrors:
+            return f"{text} and left-right mirroring"
+        return f"{text}, no mirroring"
 
 
 @lru_cache
 def build_transform(
     augmentation: Augmentation, size: int, interpolation: str = "bilinear"
 ) -> Transform:
-    """Returns a function that augments uint8 images (H, W, C) and stacks them into a batch (B, C, size, size).
+    """Returns a function from uint8 images (H, W, C) to an augmented batch (B, C, size, size).
 
     Importing kornia is slow, so call this once before forking workers.
     """
@@ -66,21 +68,28 @@ def build_transform(
 
     flip = kornia.RandomHorizontalFlip(p=0.5)
     shift = kornia.RandomCrop((size, size), padding=max(1, size // 8))
-    transform = (lambda images: flip(shift(images))) if augmentation.mirrors else shift
-    # exact: both only move pixels
-    return lambda images: transform(stack_images(images).float()).to(torch.uint8)
+
+    def shift_and_flip(images: Sequence[np.ndarray]) -> Tensor:
+        # The round trip through floats is exact, because both transforms only move pixels.
+        batch = shift(stack_images(images).float())
+        if augmentation.mirrors:
+            batch = flip(batch)
+        return batch.to(torch.uint8)
+
+    return shift_and_flip
 
 
 def _random_resized_crop(
     image: np.ndarray, size: int, augmentation: Augmentation, mode: str
 ) -> Tensor:
-    """Resizes a random crop of a uint8 image (H, W, C) to (1, C, size, size), and may flip it with probability 0.5."""
-    left, top, width, height = _sample_crop_box(
-        image.shape[1], image.shape[0], MIN_AREAS[augmentation.kind]
-    )
+    """Resizes a random crop of a uint8 image (H, W, C) to (1, C, size, size), and may flip it."""
+    min_area = MIN_AREAS[augmentation.kind]
+    left, top, width, height = _sample_crop_box(image.shape[1], image.shape[0], min_area)
     crop = torch.from_numpy(image[top : top + height, left : left + width]).permute(2, 0, 1)[None]
     scaled = functional.interpolate(crop, (size, size), mode=mode, antialias=True)
-    return scaled.flip(3) if augmentation.mirrors and torch.rand(()) < 0.5 else scaled
+    if augmentation.mirrors and torch.rand(()) < 0.5:
+        return scaled.flip(3)
+    return scaled
 
 
 def _sample_crop_box(width: int, height: int, min_area: float) -> tuple[int, int, int, int]:
@@ -97,12 +106,9 @@ def _sample_crop_box(width: int, height: int, min_area: float) -> tuple[int, int
         crop_width = round(math.sqrt(pixels * aspect))
         crop_height = round(math.sqrt(pixels / aspect))
         if 0 < crop_width <= width and 0 < crop_height <= height:
-            return (
-                int(x * (width - crop_width + 1)),
-                int(y * (height - crop_height + 1)),
-                crop_width,
-                crop_height,
-            )
+            left = int(x * (width - crop_width + 1))
+            top = int(y * (height - crop_height + 1))
+            return left, top, crop_width, crop_height
     crop_width = min(width, round(height * 4 / 3))
     crop_height = min(height, round(width * 4 / 3))
     return (width - crop_width) // 2, (height - crop_height) // 2, crop_width, crop_height
@@ -119,7 +125,7 @@ def stack_images(images: Sequence[np.ndarray]) -> Tensor:
 
 @contextmanager
 def seeded_rng(seed: int) -> Iterator[None]:
-    """Seeds torch's global CPU generator within the block, and restores its previous state afterwards."""
+    """Seeds torch's global CPU generator within the block, and restores its state afterwards."""
     state = torch.get_rng_state()
     torch.default_generator.manual_seed(seed)
     try:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 import numpy as np
@@ -31,6 +31,8 @@ from lasgd.recipe.data.preprocessing import Preprocessing
 MAX_CONSECUTIVE_UNREADABLE = 100
 MAX_PIPED_BYTES = 2**20  # larger batches are sent from the worker in shared memory
 MAX_PREFETCH_BYTES = 64 * 2**20  # per worker, approximately
+MIN_PREFETCH_BATCHES = 2
+MAX_PREFETCH_BATCHES = 8
 
 BatchKey = tuple[int, Sequence[int]]
 """The epoch and the image indices of a training batch."""
@@ -62,24 +64,28 @@ class Batch:
         return replace(self, pixels=self.pixels.pin_memory(), labels=self.labels.pin_memory())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles a small batch by value, which is faster, and a large one as shared memory if /dev/shm has space."""
+        """Pickles a small batch by value, which is faster, and a large one as shared memory."""
         fields = (self.labels.numpy(), self.indices, self.skipped, self.preprocessing)
         if self.pixels.nbytes <= MAX_PIPED_BYTES:
             return _rebuild_batch, (self.pixels.numpy(), None, *fields)
         with suppress(OSError, RuntimeError):  # other workers compete for the space
-            if (
-                sys.platform != "linux"
-                or shutil.disk_usage("/dev/shm").free > 4 * self.pixels.nbytes
-            ):
+            if _fits_shared_memory(self.pixels.nbytes):
                 return _rebuild_batch, (self.pixels.share_memory_(), None, *fields)
         return _rebuild_batch, (self.pixels.numpy(), self.pixels.stride(), *fields)
+
+
+def _fits_shared_memory(num_bytes: int) -> bool:
+    if sys.platform != "linux":
+        return True
+    return shutil.disk_usage("/dev/shm").free > 4 * num_bytes
 
 
 def _rebuild_batch(
     array: Any, stride: tuple[int, ...] | None, labels: np.ndarray, *fields: Any
 ) -> Batch:
     pixels = torch.as_tensor(array)
-    # the memory format selects the convolution kernels, so it must not depend on free space
+    # Restore the memory format that shared memory would have kept. It selects the convolution
+    # kernels, so it must not depend on the free space.
     if stride is not None:
         pixels = pixels.new_empty_strided(pixels.shape, stride).copy_(pixels)
     return Batch(pixels, torch.from_numpy(labels), *fields)
@@ -88,11 +94,9 @@ def _rebuild_batch(
 class TrainingLoader(DataLoader[Any]):
     """A DataLoader of training batches with an ElasticSampler, for `Averaging.batches`.
 
-    Close it after use.
-
     Its workers persist between epochs, and `note` receives a message when one is restarted. An
     unreadable image is replaced by the next readable one and listed in `Batch.skipped`. Raises
-    DataError after 100 in a row.
+    DataError after 100 in a row. Close it after use.
     """
 
     def __init__(
@@ -104,18 +108,20 @@ class TrainingLoader(DataLoader[Any]):
         pin_memory: bool = False,
         note: Callable[[str], None] = lambda message: None,
     ):
-        self._images = images = _TrainingImages(data.train)
+        # The base class only provides the batch sampler. The pool loads the batches.
+        images = _TrainingImages(data.train)
+        self._images = images
         super().__init__(images, batch_size, sampler=ElasticSampler(images, seed=seed))
         prefetch = _prefetch_factor(data, batch_size)
-        self.pool = _WorkerPool(
-            TrainingBatchDataset(data, seed), workers, prefetch, pin_memory, note
-        )
+        dataset = TrainingBatchDataset(data, seed)
+        self.pool = _WorkerPool(dataset, workers, prefetch, pin_memory, note)
 
     def __iter__(self) -> Any:
-        return self.pool.load((self._images.epoch, indices) for indices in self.batch_sampler or ())
+        keys = ((self._images.epoch, indices) for indices in self.batch_sampler or ())
+        return self.pool.load(keys)
 
     def wait_ready(self) -> None:
-        """Loads a batch and discards it, so that starting the workers does not count as training time."""
+        """Loads and discards a batch, so that starting the workers is not counted as training."""
         list(self.pool.load(iter([(0, [0])])))
 
     def close(self) -> None:
@@ -161,36 +167,46 @@ class TrainingBatchDataset(Dataset[Any]):
     def __getitem__(self, index: BatchKey | None) -> Batch | DataError | None:
         if index is None:
             return None
-        (epoch, indices), skipped = index, []
+        epoch, indices = index
+        skipped: list[str] = []
+        examples = []
         try:
-            examples = [
-                _next_readable(self.data.train, image_index, skipped) for image_index in indices
-            ]
+            for image_index in indices:
+                examples.append(_next_readable(self.data.train, image_index, skipped))
         except DataError as error:
-            return error
-        with augment.seeded_rng(
-            sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, epoch, indices[0])
-        ):
+            return error  # RestartingDataLoader raises it, without the worker's traceback
+        # The seed comes from the key, so it does not matter which worker or rank loads the batch.
+        seed = sample_order.derive_seed(sample_order.AUGMENTATION, self.seed, epoch, indices[0])
+        with augment.seeded_rng(seed):
             return _collate(self.data, examples, self._transform(), indices, skipped)
 
 
 class _WorkerPool:
     """Loads the batches of one sequence of keys after another with the same worker processes."""
 
-    def __init__(self, dataset: TrainingBatchDataset, *options: Any):
+    def __init__(
+        self,
+        dataset: TrainingBatchDataset,
+        workers: int,
+        prefetch: int,
+        pin_memory: bool,
+        note: Callable[[str], None],
+    ):
         self._keys: Iterator[BatchKey] = iter(())
-        # for each key that the loader has taken and not answered
-        self._is_wanted: deque[bool] = deque()
         self._has_keys = False
-        self.loader = RestartingDataLoader(dataset, (self._next_key() for _ in count()), *options)
+        # One entry for each key that the loader has taken and not answered yet, oldest first.
+        self._is_wanted: deque[bool] = deque()
+        # An exhausted sampler would stop the workers, so this one yields None between sequences.
+        endless_keys = (self._next_key() for _ in count())
+        self.loader = RestartingDataLoader(
+            dataset, endless_keys, workers, prefetch, pin_memory, note
+        )
 
     def load(self, keys: Iterator[BatchKey]) -> Iterator[Batch]:
-        """Yields the batches of `keys`, and discards those that were prefetched for an earlier call."""
-        self._keys, self._has_keys, self._is_wanted = (
-            keys,
-            True,
-            deque([False] * len(self._is_wanted)),
-        )
+        """Yields the batches of `keys`, and discards those prefetched for an earlier call."""
+        self._keys = keys
+        self._has_keys = True
+        self._is_wanted = deque([False] * len(self._is_wanted))
         while self._has_keys or any(self._is_wanted):
             batch = next(self.loader)
             if self._is_wanted.popleft():
@@ -204,7 +220,7 @@ class _WorkerPool:
 
 
 class ShardBatchDataset(Dataset[Any]):
-    """Maps (shard, step) to the batch that `Averaging.batches` gives to a rank with a fixed shard."""
+    """Maps (shard, step) to the batch that `Averaging.batches` yields for that fixed shard."""
 
     def __init__(self, data: ImageSplits, seed: int, batch_size: int, shards: int):
         self._order = SharedLoader(TrainingLoader(data, seed, batch_size), seed)
@@ -212,11 +228,11 @@ class ShardBatchDataset(Dataset[Any]):
         self._batches = TrainingBatchDataset(data, seed)
 
     def __getitem__(self, index: tuple[int, int] | None) -> Any:
-        return (
-            None
-            if index is None
-            else self._batches[self._order.shard_batch((index[0], self._shards), index[1])]
-        )
+        if index is None:
+            return None
+        shard, step = index
+        key = self._order.shard_batch((shard, self._shards), step)
+        return self._batches[key]
 
 
 def training_batches(
@@ -234,11 +250,9 @@ def training_batches(
 class MultiRankBatchLoader:
     """Loads the training batches of all simulated ranks with one shared pool of workers.
 
-    Not thread-safe.
-
     With `fixed_shards`, each rank gets the same batches as in a real run. Otherwise whichever rank
     asks gets the next batch of the epoch's permutation, which real ranks divide by speed. One batch
-    per rank is prefetched.
+    per rank is prefetched. Not thread-safe.
     """
 
     def __init__(
@@ -255,9 +269,9 @@ class MultiRankBatchLoader:
         shards = ranks if fixed_shards else 1
         self._steps = [0] * shards
         self._ahead = ranks // shards
-        self._requests = deque(
-            (shard, step) for shard in range(shards) for step in range(self._ahead)
-        )
+        # A (shard, step) moves from `_requests` to `_sent` when the loader takes it, and then to
+        # `_loaded`, where its batch stays until a rank asks for it.
+        self._requests = deque(product(range(shards), range(self._ahead)))
         self._sent: deque[tuple[int, int] | None] = deque()
         self._loaded: dict[tuple[int, int] | None, Batch] = {}
         workers = min(workers, ranks)
@@ -270,9 +284,10 @@ class MultiRankBatchLoader:
     def take(self, rank: int) -> Batch:
         """Returns the next batch of `rank`. Raises DataError if the images cannot be read."""
         shard = rank % len(self._steps)
-        index = shard, self._steps[shard]
+        step = self._steps[shard]
         self._steps[shard] += 1
-        self._requests.append((shard, index[1] + self._ahead))
+        self._requests.append((shard, step + self._ahead))
+        index = (shard, step)
         while index not in self._loaded:
             batch = next(self._loader)
             self._loaded[self._sent.popleft()] = batch
@@ -283,12 +298,14 @@ class MultiRankBatchLoader:
         self._loader.close()
 
     def _send(self) -> tuple[int, int] | None:
-        self._sent.append(self._requests.popleft() if self._requests else None)
-        return self._sent[-1]
+        # An exhausted sampler would stop the workers, so they get None if nothing is requested.
+        index = self._requests.popleft() if self._requests else None
+        self._sent.append(index)
+        return index
 
 
 class ValidationLoader(AbstractContextManager["ValidationLoader"]):
-    """Iterates once over the validation set, in order, yielding normalized images and labels on `device`.
+    """Yields the normalized images and the labels of the validation set on `device`, in order.
 
     Unreadable images are omitted and listed in `skipped`. Raises DataError if no image can be read.
     """
@@ -325,9 +342,8 @@ class _ValidationBatchDataset(Dataset[Batch]):
     def __getitem__(self, index: int) -> Batch:
         examples = []
         skipped = []
-        for image_index in (
-            indices := range(index, min(index + self.batch_size, len(self.data.val)))
-        ):
+        indices = range(index, min(index + self.batch_size, len(self.data.val)))
+        for image_index in indices:
             try:
                 examples.append(self.data.val[image_index])
             except DataError as error:
@@ -337,7 +353,7 @@ class _ValidationBatchDataset(Dataset[Batch]):
 
 def _prefetch_factor(data: ImageSplits, batch_size: int) -> int:
     batch_bytes = batch_size * data.channels * data.image_size**2
-    return max(2, min(8, MAX_PREFETCH_BYTES // batch_bytes))
+    return max(MIN_PREFETCH_BATCHES, min(MAX_PREFETCH_BATCHES, MAX_PREFETCH_BYTES // batch_bytes))
 
 
 def _collate(
@@ -347,22 +363,21 @@ def _collate(
     indices: Sequence[int],
     skipped: list[str],
 ) -> Batch:
-    pixels = (
-        transform([image for image, _ in examples])
-        if examples
-        else torch.empty(0, dtype=torch.uint8)
-    )
+    if examples:
+        pixels = transform([image for image, _ in examples])
+    else:  # no image of a validation batch could be read
+        pixels = torch.empty(0, dtype=torch.uint8)
     labels = torch.tensor([label for _, label in examples], dtype=torch.int64)
-    preprocessing = (
-        DIGIT_ARRAYS if isinstance(data.val, InMemoryImageDataset) else data.preprocessing
-    )
-    return Batch(
-        pixels, labels, tuple(indices), tuple(map(escape_controls, skipped)), preprocessing
-    )
+    preprocessing = data.preprocessing
+    if isinstance(data.val, InMemoryImageDataset):
+        preprocessing = DIGIT_ARRAYS  # their range differs from that of an image file
+    # File names may contain control characters, and are printed later.
+    escaped = tuple(map(escape_controls, skipped))
+    return Batch(pixels, labels, tuple(indices), escaped, preprocessing)
 
 
 def _next_readable(images: Images, index: int, skipped: list[str]) -> tuple[Pixels, Label]:
-    """Returns the first readable image at or after `index`, and appends the errors of unreadable ones to `skipped`."""
+    """Returns the first readable image from `index` on, and appends any errors to `skipped`."""
     attempts = min(MAX_CONSECUTIVE_UNREADABLE, len(images))
     for offset in range(attempts):
         try:

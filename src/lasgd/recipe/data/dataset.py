@@ -1,4 +1,4 @@
-"""Opens an image classification dataset and chooses its image size, channels, normalization and augmentation."""
+"""Opens an image classification dataset, and chooses its preprocessing and augmentation."""
 
 from __future__ import annotations
 
@@ -37,20 +37,21 @@ MAX_NATIVE_SIZE = 96  # equally sized square images up to this side length are n
 DEFAULT_IMAGE_SIZE = 224
 SHORT_RUN_EPOCHS = 30  # shorter runs use larger random crops
 NUM_PROBED_FILES = 64  # files that are read to decide size, channels and bit depth
+MAX_SUGGESTION_CANDIDATES = 1000  # names that are compared with that of a missing dataset
+GRAY_MODES = {"1", "L", "LA", "I", "I;16", "I;16B"}  # Pillow's names
 
-# The standard ImageNet statistics. Grey is the average over the channels.
+# The standard ImageNet statistics. Gray is the average over the channels.
 RGB: dict[str, Any] = {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
-GREY: dict[str, Any] = {"mean": (0.449,), "std": (0.226,)}
+GRAY: dict[str, Any] = {"mean": (0.449,), "std": (0.226,)}
 # The statistics of all 1797 digits. White is 255 in a picture of a digit, and 16 in the dataset's
 # arrays.
-DIGITS, DIGIT_ARRAYS = (
-    Preprocessing(size=8, resize=8, mean=(4.884 / n,), std=(6.017 / n,)) for n in (16, 255)
-)
+DIGITS = Preprocessing(size=8, resize=8, mean=(4.884 / 16,), std=(6.017 / 16,))
+DIGIT_ARRAYS = Preprocessing(size=8, resize=8, mean=(4.884 / 255,), std=(6.017 / 255,))
 
 
 @dataclass(frozen=True)
 class ImageSplits:
-    """An image classification dataset: its training and validation splits, and their preprocessing."""
+    """The training and validation splits of an image dataset, and their preprocessing."""
 
     name: str
     classes: tuple[str, ...]
@@ -73,9 +74,9 @@ class ImageSplits:
         return self.preprocessing.size
 
     def for_run(self, epochs: float) -> ImageSplits:
-        """Returns the dataset with augmentation suited to a run of `epochs`: short runs use larger random crops.
+        """Returns the dataset with the augmentation that suits a run of `epochs`.
 
-        Small crops slow down learning and pay off only in long runs. Source:
+        Short runs use larger random crops, because small ones pay off only in long runs. Source:
         https://openreview.net/forum?id=tWVMmMohE4. Measurements are in docs/results/recipe.md.
         """
         if self.augmentation.kind != "crop" or epochs >= SHORT_RUN_EPOCHS:
@@ -98,12 +99,13 @@ class ImageSplits:
                     f"there are no validation images of {names}, so the accuracy covers only the "
                     "other classes"
                 )
-        if (bits := self.preprocessing.bit_depth) < 16:
+        bits = self.preprocessing.bit_depth
+        if bits < 16:
             lines.append(f"the 16-bit images hold {bits}-bit values, so {2**bits - 1:,} is white")
-        advice = (
-            ". If left and right matter, pass --mirror=false" if self.augmentation.mirrors else ""
-        )
-        return "\n".join([*lines, f"augmentation: {self.augmentation}{advice}"])
+        augmentation = f"augmentation: {self.augmentation}"
+        if self.augmentation.mirrors:
+            augmentation += ". If left and right matter, pass --mirror=false"
+        return "\n".join([*lines, augmentation])
 
 
 def open_data(
@@ -117,7 +119,9 @@ def open_data(
     rounds_crop_down: bool = False,
     pretrained: Preprocessing | None = None,
 ) -> ImageSplits:
-    """Opens `digits`, a folder or tar archive with class folders (see `find_splits`), or a folder of WebDataset shards.
+    """Opens `digits`, a folder or tar archive with class folders, or WebDataset shards.
+
+    `find_splits` describes the layouts of class folders.
 
     By default, square images of one size up to 96 pixels keep their size and are augmented with
     random shifts. Other images get random crops resized to 224 pixels. A `pretrained` model gets
@@ -134,36 +138,33 @@ def open_data(
         return _open_digits(image_size, augmentation)
     with _dataset_folder(name_or_path, cache, find_splits) as (folder, name):
         files = list_splits(folder, cache or archive.default_cache())
-    native_size, is_grey, bit_depth = _probe(files.train)
+    native_size, is_gray, bit_depth = _probe(files.train)
     _probe(files.val)  # fails before training if no validation image can be read
-    is_small = native_size is not None and (
-        native_size <= MAX_NATIVE_SIZE or native_size == image_size
-    )
-    crops = augmentation == "crop" or (
-        augmentation == "auto" and (pretrained is not None or not is_small)
-    )
+    if native_size is not None and native_size > MAX_NATIVE_SIZE and native_size != image_size:
+        native_size = None  # these images are resized, like those of different sizes
+
+    if augmentation == "auto":
+        keeps_size = native_size is not None and pretrained is None
+        augmentation = "shift" if keeps_size else "crop"
+    crops = augmentation == "crop"
+
     if pretrained is not None:
         preprocessing = pretrained.scaled(image_size or pretrained.size)
     else:
-        size = image_size or (native_size if is_small and native_size else DEFAULT_IMAGE_SIZE)
-        options: dict[str, Any] = (GREY if is_grey and not needs_rgb else RGB) | {
-            "rounds_crop_down": rounds_crop_down
-        }
+        size = image_size or native_size or DEFAULT_IMAGE_SIZE
+        # With random crops, validation uses ImageNet's center crop of 224 from 256 pixels.
+        resize = round(size * 256 / 224) if crops else size
+        statistics = GRAY if is_gray and not needs_rgb else RGB
         preprocessing = Preprocessing(
-            size=size, resize=round(size * 256 / 224) if crops else size, **options
+            size=size, resize=resize, rounds_crop_down=rounds_crop_down, **statistics
         )
     preprocessing = preprocessing.model_copy(update={"bit_depth": bit_depth})
-    chosen = Augmentation("crop" if crops else "shift", mirror)
-    if augmentation == "none":
-        chosen = Augmentation("none")
     return ImageSplits(
         name=name,
         classes=_printable(files.classes),
-        train=ImageFileDataset(
-            files.train, ImageDecoder(preprocessing, keeps_whole=chosen.kind == "crop")
-        ),
+        train=ImageFileDataset(files.train, ImageDecoder(preprocessing, keeps_whole=crops)),
         val=ImageFileDataset(files.val, ImageDecoder(preprocessing)),
-        augmentation=chosen,
+        augmentation=Augmentation(augmentation, mirrors=mirror and augmentation != "none"),
         preprocessing=preprocessing,
         is_val_held_out=files.is_val_held_out,
     )
@@ -176,7 +177,7 @@ def open_validation(
     *,
     was_trained_on: bool = False,
 ) -> ImageSplits:
-    """Opens the validation split of a dataset, or a folder of class folders, for a model that knows `classes`.
+    """Opens a validation split, or a folder of class folders, for a model that knows `classes`.
 
     If the model `was_trained_on` such a folder, only the images that were held out are used.
     Classes are matched by name, and some may be absent. Raises DataError for one that the model
@@ -188,11 +189,11 @@ def open_validation(
                 "the model was not trained on the digits. Give a folder of images with --data."
             )
         return _open_digits(None, "auto")
-    with _dataset_folder(name_or_path, None, lambda folder: _find_validation(folder, classes)) as (
-        folder,
-        name,
-    ):
-        split = None if was_trained_on or find_shards(folder) else _find_validation(folder, classes)
+    find_split = functools.partial(_find_validation, classes=classes)
+    with _dataset_folder(name_or_path, None, find_split) as (folder, name):
+        split = None
+        if not was_trained_on and not find_shards(folder):
+            split = find_split(folder)
         if split is None:
             splits = list_splits(folder, archive.default_cache())
             files = splits.val
@@ -204,7 +205,8 @@ def open_validation(
             all_names = _printable(present)
             is_held_out = False
     names = {label: all_names[label] for label in np.unique(files.labels).tolist()}
-    if unknown := sorted(set(names.values()) - set(classes)):
+    unknown = sorted(set(names.values()) - set(classes))
+    if unknown:
         raise DataError(
             f"{name_or_path}: the model was not trained on the classes {format_names(unknown)}. "
             f"Expected some or all of {format_names(classes)}."
@@ -217,28 +219,34 @@ def open_validation(
 
 
 def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
-    """Returns the folder with the class folders: `folder` or its only subfolder, or the val/ in one of these.
+    """Returns the folder that holds the class folders of the validation images.
 
-    Returns None for a dataset that has only train/, from which the validation images are held out.
+    That is `folder` or its only subfolder, or the val/ in one of these. Returns None for a dataset
+    that has only train/, from which the validation images are held out.
     """
-    if (
-        len(children := list_classes(folder)) == 1
-        and children[0] not in classes
-        and any(folder.glob("*/*/"))
-    ):
+    children = list_classes(folder)
+    if len(children) == 1 and children[0] not in classes and any(folder.glob("*/*/")):
         folder /= children[0]
         if children == ["train"]:
             return None
     elif any(folder.glob("*/train/*/")):
         folder = find_splits(folder)[0].parent
 
-    def is_split(name: str) -> bool:
-        has_classes = any((folder / name / each).is_dir() for each in classes)
-        return (folder / name).is_dir() and (name not in classes or has_classes)
+    for name in VALIDATION_NAMES:
+        if _is_split(folder / name, classes):
+            return folder / name
+    if _is_split(folder / "train", classes) and any(folder.glob("train/*/")):
+        return None
+    return folder
 
-    if name := next(filter(is_split, VALIDATION_NAMES), None):
-        return folder / name
-    return None if is_split("train") and any(folder.glob("train/*/")) else folder
+
+def _is_split(folder: Path, classes: tuple[str, ...]) -> bool:
+    """Returns whether `folder` is a split, and not a class with a name such as `train`."""
+    if not folder.is_dir():
+        return False
+    if folder.name not in classes:
+        return True
+    return any((folder / class_name).is_dir() for class_name in classes)
 
 
 @contextmanager
@@ -247,9 +255,8 @@ def _dataset_folder(
 ) -> Iterator[tuple[Path, str]]:
     """Yields the folder and the name of a dataset.
 
-    An archive is unpacked, and cached if `check` accepts its contents.
-
-    An OSError becomes a DataError.
+    An archive is unpacked, and cached if `check` accepts its contents. An OSError in the block
+    becomes a DataError.
     """
     path = Path(os.path.expanduser(name))
     try:
@@ -264,22 +271,22 @@ def _dataset_folder(
 
 
 def _printable(names: Sequence[str]) -> tuple[str, ...]:
+    """Returns the folder names with escapes for the bytes that are not valid UTF-8."""
     return tuple(os.fsencode(name).decode(errors="backslashreplace") for name in names)
 
 
 def _not_found_error(name: str, path: Path) -> DataError:
-    siblings = os.listdir(path.parent) if path.parent.is_dir() else []
-    candidates = {
-        str(path.parent / sibling) for sibling in siblings[:1000] if not sibling.startswith(".")
-    }
-    nearest = difflib.get_close_matches(str(path), sorted(candidates), n=1, cutoff=0.5)
-    hint = f" The nearest name there is {nearest[0]!r}." if nearest else ""
     parent = path.parent.resolve()
-    missing = (
-        f"no file or folder {path.name!r} in {parent}"
-        if path.parent.is_dir()
-        else f"no folder {str(parent)!r}"
-    )
+    missing = f"no folder {str(parent)!r}"
+    hint = ""
+    if path.parent.is_dir():
+        missing = f"no file or folder {path.name!r} in {parent}"
+        siblings = os.listdir(path.parent)[:MAX_SUGGESTION_CANDIDATES]
+        visible = [sibling for sibling in siblings if not sibling.startswith(".")]
+        candidates = sorted(str(path.parent / sibling) for sibling in visible)
+        nearest = difflib.get_close_matches(str(path), candidates, n=1, cutoff=0.5)
+        if nearest:
+            hint = f" The nearest name there is {nearest[0]!r}."
     return DataError(
         f"{unknown_name_error('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}"
     )
@@ -297,12 +304,13 @@ def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
     flat, labels = _load_digits()  # (1797, 64) floats 0 to 16, (1797,)
     pixels = flat.astype(np.uint8).reshape(-1, 8, 8, 1)
     held_out = hold_out(labels)
+    kind = "none" if augmentation == "none" else "shift"
     return ImageSplits(
         name="digits",
         classes=tuple(str(label) for label in range(10)),
         train=InMemoryImageDataset(pixels[~held_out], labels[~held_out]),
         val=InMemoryImageDataset(pixels[held_out], labels[held_out]),
-        augmentation=Augmentation("none" if augmentation == "none" else "shift"),
+        augmentation=Augmentation(kind),  # never mirrored, because digits are not symmetric
         preprocessing=DIGITS,
     )
 
@@ -314,7 +322,8 @@ def _load_digits() -> tuple[np.ndarray, np.ndarray]:
     Reads its file directly if possible, as importing sklearn is slow.
     """
     package = importlib.util.find_spec("sklearn")
-    for location in (package and package.submodule_search_locations) or ():
+    locations = package.submodule_search_locations if package else None
+    for location in locations or ():
         file = Path(location) / "datasets" / "data" / "digits.csv.gz"
         if file.is_file():
             table = np.loadtxt(file, delimiter=",")  # (1797, 65), the label last
@@ -326,17 +335,16 @@ def _load_digits() -> tuple[np.ndarray, np.ndarray]:
 
 
 def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
-    """Samples images, and returns their common side length if they are square, whether all are grey, and a bit depth.
+    """Reads a sample of the images, and returns their side length, color and bit depth.
 
-    That depth holds the values of all 16-bit images among them.
+    The side length is None unless all are squares of one size. The second value tells whether all
+    are grayscale. The bit depth holds the values of all 16-bit images among them.
     """
     sizes = set()
     modes = set()
     depths = set()
     failures = []
-    for index in np.unique(
-        np.linspace(0, len(files) - 1, NUM_PROBED_FILES).round().astype(int)
-    ).tolist():
+    for index in files.evenly_spaced(NUM_PROBED_FILES):
         try:
             with files.open_file(index) as file, open_image(file) as image:
                 sizes.add(image.size)
@@ -352,4 +360,4 @@ def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
         )
     width, height = min(sizes)
     side = width if len(sizes) == 1 and width == height else None
-    return side, modes <= {"1", "L", "LA", "I", "I;16", "I;16B"}, max(depths, default=16)
+    return side, modes <= GRAY_MODES, max(depths, default=16)

@@ -62,23 +62,26 @@ class ImageDecoder:
 
         Propagates Pillow's errors.
         """
-        if (array := self._decode_jpeg(file)) is not None:
+        array = self._decode_jpeg(file)
+        if array is not None:
             return array
         preprocessing = self.preprocessing
         min_side = 2 * self.preprocessing.size
         with open_image(file) as image:
             if not self.keeps_whole:
-                return np.atleast_3d(np.array(preprocessing.crop(preprocessing.load(image))))
-            # decoding a JPEG at a smaller size is quicker
+                center = preprocessing.crop(preprocessing.load(image))
+                return np.atleast_3d(np.array(center))
+            # Decoding a JPEG at a smaller size is faster.
             image.draft(preprocessing.mode, (min_side, min_side))
             whole = preprocessing.load(image)
-            return np.atleast_3d(np.array(whole.reduce(max(1, min(whole.size) // min_side))))
+            factor = max(1, min(whole.size) // min_side)
+            return np.atleast_3d(np.array(whole.reduce(factor)))
 
     def _decode_jpeg(self, file: bytes) -> Pixels | None:
-        """Decodes a JPEG file that needs no resizing with simplejpeg, which is faster than Pillow and bit-identical.
+        """Decodes a JPEG file that needs no resizing with simplejpeg.
 
-        Returns None for all other files, including damaged ones, so that only Pillow determines
-        what is readable.
+        That is faster than Pillow and bit-identical. Returns None for all other files, including
+        damaged ones, so that only Pillow determines what is readable.
         """
         if not simplejpeg.is_jpeg(file):
             return None
@@ -101,13 +104,12 @@ class ImageDecoder:
 @contextmanager
 def open_image(file: bytes | Path) -> Iterator[Image.Image]:
     """Opens an image file, or its contents, with Pillow, without decoding the pixels yet."""
+    source = io.BytesIO(file) if isinstance(file, bytes) else file
     with warnings.catch_warnings():
-        # `Preprocessing` has a limit of its own
+        # `Preprocessing` has a size limit of its own.
         warnings.simplefilter("ignore", Image.DecompressionBombWarning)
         warnings.simplefilter("ignore", UserWarning)  # about damaged metadata
-        image = Image.open(
-            io.BytesIO(file) if isinstance(file, bytes) else file, formats=_formats()
-        )
+        image = Image.open(source, formats=_formats())
     with image:
         yield image
 
@@ -118,13 +120,8 @@ def _formats() -> list[str]:
 
     Others are refused, because for EPS it would start Ghostscript.
     """
-    return sorted(
-        {
-            name
-            for suffix, name in Image.registered_extensions().items()
-            if suffix.encode() in EXTENSIONS
-        }
-    )
+    formats = Image.registered_extensions()
+    return sorted({name for suffix, name in formats.items() if suffix.encode() in EXTENSIONS})
 
 
 class ImageFiles:
@@ -133,7 +130,7 @@ class ImageFiles:
     def __init__(
         self, split: str, labels: np.ndarray, names: bytes, name_lengths: np.ndarray
     ) -> None:
-        """`labels` and `name_lengths` have one entry per file, and `names` is the concatenation of the file names."""
+        """`labels` and `name_lengths` have one entry per file, and `names` joins all names."""
         self.split = split  # "train" or "val"
         self.labels = labels
         self._names = names
@@ -155,10 +152,15 @@ class ImageFiles:
         raise NotImplementedError
 
     def names(self, label: int) -> bytes:
-        """Returns the concatenated file names of one class followed by their lengths, as input for a checksum."""
+        """Returns the joined file names of one class and their lengths, as input for a checksum."""
         begin, end = np.searchsorted(self.labels, [label, label + 1])
         offsets = self._offsets[begin : end + 1]
         return self._names[offsets[0] : offsets[-1]] + np.diff(offsets).astype("<i8").tobytes()
+
+    def evenly_spaced(self, max_count: int) -> list[int]:
+        """Returns the indices of up to `max_count` files, from the first to the last."""
+        positions = np.linspace(0, len(self) - 1, max_count)
+        return np.unique(positions.round().astype(int)).tolist()
 
     def _name(self, index: int) -> bytes:
         return self._names[self._offsets[index] : self._offsets[index + 1]]
@@ -187,7 +189,8 @@ class ImageFileSubset(ImageFiles):
         self._files = files
         self._indices = np.flatnonzero(is_included)
         lengths = np.diff(files._offsets)
-        names = np.frombuffer(files._names, np.uint8)[np.repeat(is_included, lengths)]
+        is_byte_included = np.repeat(is_included, lengths)
+        names = np.frombuffer(files._names, np.uint8)[is_byte_included]
         super().__init__(split, files.labels[is_included], names.tobytes(), lengths[is_included])
 
     def read(self, index: int, max_bytes: int | None = None) -> bytes:
@@ -220,7 +223,9 @@ class FolderImageFiles(ImageFiles):
         lengths = []
         endings = ", ".join(os.fsdecode(extension) for extension in EXTENSIONS)
         for folder in self._folders:
-            files = list_images(folder) if needs_all_classes or os.path.isdir(folder) else []
+            files = []
+            if needs_all_classes or os.path.isdir(folder):
+                files = list_images(folder)
             if needs_all_classes and not files:
                 raise DataError(
                     f"{os.fsdecode(folder)}: this class is empty. Expected at least one file "
@@ -243,7 +248,9 @@ class FolderImageFiles(ImageFiles):
     def read(self, index: int, max_bytes: int | None = None) -> bytes:
         """Returns the contents of image file `index`, truncated to `max_bytes` if that is given."""
         with open(self.path(index), "rb", buffering=0) as file:
-            return file.read(-1 if max_bytes is None else max_bytes)
+            if max_bytes is None:
+                return file.read()
+            return file.read(max_bytes)
 
     def size(self, index: int) -> int:
         """Returns the size of image file `index` in bytes."""
@@ -270,9 +277,10 @@ class ImageFileDataset:
         """Returns a decoded image and its label. Raises DataError if the file cannot be read."""
         with self.files.open_file(index) as file:
             label = int(self.files.labels[index])
-            return self.decoder.decode(file), self.model_labels[
-                label
-            ] if self.model_labels else label
+            pixels = self.decoder.decode(file)
+            if self.model_labels:
+                label = self.model_labels[label]
+            return pixels, label
 
 
 Images = InMemoryImageDataset | ImageFileDataset
@@ -294,9 +302,11 @@ def list_images(folder: bytes) -> list[bytes]:
     enclosing folder.
     """
     paths: list[bytes] = []
+    # Each entry is a relative path to scan, and the resolved paths of the folders that lead to it.
     pending: list[tuple[bytes, list[bytes]]] = [(b"", [])]
     while pending:
         subfolder, enclosing = pending.pop()
+        # With the trailing separator, a prefix of the path is always an enclosing folder.
         resolved = os.path.join(os.path.realpath(os.path.join(folder, subfolder)), b"")
         if any(other.startswith(resolved) for other in enclosing):
             continue
@@ -339,4 +349,6 @@ def format_names(names: Iterable[str], limit: int = 10) -> str:
     """Formats the first `limit` names for a message, as in `'a', 'b' and 3 more`."""
     names = list(names)
     text = ", ".join(repr(name) for name in names[:limit])
-    return (text + (f" and {len(names) - limit} more" if len(names) > limit else "")) or "nothing"
+    if len(names) > limit:
+        text += f" and {len(names) - limit} more"
+    return text or "nothing"

@@ -1,4 +1,4 @@
-"""Finds the training and validation images in a dataset folder, and holds some out if it has no validation split."""
+"""Finds the training and validation images of a dataset, or holds some out for validation."""
 
 from __future__ import annotations
 
@@ -52,12 +52,14 @@ def list_splits(folder: Path, cache: Path) -> SplitFiles:
         classes = [str(label) for label in range(int(train.labels.max()) + 1)]
         if shards["val"]:
             val = WebDatasetFiles("val", shards["val"], cache)
-            _check_trained(folder, [str(label) for label in np.setdiff1d(val.labels, train.labels)])
+            unknown_labels = np.setdiff1d(val.labels, train.labels)
+            _check_trained(folder, [str(label) for label in unknown_labels])
     else:
         train_folder, val_folder = find_splits(folder)
         classes = list_classes(train_folder)
         if val_folder is not None:
-            _check_trained(val_folder.parent, sorted(set(list_classes(val_folder)) - set(classes)))
+            unknown_classes = set(list_classes(val_folder)) - set(classes)
+            _check_trained(val_folder.parent, sorted(unknown_classes))
         train = FolderImageFiles(train_folder, classes)
         if val_folder is not None:
             val = FolderImageFiles(val_folder, classes, needs_all_classes=False)
@@ -69,11 +71,12 @@ def list_splits(folder: Path, cache: Path) -> SplitFiles:
             f"{folder}: has no validation images, and no class has two images, of which one could "
             "be used."
         )
-    subsets = (
-        ImageFileSubset("train", train, ~is_held_out),
-        ImageFileSubset("val", train, is_held_out),
+    return SplitFiles(
+        classes,
+        train=ImageFileSubset("train", train, ~is_held_out),
+        val=ImageFileSubset("val", train, is_held_out),
+        is_val_held_out=True,
     )
-    return SplitFiles(classes, *subsets, is_val_held_out=True)
 
 
 def _check_trained(root: Path, unknown_classes: list[str]) -> None:
@@ -85,9 +88,10 @@ def _check_trained(root: Path, unknown_classes: list[str]) -> None:
 
 
 def hold_out(labels: np.ndarray) -> np.ndarray:
-    """Returns which images to use for validation: the same share of each class, on every machine and for every seed.
+    """Returns a mask of the images to use for validation, with the same share of each class.
 
-    A class with a single image keeps it for training. Every other class has images in both splits.
+    The mask is the same on every machine and for every seed. A class with a single image keeps it
+    for training. Every other class has images in both splits.
     """
     share = min(HELD_OUT_SHARE, MAX_HELD_OUT / len(labels))
     is_held_out = np.zeros(len(labels), bool)
@@ -95,12 +99,13 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
         members = np.flatnonzero(labels == label)
         if len(members) > 1:
             order = sample_order.permutation(len(members), sample_order.SPLIT, label)
-            is_held_out[members[order[: max(1, round(share * len(members)))]]] = True
+            count = max(1, round(share * len(members)))
+            is_held_out[members[order[:count]]] = True
     return is_held_out
 
 
 def find_splits(folder: Path) -> tuple[Path, Path | None]:
-    """Returns the folder of the training classes, and that of the validation classes if there is one.
+    """Returns the folder of the training classes, and that of the validation classes or None.
 
     They are train/ and val/ in `folder` or in one of its subfolders. Otherwise `folder`, or its
     only subfolder, may hold the class folders itself. Raises DataError for any other layout.
@@ -108,40 +113,43 @@ def find_splits(folder: Path) -> tuple[Path, Path | None]:
     if splits := _named_splits(folder):
         return splits
     subfolders = _subfolders(folder)
-    candidates = {
-        subfolder.name: splits for subfolder in subfolders if (splits := _named_splits(subfolder))
-    }
+    candidates = {}
+    for subfolder in subfolders:
+        if splits := _named_splits(subfolder):
+            candidates[subfolder.name] = splits
     if len(candidates) == 1:
         return next(iter(candidates.values()))
     root = subfolders[0] if len(subfolders) == 1 else folder
     if not candidates and _holds_classes(root):
         return root, None
     children = sorted(child.name for child in folder.iterdir() if not child.name.startswith("."))
+    found = format_names(children)
+    if candidates:
+        found += f", of which {format_names(candidates)} each contain a dataset"
     raise DataError(
         f"{folder}: expected train/<class>/<images> and optionally val/<class>/<images>, or "
-        "<class>/<images> for two or more classes, here or in one folder below; found "
-        f"{format_names(children)}"
-        + (f", of which {format_names(candidates)} each contain a dataset." if candidates else ".")
+        f"<class>/<images> for two or more classes, here or in one folder below; found {found}."
     )
 
 
 def _named_splits(folder: Path) -> tuple[Path, Path | None] | None:
+    """Returns train/ and the validation folder in `folder`, or None if it has no such splits."""
     train = folder / "train"
     if not train.is_dir():
         return None
-    val = next((folder / name for name in VALIDATION_NAMES if (folder / name).is_dir()), None)
-    if val is None and not _subfolders(train):  # it may be the class of pictures of trains
+    for name in VALIDATION_NAMES:
+        if (folder / name).is_dir():
+            return train, folder / name
+    if not _subfolders(train):  # it may be the class of pictures of trains
         return None
-    return train, val
+    return train, None
 
 
 def _holds_classes(folder: Path) -> bool:
-    """Returns whether all subfolders directly contain images, unlike splits or the folders of several datasets."""
+    """Returns whether the subfolders are classes, and not splits or several datasets."""
     subfolders = _subfolders(folder)
-    if (
-        len(subfolders) < 2
-        or sum(subfolder.name.lower() in SPLIT_NAMES for subfolder in subfolders) > 1
-    ):
+    num_splits = sum(subfolder.name.lower() in SPLIT_NAMES for subfolder in subfolders)
+    if len(subfolders) < 2 or num_splits > 1:
         return False
     return all(map(_has_images, subfolders))
 
@@ -153,8 +161,5 @@ def _has_images(folder: Path) -> bool:
 
 def _subfolders(folder: Path) -> list[Path]:
     with os.scandir(folder) as entries:
-        return sorted(
-            folder / entry.name
-            for entry in entries
-            if not entry.name.startswith(".") and entry.is_dir()
-        )
+        visible = [entry for entry in entries if not entry.name.startswith(".")]
+        return sorted(folder / entry.name for entry in visible if entry.is_dir())

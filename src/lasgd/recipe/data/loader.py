@@ -1,4 +1,4 @@
-"""Wraps torch's DataLoader so that a killed or stalled worker process is restarted without losing a batch."""
+"""A DataLoader that restarts killed or stalled worker processes without losing a batch."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ POLL_INTERVAL_S = 0.5
 
 
 class RestartingDataLoader(Iterator[Item]):
-    """An iterator over `dataset[index]` for all `indices`, in order, that restarts failed DataLoader workers.
+    """An iterator over `dataset[index]` for all `indices`, in order, that restarts failed workers.
 
     Each of the `workers` processes loads `prefetch` items ahead. With 0 workers, items are loaded
     in the calling process and not pinned. `note` receives a message for each restart. Workers
@@ -62,9 +62,11 @@ class RestartingDataLoader(Iterator[Item]):
             "prefetch_factor": prefetch,
             "pin_memory": pin_memory,
         }
-        # indices sent to workers whose items have not been returned yet
+        # The indices that were sent to workers and whose items have not been returned yet.
         self._pending: deque[Any] = deque()
-        self._iterator = self._start_workers() if workers else None
+        self._iterator: _CrashDetectingLoaderIter | None = None
+        if workers:
+            self._iterator = self._start_workers()
 
     def __next__(self) -> Item:
         try:
@@ -78,7 +80,9 @@ class RestartingDataLoader(Iterator[Item]):
 
     def close(self) -> None:
         """Stops the workers and ends the iteration. Safe to call more than once."""
-        iterator, self._iterator, self._indices = self._iterator, None, iter(())
+        iterator = self._iterator
+        self._iterator = None
+        self._indices = iter(())
         if iterator is not None:
             iterator._shutdown_workers()
 
@@ -110,6 +114,7 @@ class RestartingDataLoader(Iterator[Item]):
                 return item
 
     def _sample_indices(self) -> Iterator[Any]:
+        # After a restart, the new workers first load what the old ones had not delivered.
         yield from list(self._pending)
         for index in self._indices:
             self._pending.append(index)
@@ -118,7 +123,10 @@ class RestartingDataLoader(Iterator[Item]):
     def _start_workers(self) -> _CrashDetectingLoaderIter:
         # The parent-death signal follows the forking thread, so it is usable only from the main
         # thread.
-        parent = os.getpid() if threading.current_thread() is threading.main_thread() else None
+        parent = None
+        if threading.current_thread() is threading.main_thread():
+            parent = os.getpid()
+        start_method = "fork" if sys.platform == "linux" else None
         with block_sigint(), warnings.catch_warnings():
             # Forking is safe here because workers use no lock that the averaging threads could
             # hold.
@@ -127,10 +135,10 @@ class RestartingDataLoader(Iterator[Item]):
                 self._dataset,
                 batch_size=None,
                 sampler=self._sample_indices(),
-                # otherwise the DataLoader draws a seed from the global generator
+                # Otherwise the DataLoader draws a seed from the global generator.
                 generator=torch.Generator(),
                 worker_init_fn=partial(_init_worker, parent),
-                multiprocessing_context="fork" if sys.platform == "linux" else None,
+                multiprocessing_context=start_method,
                 **self._options,
             )
             return _CrashDetectingLoaderIter(loader)
@@ -138,25 +146,26 @@ class RestartingDataLoader(Iterator[Item]):
 
 def _init_worker(parent: int | None, worker_id: int) -> None:
     if sys.platform == "linux" and parent is not None:
-        # an orphan would keep the rank's sockets open, which hides its death from its peers
+        # An orphaned worker would keep the rank's sockets open and hide its death from its peers.
         die_with_parent(parent)
         with suppress(OSError):
             os.setpgid(0, 0)  # torchrun signals the rank's whole process group
-    # warnings about image metadata would repeat in every epoch
+    # Warnings about image metadata would repeat in every epoch.
     warnings.filterwarnings("ignore", module=r"PIL\.")
 
 
 class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
-    """A DataLoader iterator that reports a dead or stalled worker as a ChildProcessError from `next`.
+    """A DataLoader iterator whose `next` raises ChildProcessError for a dead or stalled worker.
 
     The base class raises from a SIGCHLD handler at an arbitrary point of the training step, which
     is not recoverable. All uses of DataLoader internals are in this class.
     """
 
     def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
+        # This keeps the SIGCHLD handler of the base class from raising for these workers.
         signal_handling._remove_worker_pids(id(self))
         self._worker_pids_set = False
-        # the pinning thread fails when a worker dies, and would print a traceback
+        # The pinning thread fails when a worker dies, and would print a traceback.
         if self._pin_memory:
             self._pin_memory_thread._invoke_excepthook = lambda thread: None  # type: ignore[attr-defined]
         self._sentinels = {worker.sentinel: worker for worker in self._workers}
@@ -167,9 +176,12 @@ class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
         super()._reset(loader, first_iter)
 
     def _watch_workers(self) -> None:
-        """Closes all write ends of the result pipe when a worker dies, so that reading a partial batch cannot hang."""
-        self._first_exited = self._sentinels[wait(self._sentinels)[0]]
+        """Waits until a worker exits, and then kills the others. Runs in the watchdog thread."""
+        exited = wait(self._sentinels)
+        self._first_exited = self._sentinels[exited[0]]
         if not self._shutdown:
+            # The worker may have written only part of a batch. Reading the rest would hang until
+            # all write ends of the result pipe are closed, those of the other workers and ours.
             for worker in self._workers:
                 worker.kill()
             self._worker_result_queue._writer.close()  # type: ignore[attr-defined]
@@ -189,8 +201,9 @@ class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
         raise ChildProcessError(f"stalled for {STALL_TIMEOUT_S:g} s")
 
     def _shutdown_workers(self) -> None:
+        # The finalizer also calls this if the constructor has failed before `_reset`.
         if hasattr(self, "_watchdog") and not self._shutdown:
-            # a graceful shutdown needs locks that a dead worker may still hold
+            # A graceful shutdown needs locks that a dead worker may still hold.
             if not wait(self._sentinels, 0):
                 super()._shutdown_workers()
             self._kill_workers()

@@ -1,4 +1,4 @@
-"""The preprocessing that turns a picture into a model's input, for validation and for prediction."""
+"""The preprocessing that turns an image into a model's input, for validation and prediction."""
 
 from __future__ import annotations
 
@@ -19,17 +19,16 @@ MAX_PIXELS = 90 * 10**6
 """Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while
 decoding."""
 
-
 BIT_DEPTHS = (8, 10, 12, 14, 16)
-"""The depths of the sensors whose values 16-bit files hold."""
+"""The common bit depths of camera sensors whose values are stored in 16-bit files."""
 
 BACKGROUNDS = (255, 0, 128)
 """The gray levels onto which transparent pictures are composited, in the order of preference."""
 
 MIN_CONTRAST = 48
 MAX_HIDDEN_SHARE = 0.1
-"""A background hides the pixels that differ from it by fewer levels. It may hide this share of what
-is visible."""
+"""A background hides the pixels that differ from it by fewer than MIN_CONTRAST gray levels. It is
+acceptable if it hides at most MAX_HIDDEN_SHARE of the opaque pixels."""
 
 
 class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False):
@@ -52,8 +51,7 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
     """Whether a crop offset of half a pixel is rounded down, as in Transformers, instead of to an
     even number."""
     bit_depth: Annotated[int, Field(ge=8, le=16)] = 16
-    """How many bits the values of 16-bit grayscale images use. With 12, the value 4,095 is white.
-    """
+    """How many bits the values of 16-bit grayscale images use. With 12, white is 4,095."""
 
     @model_validator(mode="after")
     def _check(self) -> Preprocessing:
@@ -98,30 +96,32 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
                 "unsigned bits"
             )
         image.load()
-        # pixels are usable without metadata
+        # Damaged metadata is ignored, because the pixels are usable without it.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
-                ImageOps.exif_transpose(image := image.copy(), in_place=True)
+                image = image.copy()  # the caller's image stays unchanged
+                ImageOps.exif_transpose(image, in_place=True)
         if image.mode.startswith("I"):  # 16 bits per pixel: `convert` would clip instead of scaling
             image = _to_8_bits(image, self.bit_depth)
         # `convert` would show the arbitrary colors of transparent pixels
         if image.has_transparency_data:
             image = _composite(image.convert("RGBA"))
-        return image if image.mode == self.mode else image.convert(self.mode)
+        if image.mode != self.mode:
+            image = image.convert(self.mode)
+        return image
 
     def crop(self, image: Image.Image) -> Image.Image:
         """Resizes `image` and returns its center.
 
-        Only the center is computed, so 20,000 x 2 pixels stay small.
+        Only the center is computed, because resizing all of a very long image, such as 20,000 x 2
+        pixels, would take too much memory.
         """
         spans = []
         to_integer = int if self.rounds_crop_down else round
         for side in image.size:
-            resized = (
-                int(self.resize * side / min(image.size))
-                if self.keeps_aspect_ratio
-                else self.resize
-            )
+            resized = self.resize
+            if self.keeps_aspect_ratio:
+                resized = int(self.resize * side / min(image.size))
             offset = to_integer((resized - self.size) / 2)
             spans.append((offset * side / resized, (offset + self.size) * side / resized))
         (left, right), (top, bottom) = spans
@@ -129,19 +129,22 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
         return image.resize((self.size, self.size), resampling, box=(left, top, right, bottom))
 
     def normalize(self, pixels: Tensor) -> Tensor:
-        """Returns (pixels / 255 - mean) / std as a new float32 tensor, for uint8 `pixels` of shape (..., C, H, W)."""
+        """Returns (pixels / 255 - mean) / std in float32, for uint8 `pixels` (..., C, H, W)."""
         mean, std = _statistics_on_device(self.mean, self.std, pixels.device)
         return pixels.to(torch.float32).sub_(mean).div_(std)
 
 
 def used_bit_depth(values: np.ndarray) -> int:
-    """Returns the smallest of BIT_DEPTHS that holds the pixel `values` of an image, except for a few outliers."""
+    """Returns the smallest of BIT_DEPTHS that holds the pixel `values`, except for outliers."""
     brightest = np.quantile(values, 0.999, method="lower")
-    return next((bits for bits in BIT_DEPTHS if brightest < 2**bits), BIT_DEPTHS[-1])
+    for bits in BIT_DEPTHS:
+        if brightest < 2**bits:
+            return bits
+    return BIT_DEPTHS[-1]
 
 
 def _to_8_bits(image: Image.Image, bit_depth: int) -> Image.Image:
-    """Scales a 16-bit grayscale image to mode L, or to mode LA if one of its values stands for transparency."""
+    """Scales a 16-bit grayscale image to mode L, or to LA if one value stands for transparency."""
     values = np.asarray(image)
     if values.max() >= 2**bit_depth:  # clipping would turn an image of a greater depth white
         bit_depth = max(bit_depth, used_bit_depth(values))
@@ -168,6 +171,7 @@ def _composite(image: Image.Image) -> Image.Image:
         level: sum(histogram[max(0, level - MIN_CONTRAST) : level + MIN_CONTRAST])
         for level in BACKGROUNDS
     }
+    # If every background hides too much, the one that hides the least is used.
     tolerated = max(MAX_HIDDEN_SHARE * sum(histogram), min(hidden.values()))
     level = next(level for level in BACKGROUNDS if hidden[level] <= tolerated)
     result = Image.new("RGB", image.size, (level, level, level))
@@ -179,10 +183,10 @@ def _composite(image: Image.Image) -> Image.Image:
 def _statistics_on_device(
     mean: tuple[float, ...], std: tuple[float, ...], device: torch.device
 ) -> Tensor:
-    """Returns both in pixel values, as a (2, C, 1, 1) tensor.
+    """Returns `mean` and `std` in pixel values, as a (2, C, 1, 1) tensor.
 
     Cached because copying to a GPU synchronizes.
     """
-    return torch.tensor(
-        [[255 * value for value in row] for row in (mean, std)], device=device
-    ).view(2, -1, 1, 1)
+    pixel_mean = [255 * value for value in mean]
+    pixel_std = [255 * value for value in std]
+    return torch.tensor([pixel_mean, pixel_std], device=device).view(2, -1, 1, 1)

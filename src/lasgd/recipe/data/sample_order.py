@@ -1,4 +1,4 @@
-"""Seeds and permutations that are the same on every machine, for augmentation and the validation split.
+"""Seeds and permutations for augmentation and the validation split, equal on every machine.
 
 Permutations are made by sorting the raw output of PCG64, which NumPy guarantees to be stable across
 releases. NumPy's own `permutation` has no such guarantee.
@@ -19,7 +19,7 @@ def derive_seed(*key: int) -> int:
 
 
 def permutation(n: int, *key: int) -> np.ndarray:
-    """Returns an int64 permutation of range(n) that depends only on `n` and `key`, on every machine."""
+    """Returns an int64 permutation of range(n) that depends only on `n` and `key`."""
     return np.argsort(_raw_bits(n, key), kind="stable").astype(np.int64, copy=False)
 
 

@@ -1,4 +1,4 @@
-"""Random access to WebDataset shards: tar files in which KEY.jpg is an image and KEY.cls is its class index.
+"""Random access to WebDataset shards: tar files with images KEY.jpg and class indices KEY.cls.
 
 Shards are not unpacked. A cached index of file offsets gives the same sample order as class folders
 do, and allows resuming from any position. The webdataset library reads shards sequentially and
@@ -25,33 +25,33 @@ from lasgd.recipe.data.images import EXTENSIONS, LISTED_EXTENSIONS, ImageFiles, 
 
 SPLITS = ("train", "val")
 INDEX_VERSION = 3  # part of the cache key
+MAX_LABEL_BYTES = 32
 MAX_CLASSES = 100_000
 """Upper limit on class indices. The model has one output per index, so sparse IDs such as WordNet
 offsets fail."""
 
 
 def find_shards(folder: Path) -> dict[str, list[Path]] | None:
-    """Returns the tar files in `folder` and its direct subfolders, grouped by `train` or `val` in their paths.
+    """Returns the tar files in `folder` and its direct subfolders, grouped by split.
 
-    Returns None if there are class folders or no tar files. Raises DataError if none is for
-    training.
+    The split is the word `train` or `val` in a file's path. Returns None if there are class folders
+    or no tar files. Raises DataError if none is for training.
     """
-    if any(path.is_dir() for layout in ("train/*", "*/train/*") for path in folder.glob(layout)):
-        return None
-    paths = sorted(
-        path for path in (*folder.glob("*.tar"), *folder.glob("*/*.tar")) if path.name[0] != "."
-    )
+    for pattern in ("train/*", "*/train/*"):
+        if any(path.is_dir() for path in folder.glob(pattern)):
+            return None
+    tar_files = [*folder.glob("*.tar"), *folder.glob("*/*.tar")]
+    paths = sorted(path for path in tar_files if not path.name.startswith("."))
     if not paths:
         return None
+
     names = [str(path.relative_to(folder)).lower() for path in paths]
-    splits = {
-        split: [
-            path
-            for path, name in zip(paths, names, strict=True)
-            if re.search(rf"(?<![a-z]){split}", name)
-        ]
-        for split in SPLITS
-    }
+    splits: dict[str, list[Path]] = {split: [] for split in SPLITS}
+    for path, name in zip(paths, names, strict=True):
+        for split in SPLITS:
+            # The split must begin a word, so that "validation" matches and "festival" does not.
+            if re.search(rf"(?<![a-z]){split}", name):
+                splits[split].append(path)
     if not splits["train"]:
         raise DataError(
             f"{folder}: expected shards with 'train', and optionally others with 'val', as a word "
@@ -69,12 +69,7 @@ class WebDatasetFiles(ImageFiles):
         Raises DataError for an invalid shard.
         """
         self._shards = [os.fsencode(path) for path in shards]
-        stats = [os.stat(path) for path in self._shards]
-        identity = repr(
-            [(path, s.st_size, s.st_mtime_ns) for path, s in zip(self._shards, stats, strict=True)]
-            + [INDEX_VERSION]
-        )
-        index_path = cache / f"{split}-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.npz"
+        index_path = cache / f"{split}-{_cache_key(self._shards)}.npz"
         arrays = _load_index(index_path)
         if arrays is None:
             arrays = _build_index(shards)
@@ -85,10 +80,9 @@ class WebDatasetFiles(ImageFiles):
     def read(self, index: int, max_bytes: int | None = None) -> bytes:
         """Returns the contents of image file `index`, truncated to `max_bytes` if that is given."""
         shard, offset, size = self._locations[index].tolist()
+        length = size if max_bytes is None else min(size, max_bytes)
         with open(self._shards[shard], "rb", buffering=0) as file:
-            data = os.pread(
-                file.fileno(), size if max_bytes is None else min(size, max_bytes), offset
-            )
+            data = os.pread(file.fileno(), length, offset)
         if max_bytes is None and len(data) < size:
             raise DataError("is truncated because its shard ends too early")
         return data
@@ -106,12 +100,22 @@ class WebDatasetFiles(ImageFiles):
 ShardIndex = dict[str, np.ndarray]
 
 
+def _cache_key(shards: Sequence[bytes]) -> str:
+    """Returns a digest that changes when a shard is moved or modified."""
+    identity: list[object] = []
+    for path in shards:
+        stat = os.stat(path)
+        identity.append((path, stat.st_size, stat.st_mtime_ns))
+    identity.append(INDEX_VERSION)
+    return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+
+
 def _build_index(shards: Sequence[Path]) -> ShardIndex:
-    rows = sorted(
-        (label, name, number, offset, size)
-        for number, path in enumerate(shards)
-        for name, label, offset, size in _scan_shard(path)
-    )
+    rows = []
+    for number, path in enumerate(shards):
+        for name, label, offset, size in _scan_shard(path):
+            rows.append((label, name, number, offset, size))
+    rows.sort()  # by class and then by name, like the files in class folders
     if not rows:
         raise DataError(f"{shards[0].parent}: the shards hold no images.")
     labels, names, *locations = zip(*rows, strict=True)
@@ -133,22 +137,22 @@ def _scan_shard(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
             tarfile.open(fileobj=file, mode="r:", tarinfo=StrictTarInfo) as tar,
         ):
             while (member := tar.next()) is not None:
-                tar.members.clear()  # type: ignore[attr-defined]  # tarfile would keep every header in memory
+                # Otherwise tarfile keeps every header in memory.
+                tar.members.clear()  # type: ignore[attr-defined]
                 if not member.isreg():
                     continue
                 folder, _, name = member.name.rpartition("/")
                 key, _, suffix = name.partition(".")
                 key = f"{folder}/{key}"
                 if suffix == "cls":
-                    labels[key] = _parse_label(
-                        os.pread(file.fileno(), min(member.size, 32), member.offset_data),
-                        member.name,
-                    )
-                # This excludes files such as KEY.mask.png. An unsupported format never replaces
-                # another image.
-                elif os.fsencode(f".{suffix.lower()}") in (
-                    EXTENSIONS if key in images else LISTED_EXTENSIONS
-                ):
+                    length = min(member.size, MAX_LABEL_BYTES)
+                    text = os.pread(file.fileno(), length, member.offset_data)
+                    labels[key] = _parse_label(text, member.name)
+                    continue
+                # An unsupported format never replaces another image of the same key. The suffix
+                # starts at the first dot, which excludes files such as KEY.mask.png.
+                extensions = EXTENSIONS if key in images else LISTED_EXTENSIONS
+                if os.fsencode(f".{suffix.lower()}") in extensions:
                     images[key] = os.fsencode(member.name), member.offset_data, member.size
     except tarfile.TarError as error:
         raise DataError(
