@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lasgd.launcher.processes.escaping_console import EscapingConsole
-from lasgd.library.common.errors import format_ranks
+from lasgd.library.common.errors import format_count, format_ranks
 from lasgd.library.core.replica_health import Health
 from lasgd.library.run_folder.status import HEARTBEAT_TIMEOUT_S, RunStatus, read_status
 from lasgd.recipe.display.lr_headroom import (
@@ -42,6 +42,7 @@ OVERRUN_LIMIT = 0.02
 time."""
 
 MAX_SUMMARY_RANKS = 12
+MAX_SKIPPED_NAMES = 3
 
 
 class ProgressDisplay:
@@ -64,7 +65,9 @@ class ProgressDisplay:
         self._log_thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._print_lock = threading.Lock()
-        self._printed: tuple[str, Sequence[str]] = ("", ())
+        # What the log got last. Both the log thread and the caller's thread print, under the lock.
+        self._printed_line = ""
+        self._printed_notes: Sequence[str] = ()
 
     def __enter__(self) -> ProgressDisplay:
         if self._console.is_terminal:
@@ -84,11 +87,13 @@ class ProgressDisplay:
 
     def update(self, progress: ProgressState) -> None:
         """Sets the progress to show at the next refresh. Does not block."""
+        # The state is immutable and replaced as a whole, so the display thread needs no lock.
         self._latest = progress
 
     def show_lines(self, lines: Sequence[Mapping[str, Any]], warnings: Sequence[str] = ()) -> None:
         """Sets the title and the progress from the lines of progress.jsonl. Does not block."""
-        self.title, self._latest = lines[-1]["title"], parse_progress(lines, warnings)
+        self._latest = parse_progress(lines, warnings)
+        self.title = lines[-1]["title"]
 
     def status(self, text: str, detail: str = "") -> None:
         """Shows the current phase of the run, such as `evaluating`. An empty `text` means training.
@@ -97,7 +102,8 @@ class ProgressDisplay:
         changes.
         """
         has_changed = text != self._phase
-        self._phase, self._status = text, f"{text} {detail}".rstrip()
+        self._phase = text
+        self._status = f"{text} {detail}".rstrip()
         if self._log_thread is not None and text and has_changed:
             self._print_line()
             self._console.print(Text(text), soft_wrap=True)
@@ -129,96 +135,108 @@ class ProgressDisplay:
     def _print_line(self) -> None:
         with self._print_lock:
             progress = self._latest
-            if progress is None or self._printed == (
-                line := format_log_line(progress),
-                progress.notes,
-            ):
+            if progress is None:
                 return
-            for note in (Counter(progress.notes) - Counter(self._printed[1])).elements():
+            line = format_log_line(progress)
+            if line == self._printed_line and progress.notes == self._printed_notes:
+                return
+            # New warnings are not always last in the list, and the same text may occur again.
+            new_notes = Counter(progress.notes) - Counter(self._printed_notes)
+            for note in new_notes.elements():
                 self._console.print(Text(f"! {note}"), soft_wrap=True)
-            self._printed = line, progress.notes
+            self._printed_line = line
+            self._printed_notes = progress.notes
             self._console.print(Text(line), soft_wrap=True)
 
 
 def print_summary(
     run: Mapping[str, Any], console: Console | None = None, out: str | None = None
 ) -> None:
-    """Prints the results, rank table and warnings of a run, given the contents of its run.json and its folder."""
+    """Prints the results, rank table and warnings of a run.
+
+    `run` is the contents of its run.json, and `out` is its folder.
+    """
     console = console or EscapingConsole()
-    final = run.get("final") or {}
-    settings = run.get("settings") or {}
-    virtual_s = run.get("virtual_s")
-    clock_s = run["wall_s"] if virtual_s is None else virtual_s
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="dim")
     grid.add_column()
-    rows: list[tuple[str, str]] = [("status", run["status"])]
-    if final:
-        rows += [
-            ("top-1", format_number(final.get("top1"), ".2%")),
-            ("top-5", format_number(final.get("top5"), ".2%")),
-            ("loss", format_number(final.get("loss"), ".4f")),
-        ]
+    for name, value in _result_rows(run) + _speed_rows(run) + _cluster_rows(run):
+        grid.add_row(name, escape(value))
+    console.print()
+    console.print(grid)
+
+    if run["ranks"]:
+        console.print()
+        console.print(widen_table(_rank_table(run["ranks"], _clock_s(run))), crop=False)
+        num_hidden = len(run["ranks"]) - MAX_SUMMARY_RANKS
+        if num_hidden > 0:
+            console.print(Text(f"and {num_hidden:,} more ranks, in run.json", style="dim"))
+
+    is_log = not console.is_terminal
+    for warning in run_warnings(run):
+        console.print(Text(f"! {warning}", style="yellow"), soft_wrap=is_log)
+    if run.get("error"):
+        console.print(Text(f"error: {run['error']}", style="red"), soft_wrap=is_log)
+    if out is not None:
+        console.print(Text(f"results: {out}"), soft_wrap=True)
+
+
+def _clock_s(run: Mapping[str, Any]) -> float:
+    """Returns the duration of a run, which is in virtual time for a simulation."""
+    if run.get("virtual_s") is not None:
+        return run["virtual_s"]
+    return run["wall_s"]
+
+
+def _result_rows(run: Mapping[str, Any]) -> list[tuple[str, str]]:
+    rows = [("status", run["status"])]
+    if final := run.get("final"):
+        rows.append(("top-1", format_number(final.get("top1"), ".2%")))
+        rows.append(("top-5", format_number(final.get("top5"), ".2%")))
+        rows.append(("loss", format_number(final.get("loss"), ".4f")))
     if average := run.get("moving_average"):
         rows.append(("top-1 of the moving average", format_number(average.get("top1"), ".2%")))
-    rows += [
-        ("samples", f"{run['samples']:,}"),
-        *(
-            []
-            if virtual_s is None
-            else [("virtual time", f"{format_duration(virtual_s)} ({virtual_s:,.1f} s)")]
-        ),
-        ("wall time", f"{format_duration(run['wall_s'])} ({run['wall_s']:,.1f} s)"),
-        (
-            "samples/s" if virtual_s is None else "samples/virtual s",
-            format_number(
-                (run["samples"] - (run.get("resumed_from_samples") or 0)) / clock_s
-                if clock_s
-                else None,
-                ",.0f",
-            ),
-        ),
-        (
-            "replicas identical",
-            {True: "yes", False: "no", None: "not compared"}[run.get("replicas_identical")],
-        ),
+    return rows
+
+
+def _speed_rows(run: Mapping[str, Any]) -> list[tuple[str, str]]:
+    rows = [("samples", f"{run['samples']:,}")]
+    rate_label = "samples/s"
+    virtual_s = run.get("virtual_s")
+    if virtual_s is not None:
+        rate_label = "samples/virtual s"
+        rows.append(("virtual time", f"{format_duration(virtual_s)} ({virtual_s:,.1f} s)"))
+    rows.append(("wall time", f"{format_duration(run['wall_s'])} ({run['wall_s']:,.1f} s)"))
+
+    # The time of a resumed run does not include its earlier attempts, but its samples do.
+    new_samples = run["samples"] - (run.get("resumed_from_samples") or 0)
+    clock_s = _clock_s(run)
+    rate = new_samples / clock_s if clock_s else None
+    rows.append((rate_label, format_number(rate, ",.0f")))
+    return rows
+
+
+def _cluster_rows(run: Mapping[str, Any]) -> list[tuple[str, str]]:
+    answers = {True: "yes", False: "no", None: "not compared"}
+    rows = [
+        ("replicas identical", answers[run.get("replicas_identical")]),
         ("condition", run["condition"]),
-        *(
-            (name, str(settings[name]))
-            for name in ("network", "compute")
-            if settings.get(name) is not None
-        ),
-        ("link emulation", run["link_emulation"]),
     ]
+    settings = run.get("settings") or {}
+    for name in ("network", "compute"):  # only simulations have these
+        if settings.get(name) is not None:
+            rows.append((name, str(settings[name])))
+    rows.append(("link emulation", run["link_emulation"]))
     if run.get("fragments"):
         rows.append(("fragments", str(run["fragments"])))
     if run.get("resumed_from_samples"):
         rows.append(("resumed from", f"{run['resumed_from_samples']:,} samples"))
+
     last_events = {event["rank"]: event["what"] for event in run.get("members", ())}
-    if lost := sorted(rank for rank, what in last_events.items() if what == "gone"):
+    lost = sorted(rank for rank, what in last_events.items() if what == "gone")
+    if lost:
         rows.append(("lost", format_ranks(lost)))
-    for name, value in rows:
-        grid.add_row(name, escape(value))
-    console.print()
-    console.print(grid)
-    if run["ranks"]:
-        console.print()
-        console.print(widen_table(_rank_table(run["ranks"], clock_s)), crop=False)
-        if len(run["ranks"]) > MAX_SUMMARY_RANKS:
-            console.print(
-                Text(
-                    f"and {len(run['ranks']) - MAX_SUMMARY_RANKS:,} more ranks, in run.json",
-                    style="dim",
-                )
-            )
-    for warning in run_warnings(run):
-        console.print(Text(f"! {warning}", style="yellow"), soft_wrap=not console.is_terminal)
-    if run.get("error"):
-        console.print(
-            Text(f"error: {run['error']}", style="red"), soft_wrap=not console.is_terminal
-        )
-    if out is not None:
-        console.print(Text(f"results: {out}"), soft_wrap=True)
+    return rows
 
 
 def _rank_table(ranks: Sequence[Mapping[str, Any]], clock_s: float) -> Table:
@@ -241,14 +259,17 @@ def _rank_table(ranks: Sequence[Mapping[str, Any]], clock_s: float) -> Table:
 
 
 def widen_table(table: Table) -> Table:
-    """Widens the table so that a narrow terminal cuts no column; print it with crop=False, so that lines wrap."""
+    """Widens `table` in place so that a narrow terminal cuts no column, and returns it.
+
+    Print it with crop=False, so that long lines wrap.
+    """
     wide = Console(width=1_000)
     table.width = Measurement.get(wide, wide.options, table).maximum
     return table
 
 
 def run_warnings(run: Mapping[str, Any]) -> list[str]:
-    """Returns warnings about problems that may affect the results of a run, given the contents of its run.json."""
+    """Returns warnings about problems that may affect the results in a run.json."""
     messages = []
     overrun = run.get("padding_overrun") or 0.0
     if overrun > OVERRUN_LIMIT:
@@ -262,52 +283,62 @@ def run_warnings(run: Mapping[str, Any]) -> list[str]:
         messages.append(_stability_warning(margin, run["settings"]))
     if run.get("replicas_identical") is False and run["algorithm"] != "independent":
         messages.append("the replicas differ at the end. This is a bug in lasgd, please report it.")
-    messages += _truncate([format_health_event(event) for event in run.get("health", ())], "health")
+    health = [format_health_event(event) for event in run.get("health", ())]
+    messages += _truncate(health, "health")
     skipped = run.get("skipped_images") or ()
     if skipped:
-        names = ", ".join(skipped[:3]) + (", ..." if len(skipped) > 3 else "")
-        images = "image" if len(skipped) == 1 else "images"
-        messages.append(f"{len(skipped):,} {images} could not be decoded and skipped: {names}")
+        names = ", ".join(skipped[:MAX_SKIPPED_NAMES])
+        if len(skipped) > MAX_SKIPPED_NAMES:
+            names += ", ..."
+        images = format_count(len(skipped), "image")
+        messages.append(f"{images} could not be decoded and skipped: {names}")
     return messages + _truncate(run.get("notes") or (), "notes")
 
 
 def format_health_event(event: Mapping[str, Any]) -> str:
-    """Returns the warning about a diverged or non-finite rank, given an entry of `health` in run.json."""
+    """Returns the warning about an unhealthy rank, given an entry of `health` in run.json."""
     problem = Health[event.get("found", "not_finite").upper()].description
     return f"rank {event['rank']} {problem} at round {event['round']} and was reset to the mean"
 
 
 def _stability_warning(margin: LearningRateHeadroom, settings: Mapping[str, Any]) -> str:
     fraction = f"{min(margin):.0%}" if min(margin) >= 0.01 else "less than 1%"
-    remedies = [] if settings.get("fragments") == "auto" else ["--fragments auto"]
+    # Suggest only what the run has not used already.
+    remedies = []
+    if settings.get("fragments") != "auto":
+        remedies.append("--fragments auto")
     if margin.mean < margin.replicas:
         problem = "delayed outer momentum can make the mean diverge"
         remedies.append("--outer-momentum 0")
     else:
         problem = "the replicas can diverge from each other"
-        remedies += ["--wire int8"] if settings.get("wire") in (None, "fp32") else []
+        if settings.get("wire") in (None, "fp32"):
+            remedies.append("--wire int8")
+    remedies.append("a lower --lr")
     return (
         f"the staleness of this run allows only {fraction} of the learning rate that synchronous "
         f"SGD can use where the curvature is high; above that, {problem} "
-        f"(docs/explanation/theory.md). Use {' or '.join([*remedies, 'a lower --lr'])}."
+        f"(docs/explanation/theory.md). Use {' or '.join(remedies)}."
     )
 
 
 def _truncate(lines: Sequence[str], key: str) -> list[str]:
-    """Returns the first few warnings, followed by a line that counts the others and names their `key` in run.json."""
+    """Returns the first few warnings, and a line that refers to `key` in run.json for the rest."""
+    shown = list(lines[:MAX_WARNINGS])
     num_hidden = len(lines) - MAX_WARNINGS
-    return [
-        *lines[:MAX_WARNINGS],
-        *([f"and {num_hidden:,} more, in run.json under `{key}`"] if num_hidden > 0 else []),
-    ]
+    if num_hidden > 0:
+        shown.append(f"and {num_hidden:,} more, in run.json under `{key}`")
+    return shown
 
 
-def _format_bytes(n: float) -> str:
-    for unit in ("B", "kB", "MB", "GB"):
-        if n < 1000:
-            return f"{n:.0f} {unit}" if unit == "B" else f"{n:.1f} {unit}"
-        n /= 1000
-    return f"{n:.1f} TB"
+def _format_bytes(size: float) -> str:
+    if size < 1000:
+        return f"{size:.0f} B"
+    for unit in ("kB", "MB", "GB"):
+        size /= 1000
+        if size < 1000:
+            return f"{size:.1f} {unit}"
+    return f"{size / 1000:.1f} TB"
 
 
 def show_status(display: ProgressDisplay, status: RunStatus, warnings: Sequence[str] = ()) -> None:

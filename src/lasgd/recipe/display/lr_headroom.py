@@ -78,7 +78,7 @@ def run_stability_margin(run: Mapping[str, Any]) -> LearningRateHeadroom | None:
 
 
 def split_momentum(settings: Mapping[str, Any], replicas: int) -> tuple[float, float]:
-    """Returns the local and the outer momentum of lasgd with SGD, given the settings in run.json."""
+    """Returns the local and outer momentum of lasgd with SGD, given the settings in run.json."""
     momentum = settings["momentum"]
     if settings.get("outer_momentum") is not None:
         return momentum, settings["outer_momentum"]

@@ -17,6 +17,8 @@ MAX_ROWS = 32
 MIN_ROWS = 4
 """Upper and lower bound on the row limit of the rank table, which follows the height of the
 terminal."""
+FIXED_LINES = 6
+"""The lines of the title, the bar, the statistics, and the header and footer of the rank table."""
 MIN_FULL_WIDTH = 120
 """In a narrower terminal, the columns about links take the place of three others."""
 
@@ -76,7 +78,7 @@ def parse_progress(lines: Sequence[Mapping[str, Any]], notes: Sequence[str] = ()
 
 @dataclass(frozen=True)
 class ProgressView:
-    """A rich renderable with the progress bar, loss curve and rank table of a run, sized to fit the terminal."""
+    """A rich renderable that fits the progress bar, loss curve and rank table into the terminal."""
 
     title: str
     progress: ProgressState | None
@@ -95,18 +97,18 @@ class ProgressView:
             grid.add_row(*(f"[dim]{name}[/] {value}" for name, value in row))
         yield grid
         notes = _render_lost(progress.lost) + _render_warnings(progress.notes)
-        # Six lines are taken by the title, the bar, the statistics, and the header and footer of
-        # the rank table.
-        free_lines = options.size.height - 6 - len(notes) - bool(self.status)
+        # The rank table gets the lines that remain, and shares them with the curve if both fit.
+        free_lines = options.size.height - FIXED_LINES - len(notes)
+        if self.status:
+            free_lines -= 1
         if len(progress.losses) > 1 and free_lines >= CURVE_LINES + MIN_ROWS:
             free_lines -= CURVE_LINES
             yield from render_curve(
                 progress.losses, options.max_width, CURVE_LINES, options.ascii_only
             )
         if progress.ranks:
-            yield from _render_ranks(
-                progress, max(MIN_ROWS, min(MAX_ROWS, free_lines)), options.max_width
-            )
+            max_rows = max(MIN_ROWS, min(MAX_ROWS, free_lines))
+            yield from _render_ranks(progress, max_rows, options.max_width)
         yield from notes
         if self.status:
             yield Text(f"{self.status} ...", style="dim")
@@ -114,39 +116,38 @@ class ProgressView:
 
 def format_log_line(progress: ProgressState) -> str:
     """Returns the progress of a run as one line of plain text, for log files."""
-    statistics = ", ".join(
-        f"{name} {value}" for row in _statistics(progress) for name, value in row
-    )
+    fields = []
+    for row in _statistics(progress):
+        fields += [f"{name} {value}" for name, value in row]
+    statistics = ", ".join(fields)
     if not progress.budget:
         return f"{progress.samples:,} samples, {statistics}"
     samples = f"{progress.samples:,} of {progress.budget:,} samples"
-    return (
-        f"{samples} ({_fraction_done(progress):.0%}), {_format_remaining(progress)}, {statistics}"
-    )
+    fraction = _fraction_done(progress)
+    return f"{samples} ({fraction:.0%}), {_format_remaining(progress)}, {statistics}"
 
 
 def render_curve(
     points: Sequence[tuple[float, float]], width: int, height: int, ascii_only: bool = False
 ) -> list[Text]:
-    """Returns a text area chart that is `height` lines high, labeled with its maximum and minimum."""
+    """Returns an area chart of `height` lines of text, labeled with its maximum and minimum."""
     levels = " .:|" if ascii_only else " ▁▂▃▄▅▆▇█"
-    labels = [f"{value:.4g}" for value in (max(y for _, y in points), min(y for _, y in points))]
-    margin = 1 + max(5, *map(len, labels))
+    values = [y for _, y in points]
+    top_label = f"{max(values):.4g}"
+    bottom_label = f"{min(values):.4g}"
+    margin = 1 + max(5, len(top_label), len(bottom_label))
     means = _bin_means(points, max(1, width - margin))
     low = min(means)
-    high = max(means)
-    steps = len(levels) - 1
+    span = (max(means) - low) or 1.0
+    steps = len(levels) - 1  # per line
     # The minimum is drawn one level high, to distinguish it from missing data.
-    heights = [1 + (value - low) / ((high - low) or 1.0) * (height * steps - 1) for value in means]
+    heights = [round(1 + (mean - low) / span * (height * steps - 1)) for mean in means]
+    labels = {height - 1: top_label, 0: bottom_label}
     lines = []
     for row in reversed(range(height)):
-        label = {height - 1: labels[0], 0: labels[1]}.get(row, "")
-        cells = "".join(levels[min(steps, max(0, round(value) - row * steps))] for value in heights)
-        lines.append(
-            Text.assemble(
-                (f"{label:>{margin - 1}} ", "dim"), (cells, "cyan"), no_wrap=True, end="\n"
-            )
-        )
+        label = labels.get(row, "").rjust(margin - 1)
+        cells = "".join(levels[min(steps, max(0, column - row * steps))] for column in heights)
+        lines.append(Text.assemble((f"{label} ", "dim"), (cells, "cyan"), no_wrap=True, end="\n"))
     return lines
 
 
@@ -156,13 +157,17 @@ def _bin_means(points: Sequence[tuple[float, float]], bins: int) -> list[float]:
     An empty bin repeats the previous value.
     """
     begin = points[0][0]
-    end = points[-1][0]
+    span = (points[-1][0] - begin) or 1.0
     buckets: list[list[float]] = [[] for _ in range(bins)]
     for x, y in points:
-        buckets[min(bins - 1, int((x - begin) / ((end - begin) or 1.0) * bins))].append(y)
+        index = int((x - begin) / span * bins)
+        buckets[min(bins - 1, index)].append(y)
     means: list[float] = []
     for values in buckets:
-        means.append(sum(values) / len(values) if values else means[-1])
+        if values:
+            means.append(sum(values) / len(values))
+        else:  # never the first bin, which holds the first point
+            means.append(means[-1])
     return means
 
 
@@ -184,45 +189,65 @@ def _render_bar(progress: ProgressState) -> RenderableType:
 def _render_ranks(progress: ProgressState, max_rows: int, width: int) -> list[RenderableType]:
     """Renders a table with one row per rank, limited to `max_rows` rows."""
     ranks = progress.ranks or {}
-    wall_s = progress.wall_s
-    names = ["rank", "steps/s", "steps", "samples", "staleness", "waited", "loss", "state"]
-    if any(ranks.get("route", ())):
-        names[-1:-1] = ["route", "Mbit/s", "round trip"]
-        names = [
-            name
-            for name in names
-            if width >= MIN_FULL_WIDTH or name not in ("steps", "samples", "waited")
-        ]
+    names = _column_names(has_links=any(ranks.get("route", ())), width=width)
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", pad_edge=False)
     for name in names:
-        table.add_column(
-            name, justify="left" if name in ("state", "route") else "right", no_wrap=True
-        )
+        justify = "left" if name in ("state", "route") else "right"
+        table.add_column(name, justify=justify, no_wrap=True)
+
     indices = range(len(ranks["rank"]))
     visible = limit_rows(indices, max_rows)
     for index in visible:
-        row = {name: values[index] for name, values in ranks.items()}
-        state = row["state"]
-        rate = row.get("bytes_per_s")
-        round_trip_s = row.get("round_trip_s")
-        if state == "stalled":
-            state = f"no step for {format_duration(row['stalled_s'])}"
-        cells = {
-            "rank": str(row["rank"]),
-            "steps/s": format_number(row["steps_per_s"], ".1f"),
-            "steps": f"{row['local_steps']:,}",
-            "samples": f"{row['samples']:,}",
-            "staleness": format_number(row["staleness_steps"], ".1f"),
-            "waited": f"{row['waited_s'] / wall_s if wall_s else 0.0:.1%}",
-            "loss": format_number(row["loss"], ".4f"),
-            "route": row.get("route") or "[dim]self[/]",
-            "Mbit/s": format_number(rate and 8e-6 * rate, ".2f" if (rate or 0) < 1e7 else ".0f"),
-            "round trip": format_number(round_trip_s and 1000 * round_trip_s, ".1f", " ms"),
-            "state": state if state == "training" else f"[yellow]{state}[/]",
-        }
+        stats = {name: values[index] for name, values in ranks.items()}
+        cells = _rank_cells(stats, progress.wall_s) | _link_cells(stats)
         table.add_row(*(cells[name] for name in names))
+
     num_hidden = len(indices) - len(visible)
-    return [table, *([Text(f"and {num_hidden:,} more ranks", style="dim")] if num_hidden else [])]
+    if not num_hidden:
+        return [table]
+    return [table, Text(f"and {num_hidden:,} more ranks", style="dim")]
+
+
+def _column_names(has_links: bool, width: int) -> list[str]:
+    names = ["rank", "steps/s", "steps", "samples", "staleness", "waited", "loss"]
+    if has_links:
+        if width < MIN_FULL_WIDTH:
+            names = ["rank", "steps/s", "staleness", "loss"]
+        names += ["route", "Mbit/s", "round trip"]
+    return [*names, "state"]
+
+
+def _rank_cells(stats: Mapping[str, Any], wall_s: float) -> dict[str, str]:
+    """Returns the cells about the training of one rank, by column name."""
+    state = stats["state"]
+    if state == "stalled":
+        state = f"no step for {format_duration(stats['stalled_s'])}"
+    if state != "training":
+        state = f"[yellow]{state}[/]"
+    waited_fraction = stats["waited_s"] / wall_s if wall_s else 0.0
+    return {
+        "rank": str(stats["rank"]),
+        "steps/s": format_number(stats["steps_per_s"], ".1f"),
+        "steps": f"{stats['local_steps']:,}",
+        "samples": f"{stats['samples']:,}",
+        "staleness": format_number(stats["staleness_steps"], ".1f"),
+        "waited": f"{waited_fraction:.1%}",
+        "loss": format_number(stats["loss"], ".4f"),
+        "state": state,
+    }
+
+
+def _link_cells(stats: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the cells about the link to one rank, by column name."""
+    cells = {"route": stats.get("route") or "[dim]self[/]", "Mbit/s": "-", "round trip": "-"}
+    bytes_per_s = stats.get("bytes_per_s")
+    if bytes_per_s is not None:
+        style = ".2f" if bytes_per_s < 1e7 else ".0f"
+        cells["Mbit/s"] = format_number(8e-6 * bytes_per_s, style)
+    round_trip_s = stats.get("round_trip_s")
+    if round_trip_s is not None:
+        cells["round trip"] = format_number(1000 * round_trip_s, ".1f", " ms")
+    return cells
 
 
 def _render_lost(lost: Sequence[Mapping[str, int]]) -> list[Text]:
@@ -231,7 +256,7 @@ def _render_lost(lost: Sequence[Mapping[str, int]]) -> list[Text]:
     The statistics count all of them.
     """
     line = "{rank:>4}  lost in round {round:,}, after {samples:,} samples"
-    return [Text(line.format(**each), style="red") for each in lost[-MAX_WARNINGS:]]
+    return [Text(line.format(**rank), style="red") for rank in lost[-MAX_WARNINGS:]]
 
 
 def limit_rows(rows: Sequence[Any], max_rows: int) -> Sequence[Any]:
@@ -239,12 +264,16 @@ def limit_rows(rows: Sequence[Any], max_rows: int) -> Sequence[Any]:
 
     It keeps the last two, because emulated stragglers are usually last.
     """
-    return rows if len(rows) <= max_rows else [*rows[: max_rows - 2], *rows[-2:]]
+    if len(rows) <= max_rows:
+        return rows
+    return [*rows[: max_rows - 2], *rows[-2:]]
 
 
 def _render_warnings(notes: Sequence[str]) -> list[Text]:
     num_hidden = len(notes) - MAX_WARNINGS
-    lines = [Text(f"! {num_hidden} earlier warnings", style="yellow")] if num_hidden > 0 else []
+    lines = []
+    if num_hidden > 0:
+        lines.append(Text(f"! {num_hidden} earlier warnings", style="yellow"))
     return lines + [Text(f"! {note}", style="yellow") for note in notes[-MAX_WARNINGS:]]
 
 
@@ -253,21 +282,24 @@ def _fraction_done(progress: ProgressState) -> float:
 
 
 def _format_remaining(progress: ProgressState) -> str:
-    return (
-        "time left unknown"
-        if progress.left_s is None
-        else f"{format_duration(progress.left_s)} left"
-    )
+    if progress.left_s is None:
+        return "time left unknown"
+    return f"{format_duration(progress.left_s)} left"
 
 
 def _statistics(progress: ProgressState) -> list[list[tuple[str, str]]]:
     """Returns the statistics of a run as rows of (label, formatted value) pairs."""
-    clock_s = progress.wall_s if progress.virtual_s is None else progress.virtual_s
-    fraction = progress.waited_s / clock_s if clock_s > 0 else 0.0
-    lost = f" ({len(progress.lost):,} lost)" if progress.lost else ""
+    clock_s = progress.wall_s
     elapsed = [("elapsed", format_duration(progress.wall_s))]
     if progress.virtual_s is not None:
+        clock_s = progress.virtual_s
         elapsed.insert(0, ("virtual time", format_duration(progress.virtual_s)))
+    fraction = progress.waited_s / clock_s if clock_s > 0 else 0.0
+
+    members_label = "nodes" if progress.per_node else "ranks"
+    members = f"{progress.world_size:,}"
+    if progress.lost:
+        members += f" ({len(progress.lost):,} lost)"
     return [
         [
             ("samples/s", format_number(progress.samples_per_s, ",.0f")),
@@ -276,7 +308,7 @@ def _statistics(progress: ProgressState) -> list[list[tuple[str, str]]]:
             ("fragments", str(progress.fragments)),
         ],
         [
-            ("nodes" if progress.per_node else "ranks", f"{progress.world_size:,}{lost}"),
+            (members_label, members),
             ("staleness", format_number(progress.staleness_steps, ".1f", " steps")),
             ("waited", f"{progress.waited_s:.2f} s ({fraction:.1%})"),
             *elapsed,
@@ -292,4 +324,6 @@ def format_duration(seconds: float) -> str:
 
 def format_number(value: float | None, style: str, unit: str = "") -> str:
     """Formats a number with a format spec and a unit, or returns a dash for None."""
-    return "-" if value is None else f"{value:{style}}{unit}"
+    if value is None:
+        return "-"
+    return f"{value:{style}}{unit}"
