@@ -1,4 +1,4 @@
-"""Saves the class names and preprocessing of a trained model in its run folder, and loads the model from there."""
+"""Saves the class names and preprocessing of a trained model, and loads it from a run folder."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CLASSIFIER_FILE = "classifier.json"
 
 
 class ClassifierRecord(BaseModel, extra="forbid"):
-    """The contents of classifier.json: all that is needed, besides the weights, to classify a picture."""
+    """The contents of classifier.json: what is needed besides the weights to classify an image."""
 
     model: str
     norm: str
@@ -40,15 +40,16 @@ def save_classifier(out: Path, settings: TrainSettings, data: ImageSplits) -> No
 
     Raises LasgdError.
     """
-    files = (
-        find_model(settings.model).files(data.classes, data.preprocessing)
-        if is_library_model(settings.model)
-        else {}
+    files = {}
+    if is_library_model(settings.model):
+        files = find_model(settings.model).files(data.classes, data.preprocessing)
+    record = ClassifierRecord(
+        model=settings.model,
+        norm=settings.norm,
+        classes=data.classes,
+        preprocessing=data.preprocessing,
     )
-    fields = {"classes": data.classes, "preprocessing": data.preprocessing}
-    files[CLASSIFIER_FILE] = ClassifierRecord(
-        model=settings.model, norm=settings.norm, **fields
-    ).model_dump()
+    files[CLASSIFIER_FILE] = record.model_dump()
     for name, contents in files.items():
         write_json_atomically(out / name, contents)
 
@@ -58,7 +59,7 @@ def load_classifier(
 ) -> tuple[nn.Module, Preprocessing]:
     """Returns the model that `lasgd train` saved in a run folder, and its transform.
 
-    Needs no network.
+    It needs no network. For example:
 
         model, transform = lasgd.load_classifier("runs/pets")
         logits = model(transform(Image.open("cat.jpg"))[None])
@@ -89,28 +90,34 @@ def load_classifier(
         raise ConfigurationError(
             f"{folder} was trained with the model {record.model!r}, not with {model!r}."
         )
-    num_classes = len(record.classes)
-    channels = len(record.preprocessing.mean)
     with loading_errors(str(folder)):
-        if is_library_model(record.model) and not record.model.startswith("torchvision:"):
-            module = read_folder(folder).build(num_classes, pretrained=False)
-        else:
-            module = build_model(
-                record.model, num_classes=num_classes, channels=channels, norm=record.norm
-            )
-        extra_state = {
-            key: value
-            for key, value in module.state_dict().items()
-            if not isinstance(value, Tensor)
-        }
-        module.load_state_dict(
-            extra_state | safetensors.torch.load_file(folder / "model.safetensors")
-        )
+        module = _build_untrained(folder, record)
+        _load_weights(module, folder / "model.safetensors")
     check_model(
-        module, channels=channels, image_size=record.preprocessing.size, num_classes=num_classes
+        module,
+        channels=len(record.preprocessing.mean),
+        image_size=record.preprocessing.size,
+        num_classes=len(record.classes),
     )
     vars(module)["classes"] = record.classes
     return module.eval(), record.preprocessing
+
+
+def _build_untrained(folder: Path, record: ClassifierRecord) -> nn.Module:
+    num_classes = len(record.classes)
+    # Transformers and timm models have their config.json in the run folder, so nothing is
+    # downloaded.
+    if is_library_model(record.model) and not record.model.startswith("torchvision:"):
+        return read_folder(folder).build(num_classes, pretrained=False)
+    channels = len(record.preprocessing.mean)
+    return build_model(record.model, num_classes=num_classes, channels=channels, norm=record.norm)
+
+
+def _load_weights(module: nn.Module, path: Path) -> None:
+    # A safetensors file holds only tensors, so any extra state keeps its initial value.
+    state = module.state_dict()
+    extra_state = {key: value for key, value in state.items() if not isinstance(value, Tensor)}
+    module.load_state_dict(extra_state | safetensors.torch.load_file(path))
 
 
 def _why_no_classifier(folder: Path) -> str:
@@ -121,11 +128,9 @@ def _why_no_classifier(folder: Path) -> str:
             f"has no {CLASSIFIER_FILE}. Only lasgd train, and lasgd simulate with gradients, write "
             "that file"
         )
-    remedy = (
-        f"resume it with: lasgd train --resume {folder}"
-        if has_checkpoint(folder)
-        else "start it again"
-    )
+    remedy = "start it again"
+    if has_checkpoint(folder):
+        remedy = f"resume it with: lasgd train --resume {folder}"
     return (
         "has no model, because its run has not finished. Wait for it or, if it has stopped, "
         f"{remedy}"

@@ -1,4 +1,4 @@
-"""Evaluates the final model and the saved snapshots on the validation set after training, and writes the results."""
+"""Evaluates the final model and the saved snapshots after training, and writes the results."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn import functional
 
 from lasgd.library.common.cpu_cores import usable_cores
@@ -55,7 +55,7 @@ def evaluate(
     workers: int,
     should_stop: Callable[[], bool] = lambda: False,
 ) -> tuple[list[EvalResult], tuple[str, ...]]:
-    """Returns each model's validation accuracy and loss, and the names of the images that could not be decoded.
+    """Returns each model's validation accuracy and loss, and the names of unreadable images.
 
     Reads each image once for all models, and restores their training modes. Returns no results if
     `should_stop` becomes true during the pass.
@@ -63,7 +63,8 @@ def evaluate(
     modes = [model.training for model in models]
     totals = [{"top1": 0.0, "top5": 0.0, "loss": 0.0} for _ in models]
     num_images = 0
-    batch_size = max(1, min(BATCH_SIZE, BATCH_SIZE * DEFAULT_IMAGE_SIZE**2 // data.image_size**2))
+    scaled_batch_size = BATCH_SIZE * DEFAULT_IMAGE_SIZE**2 // data.image_size**2
+    batch_size = max(1, min(BATCH_SIZE, scaled_batch_size))
     try:
         for model in models:
             model.eval()
@@ -71,29 +72,37 @@ def evaluate(
             for images, labels in batches:
                 num_images += len(labels)
                 for model, total in zip(models, totals, strict=True):
-                    logits = model(images).float()
-                    correct = logits.topk(min(5, logits.shape[1]), dim=1).indices == labels[:, None]
-                    total["top1"] += int(correct[:, 0].sum())
-                    total["top5"] += int(correct.sum())
-                    total["loss"] += float(
-                        functional.cross_entropy(logits, labels, reduction="sum")
-                    )
+                    _add_batch_metrics(total, model(images).float(), labels)
                     if should_stop():
                         return [], batches.skipped
     finally:
         for model, mode in zip(models, modes, strict=True):
             model.train(mode)
     scale = 1.0 / num_images if num_images else math.nan
-    return [
-        EvalResult(**{name: value * scale for name, value in total.items()}) for total in totals
-    ], batches.skipped
+    results = []
+    for total in totals:
+        means = {name: value * scale for name, value in total.items()}
+        results.append(EvalResult(**means))
+    return results, batches.skipped
+
+
+def _add_batch_metrics(total: dict[str, float], logits: Tensor, labels: Tensor) -> None:
+    """Adds the numbers of correct predictions and the summed loss of one batch to `total`."""
+    predictions = logits.topk(min(5, logits.shape[1]), dim=1).indices  # (B, 5), the best first
+    is_correct = predictions == labels[:, None]
+    total["top1"] += int(is_correct[:, 0].sum())
+    total["top5"] += int(is_correct.sum())
+    total["loss"] += float(functional.cross_entropy(logits, labels, reduction="sum"))
 
 
 @torch.no_grad()
 def classify(
     model: Any, transform: Preprocessing, paths: Sequence[Path], top: int
 ) -> Iterator[dict[str, Any]]:
-    """Yields the `top` most probable of `model.classes` for each image file, or the `error` if it cannot be decoded."""
+    """Yields the `top` most probable of `model.classes` for each image file.
+
+    The result for an image that cannot be classified has an `error` instead.
+    """
     device = next(model.parameters()).device
     for path in paths:
         try:
@@ -102,30 +111,26 @@ def classify(
         except Exception as error:  # decoders raise errors of many types for damaged files
             yield {"image": str(path), "error": describe_error(error)}
             continue
-        values, labels = (
-            model(inputs.to(device))[0].float().softmax(0).topk(min(top, len(model.classes)))
-        )
-        if not values.isfinite().all():
-            yield {
-                "image": str(path),
-                "error": "the model's output is not finite, so its training has diverged",
-            }
+        logits = model(inputs.to(device))[0].float()
+        probabilities, labels = logits.softmax(0).topk(min(top, len(model.classes)))
+        if not probabilities.isfinite().all():
+            problem = "the model's output is not finite, so its training has diverged"
+            yield {"image": str(path), "error": problem}
             continue
-        best = [
-            {"class": model.classes[n], "probability": float(p)}
-            for n, p in zip(labels, values, strict=True)
-        ]
+        best = []
+        for label, probability in zip(labels, probabilities, strict=True):
+            best.append({"class": model.classes[label], "probability": float(probability)})
         yield {"image": str(path), **best[0], "top": best}
 
 
 def recorded_settings(settings: TrainSettings, samples: int | None) -> dict[str, Any]:
-    """Returns the settings as run.json stores them, with a budget in epochs converted to `samples`."""
+    """Returns the settings as run.json stores them, with `samples` in place of epochs."""
     return settings.model_dump(mode="json") | {"samples": samples, "epochs": None}
 
 
 @dataclass(frozen=True)
 class ResultWriter:
-    """Saves and evaluates the models of a real or simulated image classification run, and writes its run.json."""
+    """Saves and evaluates the models of a real or simulated run, and writes its run.json."""
 
     out: Path
     settings: TrainSettings
@@ -141,12 +146,12 @@ class ResultWriter:
     ) -> None:
         """Adds the evaluation results to `record` in place and writes all result files.
 
-        Raises LasgdError.
-
         `final_point` is the final model's `wall_s` in metrics.jsonl, and optionally its `virtual_s`
         and `consensus`. The model is written first and run.json last, so a folder with the status
         `finished` is complete. An interrupted run has no final model and keeps its snapshots. A run
         that is stopped during the evaluation keeps its model.
+
+        Raises LasgdError if the model or run.json cannot be written.
         """
         begin_s = time.monotonic()
         warn = functools.partial(record.notes.insert, 0)  # the summary prints only the first notes
@@ -172,7 +177,9 @@ class ResultWriter:
         try:
             save_model(self.out, self.models[0].state_dict())
         except LasgdError:
-            if snapshots := EvalSnapshotStore(self.out):
+            # The model is more important than the learning curve, so make room and try again.
+            snapshots = EvalSnapshotStore(self.out)
+            if snapshots:
                 snapshots.remove()
                 warn(
                     "the disk was full: the evaluation snapshots were deleted to make room for "
@@ -180,71 +187,83 @@ class ResultWriter:
                 )
             writer.write(lambda out: save_model(out, self.models[0].state_dict()))
         if len(self.models) > 1:
-            writer.write(
-                lambda out: save_model(
-                    out, self.models[1].state_dict(), "moving-average.safetensors"
-                )
-            )
-        writer.write(
-            functools.partial(
-                save_classifier, settings=self.settings, data=cast(ImageSplits, self.data)
-            )
-        )
+            average = self.models[1].state_dict()
+            writer.write(lambda out: save_model(out, average, "moving-average.safetensors"))
+        data = cast(ImageSplits, self.data)
+        writer.write(lambda out: save_classifier(out, self.settings, data))
 
     def _evaluate_all(
         self, writer: FullDiskFallbackWriter, record: RunRecord, final_point: Mapping[str, Any]
     ) -> None:
-        """Evaluates the final model before the snapshots, so that an interruption loses only the learning curve."""
-        assert self.data is not None
+        """Evaluates the final model and the snapshots, and appends the results to metrics.jsonl."""
         torch.set_num_threads(usable_cores())  # the other ranks have finished
-        data = self.data
-        model = self.models[0]
         store = EvalSnapshotStore(self.out)
-        device = next(model.parameters()).device
-        layout = FlatLayout(model)
 
-        def run_pass(models: Sequence[nn.Module], num_done: int) -> list[EvalResult]:
-            if self.display:
-                self.display.status(
-                    "evaluating the averaged models", f"{num_done + 1} of {len(store) + 1}"
-                )
-            results, skipped = evaluate(
-                models, data, device, self.settings.workers, self.should_stop
-            )
-            record.skipped_images = list(dict.fromkeys([*record.skipped_images, *skipped]))
-            return results
-
-        def append(result: EvalResult, **point: Any) -> None:
-            writer.write(
-                lambda out: append_metrics(
-                    out / "metrics.jsonl", top1=result.top1, loss=result.loss, **point
-                )
-            )
-
-        if not (final := run_pass(self.models, 0)):
+        # The final model is first, so that an interruption loses only the learning curve.
+        final = self._evaluate_pass(self.models, record, num_done=0, num_total=len(store) + 1)
+        if not final:
             return
-        record.final, record.moving_average = final[0], final[1] if len(final) > 1 else None
+        record.final = final[0]
+        record.moving_average = final[1] if len(final) > 1 else None
+
         # The lines before the first snapshot remain. They are those of a finished run that this one
         # extends.
         first_samples = next((snapshot.samples for snapshot in store), record.samples)
         truncate_metrics(self.out / "metrics.jsonl", max(0, first_samples - 1))
-        per_pass = max(
-            1, min(MAX_MODELS_PER_PASS, MAX_BYTES_PER_PASS // (layout.size * layout.dtype.itemsize))
-        )
+        self._evaluate_snapshots(writer, record, store)
+        _append_result(writer, final[0], samples=record.samples, **final_point)
+
+    def _evaluate_snapshots(
+        self, writer: FullDiskFallbackWriter, record: RunRecord, store: EvalSnapshotStore
+    ) -> None:
+        """Appends the learning curve to metrics.jsonl, and removes `store` unless it is stopped."""
+        assert self.data is not None
+        model = self.models[0]
+        device = next(model.parameters()).device
+        layout = FlatLayout(model)
+
+        # The models of one pass share the work of decoding the validation images.
+        snapshot_bytes = layout.size * layout.dtype.itemsize
+        per_pass = max(1, min(MAX_MODELS_PER_PASS, MAX_BYTES_PER_PASS // snapshot_bytes))
+        # The weights of the clones are overwritten, so they need not be loaded.
         untrained = self.settings.model_copy(update={"pretrained": False})
-        clones = [make_model(untrained, data).to(device) for _ in range(min(per_pass, len(store)))]
+        num_clones = min(per_pass, len(store))
+        clones = [make_model(untrained, self.data).to(device) for _ in range(num_clones)]
+
         snapshots = iter(store)
-        num_done = 1
+        num_done = 1  # the final model
         while chunk := list(islice(snapshots, per_pass)):
-            for clone, mean in zip(clones, chunk, strict=False):
-                clone.load_state_dict(
-                    model.state_dict() | layout.state_dict(model, mean.vector.to(device))
-                )
-            if not (results := run_pass(clones[: len(chunk)], num_done)):
-                break
+            for clone, snapshot in zip(clones, chunk, strict=False):
+                averaged = layout.state_dict(model, snapshot.vector.to(device))
+                clone.load_state_dict(model.state_dict() | averaged)
+            results = self._evaluate_pass(clones[: len(chunk)], record, num_done, len(store) + 1)
+            if not results:
+                return
             num_done += len(chunk)
-            for mean, result in zip(chunk, results, strict=True):
-                append(result, **mean.metadata)
-        else:
-            store.remove()
-        append(final[0], samples=record.samples, **final_point)
+            for snapshot, result in zip(chunk, results, strict=True):
+                _append_result(writer, result, **snapshot.metadata)
+        store.remove()
+
+    def _evaluate_pass(
+        self, models: Sequence[nn.Module], record: RunRecord, num_done: int, num_total: int
+    ) -> list[EvalResult]:
+        """Returns the results of `models`, or none if stopped. Adds skipped images to `record`."""
+        assert self.data is not None
+        if self.display:
+            self.display.status("evaluating the averaged models", f"{num_done + 1} of {num_total}")
+        device = next(self.models[0].parameters()).device
+        results, skipped = evaluate(
+            models, self.data, device, self.settings.workers, self.should_stop
+        )
+        # Every pass skips the same images, which are listed only once.
+        record.skipped_images = list(dict.fromkeys([*record.skipped_images, *skipped]))
+        return results
+
+
+def _append_result(writer: FullDiskFallbackWriter, result: EvalResult, **point: Any) -> None:
+    """Appends a line with `result` and the fields of `point` to metrics.jsonl."""
+    writer.write(
+        lambda out: append_metrics(
+            out / "metrics.jsonl", top1=result.top1, loss=result.loss, **point
+        )
+    )

@@ -1,4 +1,4 @@
-"""Support for `lasgd train --nodes`: ranks within a node train with DDP, and nodes are averaged asynchronously."""
+"""Support for `lasgd train --nodes`: DDP within each node, and averaging between the nodes."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ from lasgd.recipe.settings import TrainSettings
 
 
 def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:
-    """Returns the number of DDP nodes that all ranks agree on, or None if every rank is its own replica.
-
-    Collective.
+    """Returns the number of DDP nodes, or None if every rank is its own replica. Collective.
 
     Automatically chosen nodes are dropped if hosts differ. Raises ConfigurationError on all ranks
     if explicit node counts differ, or if a node would span several hosts.
@@ -33,29 +31,35 @@ def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:
     payloads = group.wait_exchange("nodes", payload, settings.start_timeout_s)
     rows = decode_all(payloads, group.members, "nodes", schema=tuple[Count, PositiveCount, Label])
     node_counts, host_sizes, modes = zip(*rows, strict=True)
-    if other := next(
-        (rank for rank, theirs in enumerate(node_counts) if theirs != node_counts[0]), None
-    ):
+
+    # Every rank has received the same rows, so all of them return or raise alike.
+    for rank, count in enumerate(node_counts):
+        if count == node_counts[0]:
+            continue
         if set(modes) == {"auto"}:
             return None
-        ours, theirs = (
-            format_count(n, "node") if n else "none" for n in (node_counts[0], node_counts[other])
-        )
         raise ConfigurationError(
-            f"ranks disagree on the number of nodes: rank 0 runs with {ours}, rank {other} with "
-            f"{theirs}. Start as many ranks on every machine, or give --within-node async"
+            "ranks disagree on the number of nodes: rank 0 runs with "
+            f"{_format_nodes(node_counts[0])}, rank {rank} with {_format_nodes(count)}. Start as "
+            "many ranks on every machine, or give --within-node async"
         )
-    size = group.world_size // settings.nodes if settings.nodes else 1
-    if (
-        rank := next((rank for rank, ranks in enumerate(host_sizes) if ranks % size), None)
-    ) is not None:
-        raise ConfigurationError(
-            f"--nodes {settings.nodes}: {format_count(group.world_size, 'rank')} make nodes of "
-            f"{size}, but the machine of rank {rank} has {host_sizes[rank]}. The ranks of a node "
-            "wait for each other in every step, so they should be on one machine. Start as many on "
-            "every machine"
-        )
+    if settings.nodes is None:
+        return None
+
+    node_size = group.world_size // settings.nodes
+    for rank, ranks_on_host in enumerate(host_sizes):
+        if ranks_on_host % node_size:
+            raise ConfigurationError(
+                f"--nodes {settings.nodes}: {format_count(group.world_size, 'rank')} make nodes of "
+                f"{node_size}, but the machine of rank {rank} has {ranks_on_host}. The ranks of a "
+                "node wait for each other in every step, so they should be on one machine. Start "
+                "as many on every machine"
+            )
     return settings.nodes
+
+
+def _format_nodes(count: int) -> str:
+    return format_count(count, "node") if count else "none"
 
 
 def wait_node_ddp(
@@ -63,16 +67,20 @@ def wait_node_ddp(
 ) -> DistributedDataParallel:
     """Returns `model` wrapped in DistributedDataParallel over the ranks of its node.
 
-    Collective over `group`.
-
-    Raises ConfigurationError on all ranks if two of them share a GPU, or if only some have one.
+    Collective over `group`. Raises ConfigurationError on all ranks if two of them share a GPU, or
+    if only some have one.
     """
     device = next(model.parameters()).device
-    gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+    gpu = ""
+    backend = "gloo"
+    if device.type == "cuda":
+        gpu = str(torch.cuda.get_device_properties(device).uuid)
+        backend = "nccl"
     _wait_check_gpus(group, gpu, timeout_s)
-    interface = (
-        None if "GLOO_SOCKET_IFNAME" in os.environ else interface_of(group.transport.address)
-    )
+
+    interface = None
+    if "GLOO_SOCKET_IFNAME" not in os.environ:
+        interface = interface_of(group.transport.address)
     if interface:  # the host name may resolve to a wrong address
         os.environ["GLOO_SOCKET_IFNAME"] = interface
     size = group.world_size // nodes
@@ -83,13 +91,12 @@ def wait_node_ddp(
     dist.init_process_group(
         "gloo", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout
     )
-    node_group, _ = dist.new_subgroups(size, timeout=timeout, backend="nccl" if gpu else "gloo")
+    node_group, _ = dist.new_subgroups(size, timeout=timeout, backend=backend)
     if interface:  # it may be the loopback interface, at which other machines cannot reach this one
         del os.environ["GLOO_SOCKET_IFNAME"]
     assert isinstance(node_group, dist.ProcessGroup)
-    return DistributedDataParallel(
-        model, device_mesh=DeviceMesh.from_group(node_group, device.type)
-    )
+    mesh = DeviceMesh.from_group(node_group, device.type)
+    return DistributedDataParallel(model, device_mesh=mesh)
 
 
 def _wait_check_gpus(group: RankGroup, uuid: str, timeout_s: float) -> None:
@@ -106,7 +113,8 @@ def _wait_check_gpus(group: RankGroup, uuid: str, timeout_s: float) -> None:
             "cpu on all hosts"
         )
     for rank, gpu in enumerate(gpus):
-        if (first := gpus.index(gpu)) != rank:
+        first = gpus.index(gpu)
+        if first != rank:
             raise ConfigurationError(
                 f"ranks {first} and {rank} share a GPU, but NCCL needs one per rank. Use fewer "
                 "ranks, replace --nodes with --within-node async, or use --device cpu"

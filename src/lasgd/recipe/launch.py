@@ -51,6 +51,8 @@ TRAIN = ("-P", "-m", "lasgd.launcher.processes.rank_process", "lasgd.recipe.rank
 """The Python arguments that start a rank. -P keeps files in the working directory from shadowing
 packages."""
 
+MASTER_PORT = 29500  # the default of torch.distributed, which is free in a new network namespace
+
 
 def launch(
     settings: TrainSettings,
@@ -74,24 +76,17 @@ def launch(
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     clear_fault_logs(out)
+    # A resumed run may have a run.json already, which must not be mistaken for this attempt's.
     previous_version = file_version(out / "run.json")
-    notes = list[str]()
+    notes: list[str] = []
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join is not None, stack)
-        resume_args = () if resume is None else ("--resume", str(resume))
-        tracker_args = ("--trackers", *trackers) if trackers else ()
-        argv = (
-            sys.executable,
-            *command,
-            str(out),
-            *resume_args,
-            "--link-emulation",
-            emulation,
-            *tracker_args,
-        )
+        argv = _rank_argv(command, out, resume, emulation, trackers)
         node_size = settings.elastic_node_size
-        environment = torchrun_environment(settings.world_size) if node_size == 1 else {}
+        environment = {}
+        if node_size == 1:  # otherwise each node has a process group of its own
+            environment = torchrun_environment(settings.world_size)
         if isinstance(join, LighthouseOptions):
             lighthouse = stack.enter_context(
                 Lighthouse(join, "lasgd train --join {}    # with the same settings")
@@ -122,65 +117,113 @@ def launch(
                 )
                 supervisor.poll_callbacks.append(injector.poll)
             outcome = supervisor.wait_ended()
-        # the full report follows when the others are done
+        # Say this at once, because the full report waits until the other machines are done.
         if outcome.cause and isinstance(lighthouse, Lighthouse):
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
         result = _machine_result(ranks, outcome)
-        run_failure = ranks.wait_run_ended(result) if join is not None else ""
+        run_failure = ""
+        if join is not None:
+            run_failure = ranks.wait_run_ended(result)
 
     for status in outcome.ended.values():
         _clean_up_after(status, out)
     faults = read_fault_records(settings.faults, out)
-    interrupted = outcome.interrupted or any(
-        status.code == INTERRUPTED for status in outcome.ended.values()
-    )
-    if outcome.cause is not None:
-        error = _rank_error(outcome.cause, settings.world_size, faults)
-    elif result.state in ("left", "lost") and result.failure:
-        # the cause is not the failure of a local rank
-        error = LasgdError(result.failure)
-    else:
-        error = None if interrupted else missed_faults_error(faults)
+    exit_codes = [status.code for status in outcome.ended.values()]
+    interrupted = outcome.interrupted or INTERRUPTED in exit_codes
+    error = _find_error(outcome, result, settings.world_size, faults, interrupted)
     try:
         if file_version(out / "run.json") not in (None, previous_version):
             _amend_record(out / "run.json", error, faults, notes)
         elif error or faults or interrupted or shows_progress:
-            message = str(
-                error
-                or ("interrupted before a clean shutdown" if interrupted else DEPARTED_MESSAGE)
-            )
-            values = settings.model_dump(mode="json")
-            run_status = "failed" if error else "interrupted"
-            write_unfinished(
-                out, values, settings.world_size, emulation, run_status, message, faults
-            )
+            _write_missing_record(settings, out, emulation, error, faults, interrupted)
     except LasgdError as write_error:
-        # must not hide the run's own error
+        # It is only printed, so that it does not hide the run's own error.
         print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)
+
     if error is not None:
-        raise (
-            error
-            if outcome.cause is None
-            else _add_hints(error, settings, out, outcome.cause.rank, resume)
-        )
+        if outcome.cause is not None:
+            error = _add_hints(error, settings, out, outcome.cause.rank, resume)
+        raise error
     if run_failure:
         raise LasgdError(run_failure)
     if shows_progress:
-        run = read_json(out / "run.json")
-        if run["error"] == DEPARTED_MESSAGE:
-            print_line(DEPARTED_MESSAGE)
-        else:
-            print_summary(run, out=str(out))
-    # the other ranks have continued, and the record is theirs
-    if (status := ranks.script_failure) is not None:
-        raise LasgdError(f"{describe_script_failure(status)}\nSee {log_path(out, status.rank)}")
+        _print_result(out)
+    # This is raised last and is not in run.json, because the other ranks have continued and the
+    # record is theirs.
+    failure = ranks.script_failure
+    if failure is not None:
+        raise LasgdError(f"{describe_script_failure(failure)}\nSee {log_path(out, failure.rank)}")
     return INTERRUPTED if interrupted else 0
 
 
+def _rank_argv(
+    command: Sequence[str],
+    out: Path,
+    resume: Path | None,
+    emulation: LinkEmulation,
+    trackers: Sequence[str],
+) -> tuple[str, ...]:
+    """Returns the command line that all ranks share."""
+    argv = [sys.executable, *command, str(out)]
+    if resume is not None:
+        argv += ["--resume", str(resume)]
+    argv += ["--link-emulation", emulation]
+    if trackers:
+        argv += ["--trackers", *trackers]
+    return tuple(argv)
+
+
+def _find_error(
+    outcome: SupervisorResult,
+    result: MachineResult,
+    world_size: int,
+    faults: Sequence[FaultRecord],
+    interrupted: bool,
+) -> LasgdError | None:
+    """Returns the error with which the run has ended on this machine, if any."""
+    if outcome.cause is not None:
+        return _rank_error(outcome.cause, world_size, faults)
+    if result.state in ("left", "lost") and result.failure:
+        # The cause is not the failure of a local rank.
+        return LasgdError(result.failure)
+    if interrupted:  # planned faults may not have been due yet
+        return None
+    return missed_faults_error(faults)
+
+
+def _write_missing_record(
+    settings: TrainSettings,
+    out: Path,
+    emulation: LinkEmulation,
+    error: LasgdError | None,
+    faults: Sequence[FaultRecord],
+    interrupted: bool,
+) -> None:
+    """Writes the run.json of a run in which no rank of this machine wrote one."""
+    status = "interrupted"
+    if error:
+        status = "failed"
+        message = str(error)
+    elif interrupted:
+        message = "interrupted before a clean shutdown"
+    else:
+        message = DEPARTED_MESSAGE
+    values = settings.model_dump(mode="json")
+    write_unfinished(out, values, settings.world_size, emulation, status, message, faults)
+
+
+def _print_result(out: Path) -> None:
+    run = read_json(out / "run.json")
+    if run["error"] == DEPARTED_MESSAGE:
+        print_line(DEPARTED_MESSAGE)
+    else:
+        print_summary(run, out=str(out))
+
+
 def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineResult:
-    """Returns this machine's result without a leader, because every machine writes its own copy of the results."""
+    """Returns this machine's result. It names no leader, because every machine writes results."""
     result = ranks.wait_judged(outcome)
-    # if the writing rank was lost, the next has taken over
+    # If the rank that was writing the results was lost, the next one has taken over.
     if outcome.cause is None and result.leader is not None:
         return MachineResult("finished", 0)
     if result.state == "lost":
@@ -189,7 +232,7 @@ def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineRe
 
 
 def log_path(out: Path, rank: int) -> Path:
-    """Returns the file in the run folder `out` that receives a rank's standard output and standard error."""
+    """Returns the file in the run folder `out` that receives a rank's stdout and stderr."""
     return out / "logs" / f"rank-{rank}.log"
 
 
@@ -199,7 +242,10 @@ def _host_store(
     environment: dict[str, str],
     stack: contextlib.ExitStack,
 ) -> Invitation:
-    """Hosts the store of a single-host run, which other hosts cannot reach, and adds it to the ranks' `environment`."""
+    """Hosts the store of a single-host run, and adds its address to the ranks' `environment`.
+
+    Other hosts cannot reach the store.
+    """
     secret = Secret.generate()
     service = MembershipService(settings.replicas, is_new=True)
     host = network.host_address if network else "127.0.0.1"
@@ -211,9 +257,9 @@ def _host_store(
     }
     if settings.elastic_node_size == 1:  # otherwise each node has a store of its own
         environment["LASGD_STORE"] = server.address
-        environment |= (
-            {"MASTER_ADDR": network.rank_address(0), "MASTER_PORT": "29500"} if network else {}
-        )
+        if network:
+            environment["MASTER_ADDR"] = network.rank_address(0)
+            environment["MASTER_PORT"] = str(MASTER_PORT)
     return Invitation(server.address, secret)
 
 
@@ -228,23 +274,24 @@ def _rank_command(
 ) -> RankCommand:
     """Returns the command of a rank. Its `local_rank` selects its GPU and its emulated link."""
     environment = environment | {"LOCAL_RANK": str(local_rank)}
-    log = log_path(out, rank)
-    environment |= {"RANK": str(rank)} if settings.elastic_node_size == 1 else {}
+    if settings.elastic_node_size == 1:
+        environment["RANK"] = str(rank)
     if network is not None:
-        # a node's ranks share one link
+        # The ranks of a node share one link.
         link = local_rank * settings.replicas // settings.world_size
         argv = (*network.command_prefix(link), *argv)
         environment = environment | network.environment(link)
-    has_terminal = rank == settings.policy.display_rank
-    return RankCommand(
-        argv, environment, log.with_suffix(".error.json"), None if has_terminal else log
-    )
+    log = log_path(out, rank)
+    error_file = log.with_suffix(".error.json")
+    if rank == settings.policy.display_rank:
+        log = None  # this rank draws the progress display, so it keeps the terminal
+    return RankCommand(argv, environment, error_file, log)
 
 
 def _open_network(
     settings: TrainSettings, is_multi_host: bool, stack: contextlib.ExitStack
 ) -> tuple[ShapedNetwork | None, LinkEmulation]:
-    """Returns the network namespaces that emulate the `--condition`, if it needs any, and the kind of emulation."""
+    """Returns the network namespaces that the `--condition` needs, and the kind of emulation."""
     condition = settings.condition
     if is_multi_host and condition.bandwidth_bytes_per_s is not None:
         raise ConfigurationError(
@@ -254,32 +301,38 @@ def _open_network(
     if len(links) <= 1:
         return None, "none"
     reason = network_namespaces.namespaces_unavailable_reason(links)
-    if reason is not None:
-        message = f"links can be emulated only with network namespaces: {reason}"
-        settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
-        if settings.nodes is not None or condition.needs_namespaces:
-            raise ConfigurationError(
-                f"{'--nodes' if settings.nodes else f'--condition {condition}'}: {message}"
-            )
-        print(
-            f"lasgd: the link is emulated in user space, not with network namespaces: {reason}",
-            file=sys.stderr,
-        )
-        return None, "user space"
-    return stack.enter_context(network_namespaces.ShapedNetwork(len(links), links)), "namespaces"
+    if reason is None:
+        network = stack.enter_context(network_namespaces.ShapedNetwork(len(links), links))
+        return network, "namespaces"
+
+    # The fallback delays only the collectives of a static run's averaging.
+    message = f"links can be emulated only with network namespaces: {reason}"
+    settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
+    if settings.nodes is not None:
+        raise ConfigurationError(f"--nodes: {message}")
+    if condition.needs_namespaces:
+        raise ConfigurationError(f"--condition {condition}: {message}")
+    print(
+        f"lasgd: the link is emulated in user space, not with network namespaces: {reason}",
+        file=sys.stderr,
+    )
+    return None, "user space"
 
 
 def _clean_up_after(status: RankExit, out: Path) -> None:
-    """Appends a failed rank's traceback to its log, and restores the cursor that a killed rank 0 may have hidden."""
+    """Appends a failed rank's traceback to its log, and restores the terminal's cursor."""
     if status.error is not None:
         with (
             contextlib.suppress(OSError),
             open(log_path(out, status.rank), "a", encoding="utf-8") as log,
         ):
             log.write(status.error.traceback)
-    if status.rank == 0 and status.code < 0 and (console := Console()).is_terminal:
-        console.show_cursor()
-        console.line()
+    # The progress display of rank 0 hides the cursor, and cannot show it again if it is killed.
+    if status.rank == 0 and status.code < 0:
+        console = Console()
+        if console.is_terminal:
+            console.show_cursor()
+            console.line()
 
 
 def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
@@ -292,19 +345,21 @@ def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]
         error_type = getattr(lasgd.library.common.errors, status.error.kind, None)
         message = status.error.text.strip()
         if isinstance(error_type, type) and issubclass(error_type, LasgdError):
-            return error_type(message if message.startswith("rank ") else f"{rank}: {message}")
-        summary = (
-            f"{status.error.kind}: {message.splitlines()[0]}" if message else status.error.kind
-        )
+            if not message.startswith("rank "):
+                message = f"{rank}: {message}"
+            return error_type(message)
+        summary = status.error.kind
+        if message:
+            summary += f": {message.splitlines()[0]}"
         return LasgdError(f"{rank} failed with an unexpected error: {summary}")
     description = status.description
     hint = ""
     if status.code >= 0:
         description += " without reporting an error"
     elif status.code == -signal.SIGKILL:
-        if injected := [
-            record.fault for record in faults if record.fault.startswith(f"kill={status.rank}@")
-        ]:
+        prefix = f"kill={status.rank}@"
+        injected = [record.fault for record in faults if record.fault.startswith(prefix)]
+        if injected:
             description = f"was killed, as --faults asked ({injected[0]})"
         else:
             hint = (
@@ -317,11 +372,12 @@ def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]
 def _add_hints(
     error: LasgdError, settings: TrainSettings, out: Path, rank: int, resume: Path | None
 ) -> LasgdError:
-    """Returns a copy of `error` that also names the failed rank's log and the command that resumes the run."""
+    """Returns a copy of `error` that names the failed rank's log and the command to resume."""
     lines = [str(error)]
     log = log_path(out, rank)
     if log.exists() and log.stat().st_size:
         lines.append(f"See {log}")
+    # Resuming again would fail in the same way if the checkpoint was refused.
     is_checkpoint_unusable = resume is not None and type(error) is ConfigurationError
     if has_checkpoint(out) and not is_checkpoint_unusable:
         lines.append(
@@ -334,9 +390,13 @@ def _add_hints(
 def _amend_record(
     path: Path, error: LasgdError | None, faults: Sequence[FaultRecord], notes: Sequence[str]
 ) -> None:
-    """Adds what only the launcher knows to the run.json that a rank wrote: the root cause, faults and restarts."""
-    if error or faults or notes:
-        record = read_json(path) | ({"status": "failed", "error": str(error)} if error else {})
-        record["faults"] = [fault.model_dump(mode="json") for fault in faults]
-        record["notes"] = [*record.get("notes", ()), *notes]
-        write_json_atomically(path, record)
+    """Adds what only the launcher knows to a rank's run.json: root cause, faults and restarts."""
+    if not (error or faults or notes):
+        return
+    record = read_json(path)
+    if error:
+        record["status"] = "failed"
+        record["error"] = str(error)
+    record["faults"] = [fault.model_dump(mode="json") for fault in faults]
+    record["notes"] = [*record.get("notes", ()), *notes]
+    write_json_atomically(path, record)

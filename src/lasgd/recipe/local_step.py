@@ -1,4 +1,4 @@
-"""The training step and learning rate schedule of the recipe, shared by real and simulated ranks."""
+"""The training step and the learning rate schedule, shared by real and simulated ranks."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lasgd.recipe.settings import TrainSettings
+
+# The warm-up starts above zero, because the progress stays at 0 until the first averaging round
+# completes.
+MIN_WARMUP_FACTOR = 0.01
 
 
 def compute_gradients(
@@ -28,7 +32,7 @@ def compute_gradients(
 def step_optimizer(
     optimizer: torch.optim.Optimizer, settings: TrainSettings, progress: float
 ) -> None:
-    """Sets the learning rate for the run's `progress` (0 to 1), steps the optimizer and clears the gradients."""
+    """Steps with the learning rate for the run's `progress` (0 to 1), and clears the gradients."""
     lr = settings.lr * lr_factor(progress, settings.warmup)
     for group in optimizer.param_groups:
         group["lr"] = lr
@@ -37,12 +41,11 @@ def step_optimizer(
 
 
 def lr_factor(progress: float, warmup: float) -> float:
-    """Returns the fraction of the peak learning rate at `progress` (0 to 1): linear warm-up, then cosine decay to zero.
+    """Returns the fraction of the peak learning rate at `progress` (0 to 1).
 
-    The warm-up starts at 1 % of the peak, because `progress` stays at 0 until the first averaging
-    round completes.
+    A linear warm-up is followed by cosine decay to zero.
     Source: Loshchilov & Hutter (2017), "SGDR", without restarts.
     """
     if progress < warmup:
-        return max(0.01, progress / warmup)
+        return max(MIN_WARMUP_FACTOR, progress / warmup)
     return 0.5 * (1.0 + math.cos(math.pi * (progress - warmup) / (1.0 - warmup)))

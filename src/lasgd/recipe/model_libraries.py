@@ -1,4 +1,4 @@
-"""Image classifiers from Transformers, timm and torchvision: their weights, preprocessing and configuration files.
+"""Image classifiers from Transformers, timm and torchvision, with their preprocessing.
 
 No code from a model repository or a folder is executed. The libraries are optional and imported
 when they are used.
@@ -24,6 +24,9 @@ from lasgd.recipe.data.preprocessing import Preprocessing
 
 PreprocessingPair = tuple[Preprocessing, Callable[[Image.Image], Tensor]]
 """A model's preprocessing, and the library's own transform that it must equal."""
+
+CONVNEXT_UNCROPPED_SIZE = 384  # from this input size on, ConvNeXt's processor does not crop
+MAX_ERROR_LENGTH = 400  # characters of a library's error message that are quoted
 
 
 class TransformersModel:
@@ -54,10 +57,9 @@ class TransformersModel:
             "num_labels": len(classes),
             "problem_type": "single_label_classification",
             "dtype": "float32",
+            "return_dict": True,
         }
-        return self._library.AutoConfig.for_model(
-            **self._config | labels | changes | {"return_dict": True}
-        )
+        return self._library.AutoConfig.for_model(**(self._config | labels | changes))
 
     def build(self, num_classes: int, pretrained: bool) -> nn.Module:
         """Returns the model, whose forward pass returns only the logits."""
@@ -77,21 +79,14 @@ class TransformersModel:
                 output_loading_info=True,
                 **options,
             )
-            absent = [*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])]
-            if absent := sorted(
-                key for key in absent if key.startswith(f"{model.base_model_prefix}.")
-            ):
-                raise ValueError(
-                    f"its weights lack {len(absent)} tensors of the architecture, such as "
-                    f"{absent[0]}"
-                )
+            _check_backbone_loaded(model, report)
         else:
             model = factory.from_config(**options)
         for name, parameter in model.named_parameters():
-            # it gets no gradient, which DistributedDataParallel rejects
+            # The mask token gets no gradient, which DistributedDataParallel rejects.
             if name.endswith("mask_token"):
                 parameter.requires_grad_(False)
-        # unlike a wrapper, a hook keeps the keys of the state dict
+        # Unlike a wrapper module, a hook keeps the keys of the state dict.
         model.register_forward_hook(_logits)
         return model
 
@@ -102,32 +97,39 @@ class TransformersModel:
         )
         values = processor.to_dict()
         shorter_side = values["size"].get("shortest_edge")
-        size = resize = shorter_side or values["size"]["height"]
-        # ConvNeXt's processor, which does not crop from 384 pixels on
-        if values.get("crop_pct") and shorter_side:
-            resize, shorter_side = (
-                (int(size / values["crop_pct"]), size) if size < 384 else (size, None)
-            )
+        keeps_aspect_ratio = bool(shorter_side)
+        resize = shorter_side or values["size"]["height"]
+        size = resize
+        if values.get("crop_pct") and shorter_side:  # ConvNeXt's processor
+            if size < CONVNEXT_UNCROPPED_SIZE:
+                resize = int(size / values["crop_pct"])
+            else:
+                keeps_aspect_ratio = False
         elif values.get("do_center_crop"):
             size = values["crop_size"]["height"]
-        mean, std = (
-            (values["image_mean"], values["image_std"])
-            if values.get("do_normalize")
-            else ((0,) * 3, (1,) * 3)
-        )
+
+        mean = (0, 0, 0)
+        std = (1, 1, 1)
+        if values.get("do_normalize"):
+            mean = values["image_mean"]
+            std = values["image_std"]
         interpolation: Any = Image.Resampling(values["resample"]).name.lower()
-        geometry: dict[str, Any] = {
-            "keeps_aspect_ratio": bool(shorter_side),
-            "rounds_crop_down": True,
-        }
         result = Preprocessing(
-            size=size, resize=resize, mean=mean, std=std, interpolation=interpolation, **geometry
+            size=size,
+            resize=resize,
+            mean=mean,
+            std=std,
+            interpolation=interpolation,
+            keeps_aspect_ratio=keeps_aspect_ratio,
+            rounds_crop_down=True,
         )
         return result, lambda image: processor(image, return_tensors="pt")["pixel_values"][0]
 
     def files(self, classes: Sequence[str], preprocessing: Preprocessing) -> dict[str, Any]:
-        """Returns the JSON files with which `from_pretrained` loads a folder that has a model.safetensors."""
-        sides = ["shortest_edge"] if preprocessing.keeps_aspect_ratio else ["height", "width"]
+        """Returns the JSON files that `from_pretrained` needs besides model.safetensors."""
+        sides = ["height", "width"]
+        if preprocessing.keeps_aspect_ratio:
+            sides = ["shortest_edge"]
         processor = {
             "image_processor_type": "BitImageProcessor",  # it only resizes, crops and normalizes
             "size": dict.fromkeys(sides, preprocessing.resize),
@@ -138,6 +140,17 @@ class TransformersModel:
         }
         config = json.loads(self._configure(classes).to_json_string())
         return {"config.json": config, "preprocessor_config.json": processor}
+
+
+def _check_backbone_loaded(model: Any, report: dict[str, Any]) -> None:
+    """Raises ValueError if `from_pretrained` reports absent weights outside the new head."""
+    mismatched = [key for key, *_ in report["mismatched_keys"]]
+    prefix = f"{model.base_model_prefix}."
+    absent = sorted(key for key in [*report["missing_keys"], *mismatched] if key.startswith(prefix))
+    if absent:
+        raise ValueError(
+            f"its weights lack {len(absent)} tensors of the architecture, such as {absent[0]}"
+        )
 
 
 def _model_types(config: dict[str, Any]) -> Iterator[str]:
@@ -165,11 +178,9 @@ class TimmModel:
         if config is None:
             if not self._library.is_model(source):
                 raise unknown_name_error("timm model", source, self._library.list_models())
-            defaults = self._library.get_pretrained_cfg(source)
-            config = {
-                "architecture": source.partition(".")[0],
-                "pretrained_cfg": defaults.to_dict() if defaults else {},
-            }
+            pretrained_cfg = self._library.get_pretrained_cfg(source)
+            defaults = pretrained_cfg.to_dict() if pretrained_cfg else {}
+            config = {"architecture": source.partition(".")[0], "pretrained_cfg": defaults}
         self._config = config
         self._defaults = config.get("pretrained_cfg", config)
 
@@ -183,34 +194,33 @@ class TimmModel:
         """Returns the preprocessing of the pretrained weights."""
         values = self._library.data.resolve_data_config(pretrained_cfg=self._defaults)
         size = values["input_size"][-1]
-        keeps = values["crop_mode"] != "squash"
-        shared = {name: values[name] for name in ("mean", "std", "interpolation")}
         result = Preprocessing(
-            size=size, resize=int(size / values["crop_pct"]), keeps_aspect_ratio=keeps, **shared
+            size=size,
+            resize=int(size / values["crop_pct"]),
+            mean=values["mean"],
+            std=values["std"],
+            interpolation=values["interpolation"],
+            keeps_aspect_ratio=values["crop_mode"] != "squash",
         )
         return result, self._library.data.create_transform(**values)
 
     def files(self, classes: Sequence[str], preprocessing: Preprocessing) -> dict[str, Any]:
-        """Returns the JSON file with which `create_model("local-dir:...")` loads a folder with a model.safetensors."""
-        defaults = {
-            name: self._defaults.get(name)
-            for name in ("first_conv", "classifier", "fixed_input_size")
-        }
-        defaults |= preprocessing.model_dump(include={"mean", "std", "interpolation"}) | {
-            "input_size": [3, preprocessing.size, preprocessing.size],
-            # timm rounds size / crop_pct down
-            "crop_pct": preprocessing.size / (preprocessing.resize + 1e-6),
-            "crop_mode": "center" if preprocessing.keeps_aspect_ratio else "squash",
-        }
-        config = {
-            name: self._config[name]
-            for name in ("architecture", "model_args")
-            if name in self._config
-        }
-        return {
-            "config.json": config
-            | {"num_classes": len(classes), "label_names": classes, "pretrained_cfg": defaults}
-        }
+        """Returns the JSON file that `create_model("local-dir:...")` needs besides the weights."""
+        defaults = {}
+        for name in ("first_conv", "classifier", "fixed_input_size"):
+            defaults[name] = self._defaults.get(name)
+        defaults |= preprocessing.model_dump(include={"mean", "std", "interpolation"})
+        defaults["input_size"] = [3, preprocessing.size, preprocessing.size]
+        # timm rounds size / crop_pct down, so the quotient must not be just below `resize`.
+        defaults["crop_pct"] = preprocessing.size / (preprocessing.resize + 1e-6)
+        defaults["crop_mode"] = "center" if preprocessing.keeps_aspect_ratio else "squash"
+
+        config = {}
+        for name in ("architecture", "model_args"):
+            if name in self._config:
+                config[name] = self._config[name]
+        config |= {"num_classes": len(classes), "label_names": classes, "pretrained_cfg": defaults}
+        return {"config.json": config}
 
 
 class TorchvisionModel:
@@ -229,21 +239,22 @@ class TorchvisionModel:
         model = self._library.get_model(self._name, num_classes=num_classes)
         if pretrained:
             name, head = _find_head(model, num_classes)
-            weights = self._library.get_model(
-                self._name, weights="DEFAULT", progress=False
-            ).state_dict()
-            model.load_state_dict(weights | head.state_dict(prefix=f"{name}."))
+            # The pretrained model has ImageNet's classes, so all but its head is copied.
+            source = self._library.get_model(self._name, weights="DEFAULT", progress=False)
+            model.load_state_dict(source.state_dict() | head.state_dict(prefix=f"{name}."))
         return model
 
     def preprocessing(self) -> PreprocessingPair:
         """Returns the preprocessing of the pretrained weights."""
-        own = self._library.get_model_weights(self._name).DEFAULT.transforms()
-        shared: dict[str, Any] = {
-            "mean": own.mean,
-            "std": own.std,
-            "interpolation": own.interpolation.value,
-        }
-        return Preprocessing(size=own.crop_size[0], resize=own.resize_size[0], **shared), own
+        transform = self._library.get_model_weights(self._name).DEFAULT.transforms()
+        result = Preprocessing(
+            size=transform.crop_size[0],
+            resize=transform.resize_size[0],
+            mean=transform.mean,
+            std=transform.std,
+            interpolation=transform.interpolation.value,
+        )
+        return result, transform
 
     def files(self, classes: Sequence[str], preprocessing: Preprocessing) -> dict[str, Any]:
         """Returns no files, because torchvision needs only the state dict."""
@@ -255,58 +266,55 @@ LibraryModel = TransformersModel | TimmModel | TorchvisionModel
 
 @functools.cache  # a run reads the configuration once, and needs no network when it saves the model
 def find_model(name: str) -> LibraryModel:
-    """Returns `timm:NAME`, `torchvision:NAME`, or the model in a folder or a Hugging Face repository `OWNER/NAME`."""
+    """Finds `timm:NAME`, `torchvision:NAME`, a folder or a Hugging Face repo `OWNER/NAME`."""
     library, _, inner = name.partition(":")
     with loading_errors(name):
+        if inner and library == "timm":
+            return TimmModel(inner)
         if inner:
-            return TimmModel(inner) if library == "timm" else TorchvisionModel(inner)
+            return TorchvisionModel(inner)
         if Path(name).is_dir():
             return read_folder(Path(name))
         if name.startswith(("/", ".")) or name.count("/") > 1:
             raise ConfigurationError(f"model {name!r}: there is no such folder")
-        config = _read_config(
-            Path(importlib.import_module("huggingface_hub").hf_hub_download(name, "config.json"))
-        )
-        return (
-            TransformersModel(name, config)
-            if "model_type" in config
-            else TimmModel(f"hf-hub:{name}", config)
-        )
+        hub = importlib.import_module("huggingface_hub")
+        config = _read_config(Path(hub.hf_hub_download(name, "config.json")))
+        if "model_type" in config:
+            return TransformersModel(name, config)
+        return TimmModel(f"hf-hub:{name}", config)
 
 
 def read_folder(folder: Path) -> LibraryModel:
     """Returns the Transformers or timm model that the config.json in `folder` describes."""
     config = _read_config(folder / "config.json")
-    return (
-        TransformersModel(str(folder), config)
-        if "model_type" in config
-        else TimmModel(f"local-dir:{folder}", config)
-    )
+    if "model_type" in config:
+        return TransformersModel(str(folder), config)
+    return TimmModel(f"local-dir:{folder}", config)
 
 
 def _read_config(path: Path) -> dict[str, Any]:
-    """Reads a config.json without the entries that name code, such as attention kernels that would be downloaded.
+    """Reads a config.json without the entries that name code, such as downloadable kernels.
 
     Transformers turns every key into an attribute, which may be private or alias another one. So
     values that could name a repository are dropped too, whatever their key.
     """
-
-    def may_name_code(key: str, value: object) -> bool:
-        is_special = (
-            key in ("auto_map", "attribute_map") or key.startswith("_") or "_implementation" in key
-        )
-        return is_special or (isinstance(value, str) and "/" in value)
-
     try:
-        return json.loads(
-            path.read_bytes(),
-            object_pairs_hook=lambda p: dict(i for i in p if not may_name_code(*i)),
-        )
+        return json.loads(path.read_bytes(), object_pairs_hook=_drop_code_entries)
     except (FileNotFoundError, ValueError) as error:
         raise ConfigurationError(
             f"{path} cannot be read: {format_error(error)}. Expected the folder of a Transformers "
             "or timm model."
         ) from error
+
+
+def _drop_code_entries(entries: list[tuple[str, Any]]) -> dict[str, Any]:
+    return {key: value for key, value in entries if not _may_name_code(key, value)}
+
+
+def _may_name_code(key: str, value: object) -> bool:
+    if key in ("auto_map", "attribute_map") or key.startswith("_") or "_implementation" in key:
+        return True
+    return isinstance(value, str) and "/" in value
 
 
 def build_library_model(name: str, num_classes: int, pretrained: bool) -> nn.Module:
@@ -317,7 +325,8 @@ def build_library_model(name: str, num_classes: int, pretrained: bool) -> nn.Mod
     with loading_errors(name):
         model = find_model(name).build(num_classes, pretrained)
         if pretrained:  # the libraries keep a head that happens to have the right size
-            _find_head(model, num_classes)[1].reset_parameters()
+            _, head = _find_head(model, num_classes)
+            head.reset_parameters()
         return model.train()
 
 
@@ -333,6 +342,7 @@ def pretrained_preprocessing(name: str) -> Preprocessing:
         preprocessing, transform = find_model(name).preprocessing()
         ours = preprocessing(image)
         theirs = transform(image)
+    # Multiplying by the std undoes the normalization, so the tolerance is one gray level.
     if (
         ours.shape != theirs.shape
         or (ours - theirs).abs().mean() * min(preprocessing.std) > 1 / 255
@@ -346,12 +356,12 @@ def pretrained_preprocessing(name: str) -> Preprocessing:
 
 
 def _find_head(model: nn.Module, num_classes: int) -> tuple[str, nn.Linear | nn.Conv2d]:
-    layers = [
-        (name, layer)
-        for name, layer in model.named_modules()
-        if isinstance(layer, nn.Linear | nn.Conv2d)
-    ]
-    return [(name, layer) for name, layer in layers if len(layer.weight) == num_classes][-1]
+    """Returns the last linear or convolutional layer with `num_classes` outputs, and its name."""
+    candidates = []
+    for name, layer in model.named_modules():
+        if isinstance(layer, nn.Linear | nn.Conv2d) and len(layer.weight) == num_classes:
+            candidates.append((name, layer))
+    return candidates[-1]
 
 
 def _http_status(error: BaseException | None) -> int | None:
@@ -359,33 +369,35 @@ def _http_status(error: BaseException | None) -> int | None:
 
     The Hub's client reports some as a lost network.
     """
-    if error is None:
-        return None
-    return getattr(getattr(error, "response", None), "status_code", None) or _http_status(
-        error.__cause__
-    )
+    while error is not None:
+        response = getattr(error, "response", None)
+        status = getattr(response, "status_code", None)
+        if status:
+            return status
+        error = error.__cause__
+    return None
 
 
 @contextmanager
 def loading_errors(name: str) -> Iterator[None]:
-    """Converts any error of a library in the block into a ConfigurationError that names the model and a remedy."""
+    """Converts any error in the block into a ConfigurationError with the model and a remedy."""
     try:
         yield
     except ConfigurationError:
         raise
     except Exception as error:
-        # the libraries raise their own errors and those of their HTTP clients
-        problem = format_error(error)[:400].rstrip(".")
+        # The libraries raise their own errors and those of their HTTP clients.
+        problem = format_error(error)[:MAX_ERROR_LENGTH].rstrip(".")
+        status = _http_status(error)
         remedy = ""
         if isinstance(error, ModuleNotFoundError):
             package = (error.name or "").partition(".")[0]
-            remedy = (
-                " Install it: pip install "
-                f"{'transformers timm' if package == 'huggingface_hub' else package}"
-            )
+            if package == "huggingface_hub":  # without it, the model's library is not known yet
+                package = "transformers timm"
+            remedy = f" Install it: pip install {package}"
         elif "torchvision::" in problem:
             remedy = f" Install the torchvision build that matches torch {torch.__version__}."
-        elif (status := _http_status(error)) in (401, 403, 404):
+        elif status in (401, 403, 404):
             problem = (
                 f"the Hugging Face Hub has no such model, or denies access to it (HTTP {status})"
             )

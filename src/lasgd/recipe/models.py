@@ -1,4 +1,4 @@
-"""The built-in image classifiers (four ResNets and a small CNN), and loading of a user's model by import path.
+"""The built-in image classifiers (four ResNets and a CNN), and models given by import path.
 
 Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, num_classes). None is
 pretrained.
@@ -41,7 +41,7 @@ NORMS: dict[str, Norm] = {
 def build_model(
     name: str, *, num_classes: int, channels: int, norm: str = "group", pretrained: bool = False
 ) -> nn.Module:
-    """Returns a new model, initialized from torch's global random number generator unless it is `pretrained`.
+    """Returns a new model, initialized from torch's global generator unless it is `pretrained`.
 
     `name` is a key of `BUILT_IN`, a model of model_libraries.py, or an import path
     `package.module:callable`, which receives only `num_classes`. Raises ConfigurationError if the
@@ -70,7 +70,7 @@ def build_model(
 
 
 def check_model(model: nn.Module, *, channels: int, image_size: int, num_classes: int) -> None:
-    """Runs the model on two blank images, and raises ConfigurationError unless it returns logits (2, num_classes)."""
+    """Raises ConfigurationError unless the model maps two images to logits (2, num_classes)."""
     was_training = model.training
     shape = (2, channels, image_size, image_size)
     expected = f"Expected logits of shape (2, {num_classes}) for images of shape {shape}."
@@ -78,23 +78,20 @@ def check_model(model: nn.Module, *, channels: int, image_size: int, num_classes
         with torch.no_grad():
             logits = model.eval()(torch.zeros(shape))
     except Exception as error:  # user code can raise anything
-        hint = (
-            " The images are grayscale: convert them to RGB if the model expects color."
-            if channels == 1
-            else ""
-        )
+        hint = ""
+        if channels == 1:
+            hint = " The images are grayscale: convert them to RGB if the model expects color."
         raise ConfigurationError(
             f"the model cannot process the images: {format_error(error)}. {expected}{hint}"
         ) from error
     finally:
         model.train(was_training)
-    if not isinstance(logits, Tensor) or logits.shape != (2, num_classes):
-        got = (
-            f"a tensor of shape {tuple(logits.shape)}"
-            if isinstance(logits, Tensor)
-            else type(logits).__name__
+    if not isinstance(logits, Tensor):
+        raise ConfigurationError(f"the model returns {type(logits).__name__}. {expected}")
+    if logits.shape != (2, num_classes):
+        raise ConfigurationError(
+            f"the model returns a tensor of shape {tuple(logits.shape)}. {expected}"
         )
-        raise ConfigurationError(f"the model returns {got}. {expected}")
 
 
 def check_single_images(model: nn.Module, *, channels: int, image_size: int) -> None:
@@ -105,6 +102,8 @@ def check_single_images(model: nn.Module, *, channels: int, image_size: int) -> 
     if not any(isinstance(module, _BatchNorm) for module in model.modules()):
         return
     try:
+        # A forward pass in training mode updates running statistics and draws dropout masks, hence
+        # the copy and the forked generator.
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
             copy.deepcopy(model).train()(torch.zeros(1, channels, image_size, image_size))
     except Exception as error:  # a user's model may also fail because it needs a GPU
@@ -142,7 +141,7 @@ class ResNet8(nn.Sequential):
     """
 
     def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
-        conv = WeightStandardizedConv2d if isinstance(norm(32), nn.GroupNorm) else nn.Conv2d
+        conv = _conv_type(norm)
         layers = [
             conv(channels, 32, 4, stride=2, padding=1, bias=False),
             norm(32),
@@ -163,7 +162,9 @@ class ResNet8(nn.Sequential):
 
 
 class ResNet(nn.Module):
-    """The CIFAR ResNet with 6n+2 layers; about 0.27 million parameters for n = 3, and 0.85 million for n = 9.
+    """The CIFAR ResNet with 6n+2 layers.
+
+    It has about 0.27 million parameters for n = 3, and 0.85 million for n = 9.
 
     Source: K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition" (2016),
     section 4.2, with parameter-free shortcuts (option A). Unlike in the paper, most residual
@@ -172,7 +173,7 @@ class ResNet(nn.Module):
 
     def __init__(self, n: int, num_classes: int, channels: int, norm: Norm) -> None:
         super().__init__()
-        conv = WeightStandardizedConv2d if isinstance(norm(16), nn.GroupNorm) else nn.Conv2d
+        conv = _conv_type(norm)
         self.stem = nn.Sequential(
             _conv3x3(channels, width=16, stride=1, conv=conv), norm(16), nn.ReLU(inplace=True)
         )
@@ -219,9 +220,8 @@ class _BasicBlock(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         shortcut = x
         if self.new_channels:  # option A: every second pixel, and zeros for the new channels
-            shortcut = functional.pad(
-                x[:, :, :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.new_channels)
-            )
+            subsampled = x[:, :, :: self.stride, :: self.stride]
+            shortcut = functional.pad(subsampled, (0, 0, 0, 0, 0, self.new_channels))
         return functional.relu(self.change(x) + shortcut)
 
 
@@ -234,7 +234,7 @@ class ResNet50(nn.Module):
 
     def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
         super().__init__()
-        conv = WeightStandardizedConv2d if isinstance(norm(64), nn.GroupNorm) else nn.Conv2d
+        conv = _conv_type(norm)
         self.stem = nn.Sequential(
             conv(channels, 64, 7, stride=2, padding=3, bias=False),
             norm(64),
@@ -244,12 +244,9 @@ class ResNet50(nn.Module):
         blocks: list[nn.Module] = []
         in_channels = 64
         for width, count, stride in ((64, 3, 1), (128, 4, 2), (256, 6, 2), (512, 3, 2)):
-            for number in range(count):
-                blocks.append(
-                    _Bottleneck(
-                        in_channels, width, stride if number == 0 else 1, norm=norm, conv=conv
-                    )
-                )
+            for _ in range(count):
+                blocks.append(_Bottleneck(in_channels, width, stride, norm=norm, conv=conv))
+                stride = 1  # only the first block of a stage downsamples
                 in_channels = 4 * width
         self.blocks = nn.Sequential(*blocks)
         self.head = nn.Sequential(
@@ -305,6 +302,13 @@ class WeightStandardizedConv2d(nn.Conv2d):
         return self._conv_forward(input, (self.weight - mean) / length, self.bias)
 
 
+def _conv_type(norm: Norm) -> type[nn.Conv2d]:
+    """Returns the convolution to use with `norm`. GroupNorm gets weight standardization."""
+    if isinstance(norm(NORM_GROUPS), nn.GroupNorm):
+        return WeightStandardizedConv2d
+    return nn.Conv2d
+
+
 def _conv3x3(
     in_channels: int, width: int, stride: int = 1, conv: type[nn.Conv2d] = nn.Conv2d
 ) -> nn.Conv2d:
@@ -338,10 +342,11 @@ def _build_imported_model(name: str, num_classes: int) -> nn.Module:
     if not module_name or not attribute:
         raise ConfigurationError(f"model {name!r}: expected package.module:callable")
     if os.getcwd() not in sys.path:
-        # last, so that a stray file such as numpy.py cannot shadow an installed package
+        # It comes last, so that a stray file such as numpy.py cannot shadow an installed package.
         sys.path.append(os.getcwd())
     module = _import_module(name, module_name)
-    if (factory := getattr(module, attribute, None)) is None:
+    factory = getattr(module, attribute, None)
+    if factory is None:
         nearest = difflib.get_close_matches(attribute, dir(module), n=1, cutoff=0.5)
         hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
         raise ConfigurationError(f"model {name!r}: {module_name} has no {attribute!r}.{hint}")

@@ -40,7 +40,7 @@ class MovingAverage:
             if self._steps and average.is_floating_point():
                 averages.append(average)
                 values.append(value)
-            else:
+            else:  # the first step, or an integer buffer such as BatchNorm's counter
                 average.copy_(value)
         if averages:
             decay = min(self._decay, (1 + self._steps) / (10 + self._steps))
@@ -48,7 +48,7 @@ class MovingAverage:
         self._steps += 1
 
     def reset_to_model(self) -> None:
-        """Restarts the moving average from the model's current weights, after a recovery from divergence."""
+        """Restarts the average from the current weights, after a recovery from divergence."""
         self._steps = 0
         self.update()
 

@@ -27,6 +27,7 @@ IMAGENET: dict[str, Any] = {
 weight decay and the learning rate; T. He et al. (2018), arXiv 1812.01187, for the cosine, label
 smoothing and biases without decay."""
 
+BASE_BATCH_SIZE = 256
 BASE_LR = 0.1
 """The learning rate for a global batch of up to 256 samples; it scales linearly above that (Goyal
 et al.). It is not scaled down for smaller batches, which made short runs less accurate
@@ -42,7 +43,7 @@ MAX_WORKERS = 8
 def resolve_preset(
     name: str, overrides: Mapping[str, Any], environment: Mapping[str, str], joins: bool = False
 ) -> dict[str, Any]:
-    """Returns the settings of a preset, with the learning rate and DataLoader workers scaled to the world size.
+    """Returns the settings of a preset, with the learning rate and workers scaled to the ranks.
 
     The number of ranks comes from torchrun's `environment` or the user's `overrides`. It is unknown
     if the command `joins` an elastic run. Raises ConfigurationError for an unknown preset or a
@@ -60,10 +61,11 @@ def resolve_preset(
     values = PRESETS[name]
     ranks = int(environment.get("WORLD_SIZE") or overrides.get("ranks") or DEFAULT_RANKS)
     global_batch_size = ranks * overrides.get("batch_size", values["batch_size"])
-    workers = usable_cores() // (
-        ranks_sharing_cores(environment) if "WORLD_SIZE" in environment else ranks
-    )
+    local_ranks = ranks
+    if "WORLD_SIZE" in environment:  # under torchrun, some ranks may be on other machines
+        local_ranks = ranks_sharing_cores(environment)
+    workers = usable_cores() // local_ranks
     return values | {
-        "lr": BASE_LR * max(1.0, global_batch_size / 256),
+        "lr": BASE_LR * max(1.0, global_batch_size / BASE_BATCH_SIZE),
         "workers": max(1, min(MAX_WORKERS, workers)),
     }

@@ -1,4 +1,4 @@
-"""The settings of a training run, as one frozen object shared by the command line, config files and all ranks."""
+"""The settings of a training run, shared by the command line, config files and all ranks."""
 
 from __future__ import annotations
 
@@ -25,18 +25,16 @@ from lasgd.library.core.outer_momentum import default_outer_settings, local_hype
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
-"""A timeout in seconds, from one millisecond to 30 days. Much larger values overflow system timers.
-"""
+"""A timeout in seconds, from 1 ms to 30 days. Much larger values overflow system timers."""
 
 DEFAULT_RANKS = 4
 PRETRAINED_LR = 0.01
-# the default budget
+# The default budgets of the built-in dataset and of all others.
 DIGITS_EPOCHS = 60.0
 DEFAULT_EPOCHS = 10.0
 
 BUDGETS = ("samples", "epochs", "seconds")
-"""The settings of which at most one gives the length of a run. It may grow when the run is resumed.
-"""
+"""At most one of these settings gives the length of a run, which may grow when it is resumed."""
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, "
@@ -46,12 +44,14 @@ _ALGORITHM = (
 
 
 def _spec_validator(spec_type: type, parse: Callable[[str], object]) -> PlainValidator:
-    """Returns a pydantic validator that accepts a `spec_type`, or a string that `parse` converts to one."""
+    """Returns a pydantic validator that accepts a `spec_type`, or a string for `parse`."""
 
     def validate(value: object) -> object:
-        if not isinstance(value, str | spec_type):
+        if isinstance(value, str):
+            return parse(value)
+        if not isinstance(value, spec_type):
             raise ValueError("must be a valid string")
-        return parse(value) if isinstance(value, str) else value
+        return value
 
     return PlainValidator(validate)
 
@@ -68,7 +68,7 @@ FaultPlanField = Annotated[
 class TrainSettings(BaseModel):
     """All settings of a `lasgd train` run.
 
-    The one-line docstring of each field is its text in `--help`.
+    The docstring of each field is its text in `--help`.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
@@ -219,14 +219,11 @@ class TrainSettings(BaseModel):
 
     def explicit_algorithm_settings(self) -> dict[str, Any]:
         """Returns the algorithm-specific settings that the user has set, by name."""
-        return {
-            name: value
-            for name in _ALGORITHM_SPECIFIC
-            if (value := getattr(self, name)) is not None
-        }
+        values = {name: getattr(self, name) for name in _ALGORITHM_SPECIFIC}
+        return {name: value for name, value in values.items() if value is not None}
 
     def algorithm_settings(self) -> dict[str, Any]:
-        """Returns the algorithm-specific settings, including the outer momentum and boost that `attach` chooses."""
+        """Returns the algorithm-specific settings, with the defaults that `attach` chooses."""
         if not self.supports_outer_momentum:
             return self.explicit_algorithm_settings()
         world_size = self.policy.planned_world_size(self.replicas)
@@ -239,12 +236,12 @@ class TrainSettings(BaseModel):
 
     @property
     def supports_outer_momentum(self) -> bool:
-        """Whether `momentum` is split between each rank's optimizer and the outer momentum applied to the average."""
+        """Whether `momentum` is split into the optimizer's momentum and an outer momentum."""
         return self.algorithm == "lasgd" and self.outer_momentum is None
 
     @property
     def local_momentum(self) -> float:
-        """The momentum of each rank's SGD optimizer, after the outer momentum has been split off."""
+        """The momentum of each rank's SGD optimizer, after the outer momentum is split off."""
         if not self.supports_outer_momentum:
             return self.momentum
         outer = self.algorithm_settings()
@@ -263,11 +260,14 @@ class TrainSettings(BaseModel):
 
     @property
     def budget(self) -> tuple[str, float]:
-        """The name and the value of the setting that gives the length of the run, with the default filled in."""
+        """The name and the value of the setting that gives the length of the run."""
         for name in BUDGETS:
-            if (value := getattr(self, name)) is not None:
+            value = getattr(self, name)
+            if value is not None:
                 return name, value
-        return "epochs", DIGITS_EPOCHS if self.data == "digits" else DEFAULT_EPOCHS
+        if self.data == "digits":
+            return "epochs", DIGITS_EPOCHS
+        return "epochs", DEFAULT_EPOCHS
 
     @property
     def world_size(self) -> int:
@@ -276,7 +276,7 @@ class TrainSettings(BaseModel):
 
     @property
     def replicas(self) -> int:
-        """The number of model replicas that are averaged: one per rank, or one per node with --nodes."""
+        """The number of model replicas: one per rank, or one per node with --nodes."""
         return self.nodes or self.world_size
 
     @property
@@ -285,7 +285,9 @@ class TrainSettings(BaseModel):
 
         It is 1 in a static run.
         """
-        return self.world_size // self.replicas if self.elastic else 1
+        if not self.elastic:
+            return 1
+        return self.world_size // self.replicas
 
     @property
     def policy(self) -> MembershipPolicy:
@@ -305,7 +307,7 @@ class TrainSettings(BaseModel):
 
 
 class SimulationSettings(TrainSettings):
-    """The settings of `lasgd simulate`: those of a training run, plus a description of the simulated cluster."""
+    """The settings of `lasgd simulate`: those of a training run, and the simulated cluster."""
 
     ranks: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
     """Number of virtual ranks. Default: 4."""
@@ -363,12 +365,12 @@ differ."""
 
 
 def is_import_path(model: str) -> bool:
-    """Returns whether building the model executes code that its name chooses, as in `package.module:callable`."""
+    """Returns whether the model is a `package.module:callable`, so that building it runs code."""
     return ":" in model and not is_library_model(model)
 
 
 def is_library_model(model: str) -> bool:
-    """Returns whether the model is one of timm or torchvision, or a Hugging Face repository or folder."""
+    """Returns whether the model is from timm, torchvision, or a Hugging Face repo or folder."""
     return model.startswith(("timm:", "torchvision:")) or ("/" in model and ":" not in model)
 
 
@@ -380,15 +382,12 @@ def option(name: str) -> str:
 def resume_options(settings: TrainSettings, out: Path) -> str:
     """Returns the command-line options that resume the run in `out`.
 
-    A model's import path has to be repeated.
+    A model's import path has to be repeated, so that a run folder cannot choose code to execute.
     """
-    return shlex.join(
-        [
-            "--resume",
-            str(out),
-            *(["--model", settings.model] if is_import_path(settings.model) else []),
-        ]
-    )
+    options = ["--resume", str(out)]
+    if is_import_path(settings.model):
+        options += ["--model", settings.model]
+    return shlex.join(options)
 
 
 def run_name(settings: TrainSettings) -> str:
@@ -397,7 +396,10 @@ def run_name(settings: TrainSettings) -> str:
     A simulation adds `-virtual`, and leaves out data and model if it has only --model-bytes.
     """
     data = Path(settings.data).name.split(".")[0]
-    name = f"{data}-{Path(settings.model.split(':')[-1]).name}-{settings.algorithm}"
+    model = Path(settings.model.split(":")[-1]).name
+    name = f"{data}-{model}-{settings.algorithm}"
     if not isinstance(settings, SimulationSettings):
         return name
-    return f"{settings.algorithm if settings.model_bytes is not None else name}-virtual"
+    if settings.model_bytes is not None:
+        return f"{settings.algorithm}-virtual"
+    return f"{name}-virtual"
