@@ -4,7 +4,8 @@ import os
 import sys
 
 if __name__ == "__main__" and sys.path[0] == os.getcwd():
-    # `python -m` has put it there, and a numpy.py in it would be taken for the package
+    # `python -m` puts the working directory first on the path, where a user's numpy.py would shadow
+    # the package. This must happen before the imports below.
     sys.path.pop(0)
 
 import signal
@@ -18,26 +19,28 @@ def main() -> int:
 
     Ctrl-C ends it at once, even while packages are being imported.
     """
-    # else the caller has it ignored
+    # Any other handler means that the parent process has told us to ignore SIGINT. Code that needs
+    # to clean up uses `raise_on_sigint` to get KeyboardInterrupt back.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        # see lasgd.library.common.signals.exit_on_sigint
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    command = sys.argv[1:2]
-    if command == ["run"]:  # it needs no extra
-        from lasgd.commands.run import main as run_script
 
-        return run_script(sys.argv[2:])
+    command = sys.argv[1:2]
+    if command == ["run"]:
+        # `lasgd run` must work without optional dependencies, so it bypasses the cyclopts app.
+        from lasgd.commands import run
+
+        return run.main(sys.argv[2:])
+
+    extra = "compare" if command in (["compare"], ["report"]) else "train"
+    command_name = " ".join(["lasgd", *command])
     try:
-        require(
-            "compare" if command in (["compare"], ["report"]) else "train",
-            f"'{' '.join(['lasgd', *command])}'",
-        )
+        require(extra, f"'{command_name}'")
     except ConfigurationError as error:
         print(f"lasgd: {error}", file=sys.stderr)
         return 2
-    from lasgd.commands.app import main as run
+    from lasgd.commands import app
 
-    return run()
+    return app.main()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Implements `lasgd simulate --advise`, which recommends an algorithm for a specified or measured cluster."""
+"""Implements `lasgd simulate --advise`, which recommends an algorithm for a cluster."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ _WORKLOAD_SETTINGS = {
 
 
 def check_advice_options(explicit: Iterable[str]) -> None:
-    """Raises ConfigurationError if any of the explicitly set options has no effect with --advise."""
-    if unused := [
-        option(name) for name in explicit if name not in _CLUSTER_SETTINGS | _WORKLOAD_SETTINGS
-    ]:
+    """Raises ConfigurationError if an explicitly set option has no effect with --advise."""
+    supported = _CLUSTER_SETTINGS | _WORKLOAD_SETTINGS
+    unused = [option(name) for name in explicit if name not in supported]
+    if unused:
         raise ConfigurationError(
             f"{', '.join(unused)} would change nothing: --advise simulates every algorithm with "
             "its default settings. Omit it, or simulate one algorithm without --advise."
@@ -50,11 +50,10 @@ def print_advice(
     if there is one.
     """
     with raise_on_sigint():
-        profile = (
-            _profile_from_settings(settings)
-            if run is None
-            else _profile_from_run(settings, explicit, run)
-        )
+        if run is None:
+            profile = _profile_from_settings(settings)
+        else:
+            profile = _profile_from_run(settings, explicit, run)
         for line in profile.notes:
             console.print(Text(line, style="dim"), soft_wrap=True)
         with console.status("simulating") as status:
@@ -66,17 +65,19 @@ def print_advice(
 def _profile_from_settings(settings: SimulationSettings) -> ClusterProfile:
     workload = recipe_setup.load_workload(settings)
     compute, network = recipe_setup.build_cluster_models(settings, workload.default_step_s)
-    origin = (
-        "as given" if workload.data is None else f"{settings.model} on {Path(settings.data).name}"
-    )
+    origin = "as given"
+    if workload.data is not None:
+        origin = f"{settings.model} on {Path(settings.data).name}"
     notes = [
         f"{format_count(settings.world_size, 'rank')}, batch size {settings.batch_size} per rank",
         f"model: {workload.vector.nbytes / 1e6:.3g} MB, {origin}",
         f"cluster: {describe_cluster(settings)}",
     ]
     if recipe_setup.lacks_step_time(settings):
-        assumed = "assumed, because neither --compute nor step= in --condition is given"
-        source = "measured here" if settings.compute == "measured" else assumed
+        if settings.compute == "measured":
+            source = "measured here"
+        else:
+            source = "assumed, because neither --compute nor step= in --condition is given"
         notes.append(f"a local step: {workload.default_step_s * 1e3:.4g} ms, {source}")
     if _lacks_network(settings):
         notes.append(
@@ -100,11 +101,13 @@ def _profile_from_run(
             "--compute measured would time a model here, and --run has step times already. Omit "
             "--compute, or give a duration, as in --compute 100ms."
         )
-    profile = read_cluster_profile(run, settings.ranks if "ranks" in explicit else None)
+    ranks = settings.ranks if "ranks" in explicit else None
+    profile = read_cluster_profile(run, ranks)
     notes = list(profile.notes)
     compute = profile.compute
     network = profile.network
     if explicit & {"compute", "network", "condition"}:
+        # Options replace only the part of the measured cluster that they describe.
         settings = settings.model_copy(update={"ranks": profile.ranks})
         new_compute, new_network = recipe_setup.build_cluster_models(
             settings, recipe_setup.DEFAULT_STEP_S
@@ -128,9 +131,13 @@ def _profile_from_run(
 
 def describe_cluster(settings: SimulationSettings) -> str:
     """Returns a one-line summary of the --condition, --network and --compute options."""
-    notes = [f"condition {settings.condition}"] if settings.condition != ClusterSpec() else []
-    notes += [f"network {settings.network}"] if settings.network else []
-    notes += [f"compute {settings.compute}"] if settings.compute else []
+    notes = []
+    if settings.condition != ClusterSpec():
+        notes.append(f"condition {settings.condition}")
+    if settings.network:
+        notes.append(f"network {settings.network}")
+    if settings.compute:
+        notes.append(f"compute {settings.compute}")
     return ", ".join(notes) or "condition fast"
 
 

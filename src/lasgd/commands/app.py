@@ -1,4 +1,4 @@
-"""The `lasgd` command: dispatches to a subcommand and converts errors into a message on stderr and an exit code.
+"""The `lasgd` command, which dispatches to a subcommand and reports its errors on stderr.
 
 Exit codes are 0 for success, 1 for an error during the run, 2 for invalid options or files, and 130
 for an interrupt. Subcommands import torch lazily to keep --help fast.
@@ -54,32 +54,35 @@ app = App(
     help_format="plaintext",
     default_parameter=Parameter(negative=()),
 )
-# for --help; it parses its own arguments
+# `lasgd run` parses its own arguments. It is registered only so that --help lists it.
 app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)
 app.command(train.train, help=train.HELP, sort_key=0)
 app.command(inference.predict, help=inference.PREDICT_HELP, sort_key=1)
 app.command(inference.evaluate, help=inference.EVALUATE_HELP, sort_key=2)
-for _index, _module in enumerate(
-    (watch, report, simulate, compare, chaos, lighthouse, doctor), start=3
-):
-    app.command(
-        getattr(_module, _module.__name__.rpartition(".")[2]), help=_module.HELP, sort_key=_index
-    )
+app.command(watch.watch, help=watch.HELP, sort_key=3)
+app.command(report.report, help=report.HELP, sort_key=4)
+app.command(simulate.simulate, help=simulate.HELP, sort_key=5)
+app.command(compare.compare, help=compare.HELP, sort_key=6)
+app.command(chaos.chaos, help=chaos.HELP, sort_key=7)
+app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=8)
+app.command(doctor.doctor, help=doctor.HELP, sort_key=9)
 
 
 def main(tokens: Sequence[str] | None = None) -> int:
-    """Runs `lasgd` with these arguments, by default those of the process, and returns the exit code."""
+    """Runs `lasgd` with these arguments (default: `sys.argv`) and returns the exit code."""
+    if tokens is None:
+        tokens = sys.argv[1:]
     _open_standard_streams()
     with exit_on_sigint():
-        return _run(sys.argv[1:] if tokens is None else list(tokens))
+        return _run(list(tokens))
 
 
 def _run(tokens: list[str]) -> int:
     for token in tokens:
-        if not token.isascii() and token != token.encode(errors="replace").decode():
-            return _report_error(
-                [f"{token}: file and folder names must be valid UTF-8. Rename it."], 2
-            )
+        # Python decodes invalid bytes in arguments to surrogates, which cannot be encoded again.
+        if token != token.encode(errors="replace").decode():
+            message = f"{token}: file and folder names must be valid UTF-8. Rename it."
+            return _report_error([message], 2)
     if tokens[:1] == ["run"]:
         return run.main(tokens[1:])
     try:
@@ -93,7 +96,9 @@ def _run(tokens: list[str]) -> int:
         return _report_error(str(error).splitlines(), 1)
     except KeyboardInterrupt:
         return 130
-    except BrokenPipeError:  # `lasgd --help | head`
+    except BrokenPipeError:
+        # The reader has gone, as in `lasgd --help | head`. Python flushes stdout at exit, which
+        # would fail again unless it is redirected.
         with contextlib.suppress(OSError):
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         return 1
@@ -111,21 +116,21 @@ def _format_usage_error(error: CycloptsError) -> list[str]:
 
 def _report_error(lines: list[str], code: int) -> int:
     console = EscapingConsole(stderr=True)
+    # Under torchrun all ranks write to one terminal, so a message has to name its rank.
     rank = os.environ.get("RANK", "0")
-    prefix = (
-        "lasgd:"
-        if rank == "0" or lines[0].startswith(f"rank {rank} of ")
-        else f"lasgd: rank {rank}:"
-    )
-    for line in (INVITATION.sub("INVITATION", line) for line in lines):
-        console.print(
-            Text.assemble((prefix, "bold red"), " ", line), soft_wrap=not console.is_terminal
-        )
+    prefix = "lasgd:"
+    if rank != "0" and not lines[0].startswith(f"rank {rank} of "):
+        prefix = f"lasgd: rank {rank}:"
+    for line in lines:
+        # A message may quote an argument, and an invitation contains the run's secret.
+        redacted = INVITATION.sub("INVITATION", line)
+        text = Text.assemble((prefix, "bold red"), " ", redacted)
+        console.print(text, soft_wrap=not console.is_terminal)
     return code
 
 
 def _open_standard_streams() -> None:
-    """Opens /dev/null for each closed standard stream, so that no file or socket is assigned its descriptor."""
+    """Opens /dev/null for each closed standard stream, so that no file gets its descriptor."""
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)

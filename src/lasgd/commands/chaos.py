@@ -1,4 +1,4 @@
-"""The `lasgd chaos` command, which injects faults into a run and compares it with a baseline run."""
+"""The `lasgd chaos` command, which compares a run with injected faults with a baseline run."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _CHAOS = Parameter(group=Group("Chaos test", sort_key=0))
 
 
 class ChaosSettings(TrainSettings):
-    """The training settings of `lasgd chaos`, with defaults that suit a short fault injection test."""
+    """The training settings of `lasgd chaos`, with defaults that suit a short test."""
 
     model: str = "cnn4"
     seconds: Positive | None = None
@@ -106,9 +106,10 @@ def _to_train_settings(settings: ChaosSettings) -> TrainSettings:
         raise ConfigurationError(
             "lasgd chaos needs a time budget: give --seconds, not --samples or --epochs."
         )
-    values = settings.model_dump(
-        include={*ChaosSettings.__annotations__, *settings.model_fields_set}
-    )
+    # The fields that ChaosSettings declares have other defaults than in TrainSettings, so they are
+    # passed on even if the user has not set them.
+    fields = {*ChaosSettings.__annotations__, *settings.model_fields_set}
+    values = settings.model_dump(include=fields)
     return TrainSettings.model_validate(values | {"seconds": settings.seconds or DEFAULT_SECONDS})
 
 
@@ -120,6 +121,7 @@ def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
         if kind not in KINDS:
             raise unknown_name_error("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
+    # Short runs get proportionally shorter faults, so that these still fit.
     settle_s = min(2.0, seconds / 30)
     duration_s = (min(2.0, seconds / 60), min(8.0, seconds / 12))
     return draw_fault_plan(
@@ -136,10 +138,8 @@ def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
 def _print_result(result: ChaosResult, out: Path) -> None:
     table = Table("", "measured", "expected", "", box=None, pad_edge=False)
     for row in result.checks:
-        table.add_row(
-            row.claim, row.found, row.expected, "passed" if row.holds else "[red]failed[/red]"
-        )
+        verdict = "passed" if row.holds else "[red]failed[/red]"
+        table.add_row(row.claim, row.found, row.expected, verdict)
     EscapingConsole().print(table)
-    print_line(
-        f"{'all checks passed' if result.holds else 'some checks failed'}; see {out / CHAOS_FILE}"
-    )
+    summary = "all checks passed" if result.holds else "some checks failed"
+    print_line(f"{summary}; see {out / CHAOS_FILE}")

@@ -1,4 +1,4 @@
-"""The `lasgd compare` command, which trains with several algorithms, cluster speeds and seeds and writes a report."""
+"""The `lasgd compare` command, which trains with several algorithms, conditions and seeds."""
 
 from __future__ import annotations
 
@@ -53,18 +53,21 @@ HELP = (
 
 SHARED_FIELDS = frozenset(
     {
-        *(
-            "data",
-            "image_size",
-            "model",
-            "pretrained",
-            "norm",
-            "batch_size",
-            "samples",
-            "epochs",
-            "seconds",
-        ),
-        *("ranks", "device", "seed", "condition", "evaluations", "algorithm"),
+        "data",
+        "image_size",
+        "model",
+        "pretrained",
+        "norm",
+        "batch_size",
+        "samples",
+        "epochs",
+        "seconds",
+        "ranks",
+        "device",
+        "seed",
+        "condition",
+        "evaluations",
+        "algorithm",
     }
 )
 """Settings that are the same for all entries of a comparison."""
@@ -100,7 +103,7 @@ StringList = Annotated[list[str], Parameter(show_default=",".join)]
 
 
 class ComparisonOptions(BaseModel):
-    """The options of `lasgd compare` that select the algorithms, cluster speeds, seeds and learning rates."""
+    """The options that select the algorithms, conditions, seeds and learning rates to compare."""
 
     algorithms: StringList = Field(
         default=[DEFAULT_ALGORITHMS],
@@ -160,7 +163,8 @@ def compare(
     plan = build_plan(out, selection, config, settings, preset)
     console = EscapingConsole()
     with report_unexpected_errors(out), fail_safe_output():
-        check_data_and_model(plan.shared)  # once, before any run: it unpacks an archive
+        # This may unpack an archive, so it is done once, before any run.
+        check_data_and_model(plan.shared)
         comparison = ComparisonRunner(plan, out, ComparisonProgress(console), selection.run_limit_s)
         console.print(Text(_describe_plan(comparison.plan, out)), soft_wrap=True)
         result = comparison.run()
@@ -196,6 +200,7 @@ def build_plan(
         tune=selection.tune,
         tuning_seed=seeds[0],
     )
+    # An invalid combination should fail now, and not after the runs that come before it.
     for name in plan.conditions:
         for entry in plan.entries:
             check_settings(entry.settings(shared, name, seeds[0]))
@@ -205,14 +210,17 @@ def build_plan(
 def _shared_settings(
     settings: TrainSettings | None, config: Path | None, preset: str | None
 ) -> TrainSettings:
-    for name in () if config is None else read_config(config):
-        if name in _PER_RUN_OPTIONS:
-            raise ConfigurationError(
-                f"{config}: config key {name!r} differs from run to run in a comparison. Remove "
-                f"it, and give {_PER_RUN_OPTIONS[name]}."
-            )
+    """Returns the settings that all runs of the comparison have in common."""
+    if config is not None:
+        for name in read_config(config):
+            if name in _PER_RUN_OPTIONS:
+                raise ConfigurationError(
+                    f"{config}: config key {name!r} differs from run to run in a comparison. "
+                    f"Remove it, and give {_PER_RUN_OPTIONS[name]}."
+                )
     resolved = resolve_settings(settings, config, schema=CommonRunSettings, preset=preset)
     reject_nodes(resolved)
+    # Only fields that are set reach `lasgd train`, so these defaults have to become explicit.
     explicit = {
         "ranks": resolved.world_size,
         "evaluations": resolved.evaluations,
@@ -266,7 +274,10 @@ def _parse_grid(specs: Sequence[str]) -> tuple[float, ...]:
 
 
 def _split_commas(specs: Iterable[str]) -> list[str]:
-    return [token.strip() for spec in specs for token in spec.split(",")]
+    tokens = []
+    for spec in specs:
+        tokens.extend(token.strip() for token in spec.split(","))
+    return tokens
 
 
 def _check_unique(values: list[Any], option: str) -> tuple[Any, ...]:
@@ -277,34 +288,40 @@ def _check_unique(values: list[Any], option: str) -> tuple[Any, ...]:
 
 
 def _check_target(target: float | None) -> float | None:
-    if target is not None and not 0 < target <= 1:
-        hint = f" Did you mean {target / 100:g}?" if 1 < target <= 100 else ""
-        raise ConfigurationError(f"--target: must be above 0 and at most 1, got {target:g}.{hint}")
-    return target
+    if target is None or 0 < target <= 1:
+        return target
+    message = f"--target: must be above 0 and at most 1, got {target:g}."
+    if 1 < target <= 100:  # probably a percentage
+        message += f" Did you mean {target / 100:g}?"
+    raise ConfigurationError(message)
 
 
 def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry], out: Path) -> str:
-    """Returns the label of the reference algorithm, chosen from the algorithms in `entries` or stored in `out`."""
+    """Returns the label of the entry that the report compares the others with."""
     labels = [entry.label for entry in entries]
-    stored: Mapping[str, Any] = read_plan_file(out) if (out / PLAN_FILE).exists() else {}
-    known = labels + [
-        entry["label"] for call in stored.get("asked", ()) for entry in call["entries"]
-    ]
-    if requested is not None and requested not in known:
-        raise unknown_name_error("--reference: entry", requested, known)
-    if requested is None and stored.get("reference") in known:
+    # A continued comparison also has the entries, and the reference, of its earlier commands.
+    stored: Mapping[str, Any] = {}
+    if (out / PLAN_FILE).exists():
+        stored = read_plan_file(out)
+    for call in stored.get("asked", ()):
+        labels.extend(entry["label"] for entry in call["entries"])
+
+    if requested is not None:
+        if requested not in labels:
+            raise unknown_name_error("--reference: entry", requested, labels)
+        return requested
+    if stored.get("reference") in labels:
         return stored["reference"]
-    return requested or (DEFAULT_REFERENCE if DEFAULT_REFERENCE in known else labels[0])
+    if DEFAULT_REFERENCE in labels:
+        return DEFAULT_REFERENCE
+    return labels[0]
 
 
 def _format_command(plan: ComparisonPlan, out: Path) -> str:
     """Returns the `lasgd compare` command line that reproduces `plan`."""
-    tokens = [
-        "lasgd",
-        "compare",
-        "--algorithms",
-        ",".join(entry.label.partition(" (")[0] for entry in plan.entries),
-    ]
+    # The label of a repeated entry ends in a number, as in `lasgd (2)`, which is not CLI syntax.
+    specs = [entry.label.partition(" (")[0] for entry in plan.entries]
+    tokens = ["lasgd", "compare", "--algorithms", ",".join(specs)]
     for condition in plan.conditions:
         tokens += ["--condition", condition]
     tokens += ["--seeds", ",".join(map(str, plan.seeds))]
@@ -312,9 +329,8 @@ def _format_command(plan: ComparisonPlan, out: Path) -> str:
         tokens += ["--lr-grid", ",".join(f"{lr:.12g}" for lr in plan.lr_grid), "--tune", plan.tune]
     if plan.target is not None:
         tokens += ["--target", f"{plan.target:g}"]
-    return shlex.join(
-        [*tokens, "--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)]
-    )
+    tokens += ["--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)]
+    return shlex.join(tokens)
 
 
 def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
@@ -358,9 +374,8 @@ def _report_results(
 def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[ComparisonEntry, ...]:
     """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]...
 
-    Raises ConfigurationError.
-
-    A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`.
+    A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`. Raises
+    ConfigurationError.
     """
     specs = _split_commas(arguments)
     if not any(specs):
@@ -381,6 +396,30 @@ def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -
             f"{context} names no algorithm. Expected NAME[:setting=value]..., separated by commas, "
             "as in lasgd,local_sgd:steps-per-round=10."
         )
+    overrides = _parse_overrides(pairs, context)
+
+    label = name
+    for field, value in overrides.items():
+        label += f":{field.replace('_', '-')}={_format_value(value)}"
+    label_counts[label] += 1
+    if label_counts[label] > 1:
+        label = f"{label} ({label_counts[label]})"
+
+    if name == ALONE:
+        # Synchronous SGD on one rank is plain SGD.
+        name = DEFAULT_REFERENCE
+        overrides["ranks"] = 1
+    entry = ComparisonEntry(label, name, overrides)
+    with _prefix_errors(context):
+        settings = entry.settings(shared, "fast", 0)
+    # A synchronous algorithm computes the same under every condition, so one tuning is enough. With
+    # a budget in seconds, however, the condition decides how many steps there are, and with them
+    # the best learning rate.
+    return replace(entry, is_tuned_once=settings.seconds is None and find(name).is_synchronous)
+
+
+def _parse_overrides(pairs: Iterable[str], context: str) -> dict[str, Any]:
+    """Parses the `setting=value` pairs of one entry into validated values by field name."""
     values: dict[str, Any] = {}
     for pair in pairs:
         key, equals, value = (token.strip() for token in pair.partition("="))
@@ -391,44 +430,22 @@ def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -
         if key in values:
             raise ConfigurationError(f"{context}: {key!r} is given twice.")
         values[key] = value
+        # `check_keys` would detect this too, but might suggest a setting that entries cannot have.
         if key.replace("-", "_") not in TrainSettings.model_fields:
-            allowed = (
-                field.replace("_", "-")
-                for field in TrainSettings.model_fields.keys() - SHARED_FIELDS
-            )
+            per_entry = TrainSettings.model_fields.keys() - SHARED_FIELDS
+            allowed = [field.replace("_", "-") for field in per_entry]
             raise unknown_name_error(f"{context}: setting", key, allowed)
     values = check_keys(values, f"{context}: setting")
     for field in values:
         if field in SHARED_FIELDS:
             option = field.replace("_", "-")
+            hint = _HINTS.get(field, f"Give it once, as --{option}.")
             raise ConfigurationError(
-                f"{context}: {option} is the same for all entries of a comparison. "
-                + (_HINTS.get(field) or f"Give it once, as --{option}.")
+                f"{context}: {option} is the same for all entries of a comparison. {hint}"
             )
     with _prefix_errors(context):
         parsed = TrainSettings.model_validate(values)
-    overrides = {field: getattr(parsed, field) for field in values}
-    label = ":".join(
-        [
-            name,
-            *(
-                f"{field.replace('_', '-')}={_format_value(value)}"
-                for field, value in overrides.items()
-            ),
-        ]
-    )
-    if name == ALONE:
-        name = DEFAULT_REFERENCE
-        overrides = overrides | {"ranks": 1}
-    label_counts[label] += 1
-    entry = ComparisonEntry(
-        label if label_counts[label] == 1 else f"{label} ({label_counts[label]})", name, overrides
-    )
-    with _prefix_errors(context):
-        settings = entry.settings(shared, "fast", 0)
-    # With a budget in seconds, the condition decides how many steps there are, and with them the
-    # best learning rate.
-    return replace(entry, is_tuned_once=settings.seconds is None and find(name).is_synchronous)
+    return {field: getattr(parsed, field) for field in values}
 
 
 @contextmanager
@@ -444,4 +461,6 @@ def _prefix_errors(context: str) -> Iterator[None]:
 def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return f"{value:.12g}" if isinstance(value, float) else str(value)
+    if isinstance(value, float):
+        return f"{value:.12g}"
+    return str(value)

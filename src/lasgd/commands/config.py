@@ -1,4 +1,4 @@
-"""Resolves the settings of a run from the command line, a config file, a preset and the run being resumed."""
+"""Resolves a run's settings from the command line, a config file, a preset and a resumed run."""
 
 from __future__ import annotations
 
@@ -72,10 +72,10 @@ def combine_settings(
     stored: SettingsT | None = None,
     schema: type[SettingsT] = TrainSettings,
 ) -> SettingsT:
-    """Returns the settings in which `cli_values` overrides `config`, on top of the `stored` ones of a resumed run.
+    """Returns the settings from `cli_values`, `config` and `stored`, in order of precedence.
 
-    Raises ConfigurationError if a value differs from the resumed run's and is not allowed to
-    change.
+    `stored` has the settings of a resumed run. Raises ConfigurationError if a value differs from
+    the resumed run's and is not allowed to change.
     """
     values = _override(config, cli_values)
     requested = validate_settings(values, schema)
@@ -83,8 +83,11 @@ def combine_settings(
         return requested
     if any(name in values for name in BUDGETS) and requested.budget != stored.budget:
         _check_extension(stored, requested)
-        stored = stored.model_copy(update=dict([requested.budget]))
-    for name in (name for name in values if name not in BUDGETS):
+        unit, total = requested.budget
+        stored = stored.model_copy(update={unit: total})
+    for name in values:
+        if name in BUDGETS:
+            continue
         old = getattr(stored, name)
         new = getattr(requested, name)
         if old != new and name not in MAY_DIFFER:
@@ -92,20 +95,20 @@ def combine_settings(
                 f"{option(name)}: {new} differs from the resumed run's {old}. A resumed run keeps "
                 "its settings: omit the option, or start a new run."
             )
-    if (
-        is_import_path(stored.model) and "model" not in values
-    ):  # a run folder must not be able to choose the code that runs
+    # A run folder may come from somebody else, so it must not be able to choose the code that runs.
+    if is_import_path(stored.model) and "model" not in values:
         raise ConfigurationError(
             f"--resume: resuming this run imports and calls {stored.model!r}. If you trust that "
             "code, repeat it with --model."
         )
-    return stored.model_copy(
-        update={name: getattr(requested, name) for name in values if name in MAY_DIFFER}
-    )
+    changes = {name: getattr(requested, name) for name in values if name in MAY_DIFFER}
+    return stored.model_copy(update=changes)
 
 
 def _check_extension(stored: TrainSettings, requested: TrainSettings) -> None:
-    (old_unit, old), (new_unit, new) = stored.budget, requested.budget
+    """Raises ConfigurationError unless the requested budget extends the stored one."""
+    old_unit, old = stored.budget
+    new_unit, new = requested.budget
     if new_unit != old_unit or new < old:
         raise ConfigurationError(
             f"{option(new_unit)}: the resumed run has a budget of {old:,.12g} {old_unit}. Omit the "
@@ -119,10 +122,12 @@ def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str
 
     Any budget (samples, epochs or seconds) in `overrides` replaces that in `base`.
     """
-    has_budget = any(name in overrides for name in BUDGETS)
-    return {
-        name: value for name, value in base.items() if not (has_budget and name in BUDGETS)
-    } | dict(overrides)
+    merged = dict(base)
+    if any(name in overrides for name in BUDGETS):
+        for name in BUDGETS:
+            merged.pop(name, None)
+    merged.update(overrides)
+    return merged
 
 
 def resolve_settings(
@@ -133,19 +138,25 @@ def resolve_settings(
     preset: str | None = None,
     joins: bool = False,
 ) -> SettingsT:
-    """Returns a command's settings from its options, config file and preset, in decreasing order of precedence.
+    """Returns a command's settings from its options, config file and preset, in that precedence.
 
     `stored` has the settings of a resumed run, in which case the preset is ignored. `joins` is true
     for --join, where the total number of ranks is unknown. Raises ConfigurationError.
     """
-    options = {} if cli_values is None else cli_values.model_dump(exclude_unset=True)
-    values = {} if config is None else read_config(config, schema)
+    options = {}
+    if cli_values is not None:
+        # An option's default must not override the config file.
+        options = cli_values.model_dump(exclude_unset=True)
+    values = {}
+    if config is not None:
+        values = read_config(config, schema)
     if preset is not None and stored is None:
-        explicit = validate_settings(_override(values, options), schema).model_dump(
-            exclude_unset=True
-        )
+        # A preset derives some of its values from the user's, so those are validated first.
+        requested = validate_settings(_override(values, options), schema)
+        explicit = requested.model_dump(exclude_unset=True)
         environment = os.environ if "RANK" in os.environ else {}  # RANK is set by torchrun
-        values = _override(presets.resolve_preset(preset, explicit, environment, joins), values)
+        preset_values = presets.resolve_preset(preset, explicit, environment, joins)
+        values = _override(preset_values, values)
     if stored is None and (values | options).get("pretrained"):
         values.setdefault("lr", PRETRAINED_LR)
     return combine_settings(options, values, stored, schema)
@@ -163,13 +174,14 @@ def read_resumed_settings(folder: Path) -> TrainSettings:
         values = read_json(path)
         if not isinstance(values, dict):
             raise ConfigurationError(f"{path} does not contain settings.")
+        # Only SimulationSettings has these two fields.
         if {"network", "compute"} <= values.keys():
             raise ConfigurationError(
                 f"the run in {folder} was simulated, and a simulation cannot be resumed. Start a "
                 "new one with lasgd simulate."
             )
         stored = validate_settings(check_keys(values, f"{path}: setting"))
-        # do not inject the same faults again
+        # The resumed run must not inject the same faults again.
         return stored.model_copy(update={"faults": FaultPlan()})
     except ConfigurationError as error:
         raise ConfigurationError(f"--resume: {error}") from error
@@ -189,23 +201,30 @@ def validate_settings(
 
 
 def format_validation_error(error: ValidationError) -> list[str]:
-    """Formats a pydantic error as one line per option, such as `--lr: must be greater than 0, got -0.1`."""
+    """Formats a pydantic error as one line per option.
+
+    An example is `--lr: must be greater than 0, got -0.1`.
+    """
+    # A union type reports one problem for each of its alternatives.
     by_option: dict[str, tuple[list[str], Any]] = {}
     for problem in error.errors():
-        name = option(str(problem["loc"][0])) if problem["loc"] else ""
+        name = ""  # for a problem of the settings as a whole
+        if problem["loc"]:
+            name = option(str(problem["loc"][0]))
         requirements, _ = by_option.setdefault(name, ([], problem["input"]))
-        requirement = (
-            problem["msg"].removeprefix("Value error, ").replace("Input should be", "must be", 1)
-        )
+        requirement = problem["msg"].removeprefix("Value error, ")
+        requirement = requirement.replace("Input should be", "must be", 1)
         requirement = requirement.split(", unable to parse")[0]
         if requirement not in requirements:
             requirements.append(requirement)
-    return [
-        f"{name}: {_join_alternatives(requirements)}, got {value}"
-        if name
-        else _join_alternatives(requirements)
-        for name, (requirements, value) in by_option.items()
-    ]
+
+    lines = []
+    for name, (requirements, value) in by_option.items():
+        line = _join_alternatives(requirements)
+        if name:
+            line = f"{name}: {line}, got {value}"
+        lines.append(line)
+    return lines
 
 
 def _join_alternatives(requirements: Iterable[str]) -> str:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
+import tempfile
 import time
 from collections.abc import Iterable
 from contextlib import closing
@@ -10,7 +13,6 @@ from pathlib import Path
 from rich.text import Text
 
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host
-from lasgd.commands.lighthouse import print_remote_command
 from lasgd.launcher.invitation import INVITATION, Invitation
 from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.launcher.processes.safe_output import print_line
@@ -50,18 +52,28 @@ def doctor(
         port: Port to listen on. Use the rendezvous port of your runs.
         out: Folder whose disk is checked.
     """
-    if host is not None and INVITATION.search(host):  # no message may quote it as an address
-        host, join = None, host
-    if (host is not None) + listen + (join is not None) > 1:
+    # An invitation contains the run's secret, so no message may quote it as an invalid address.
+    if host is not None and INVITATION.search(host):
+        join = host
+        host = None
+    modes = [host is not None, listen, join is not None]
+    if modes.count(True) > 1:
         raise ConfigurationError("give either --listen or HOST:PORT or --join")
-    invitation = None if host is not None or listen else Invitation.wait_given(join, address)
-    server = None if host is None else _normalize_address(host)
-    secret = None if server is None else Secret.from_environment()
-    if server is not None and secret is None:
-        raise ConfigurationError(
-            "LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` prints "
-            f"at {server}"
-        )
+
+    invitation = None
+    server = None
+    secret = None
+    if host is not None:
+        server = _normalize_address(host)
+        secret = Secret.from_environment()
+        if secret is None:
+            raise ConfigurationError(
+                "LASGD_SECRET is not set; copy the whole command that `lasgd doctor --listen` "
+                f"prints at {server}"
+            )
+    elif not listen:
+        invitation = Invitation.wait_given(join, address)
+
     is_healthy = print_results(check_host(out))
     if server is not None and secret is not None:
         from lasgd.commands.diagnostics.network_checks import check_network
@@ -83,18 +95,15 @@ def print_results(results: Iterable[DiagnosticResult]) -> bool:
     console = EscapingConsole(highlight=False)
     is_healthy = True
     for result in results:
-        is_healthy &= not result.is_error
-        label, style = (
-            ("error", "bold red")
-            if result.is_error
-            else ("note", "yellow")
-            if result.remedy
-            else ("ok", "green")
-        )
-        console.print(
-            Text.assemble((f"{label:<6}", style), f"{result.topic}: {result.detail}"),
-            soft_wrap=True,
-        )
+        if result.is_error:
+            is_healthy = False
+            label, style = "error", "bold red"
+        elif result.remedy:
+            label, style = "note", "yellow"
+        else:
+            label, style = "ok", "green"
+        line = Text.assemble((f"{label:<6}", style), f"{result.topic}: {result.detail}")
+        console.print(line, soft_wrap=True)
         if result.remedy:
             console.print(Text(f"      -> {result.remedy}"), soft_wrap=True)
     return is_healthy
@@ -111,7 +120,7 @@ def _listen(port: int) -> bool:
     is_healthy = True
     with raise_on_sigint(), closing(NetworkCheckServer(secret, port)) as server:
         print_line("")
-        print_remote_command(f"lasgd doctor {server.address}", secret)
+        _print_remote_command(f"lasgd doctor {server.address}", secret)
         print_line(f"This host must accept TCP connections on port {port}. Stop with Ctrl-C.")
         try:
             while (client := server.wait_client(LISTEN_TIMEOUT_S)) is not None:
@@ -124,10 +133,27 @@ def _listen(port: int) -> bool:
     return is_healthy
 
 
+def _print_remote_command(command: str, secret: Secret) -> None:
+    """Prints a command for the user to run on other hosts, and how to pass `secret` to it.
+
+    A secret from the environment is never printed. A generated one is printed only to a terminal.
+    Otherwise it is written to a file with mode 0600, which keeps it out of logs.
+    """
+    if secret == Secret.from_environment():
+        print_line(f"Run on each host, with the same LASGD_SECRET:\n\n    {command}\n")
+    elif sys.stdout is not None and sys.stdout.isatty():
+        print_line(f"Run on each host:\n\n    {secret.shell_prefix()}{command}\n")
+    else:
+        with tempfile.NamedTemporaryFile("w", prefix="lasgd-secret-", delete=False) as file:
+            file.write(secret.environment()["LASGD_SECRET"])
+        print_line(f"Copy the generated secret in {file.name} to each host, and run there:\n")
+        print_line(f"    LASGD_SECRET_FILE={shlex.quote(file.name)} {command}\n")
+
+
 def _normalize_address(host: str) -> str:
     """Validates HOST or HOST:PORT and returns HOST:PORT, adding the default port if necessary."""
     name, colon, port = host.rpartition(":")
-    if not colon or host.endswith("]"):
+    if not colon or host.endswith("]"):  # the colons of [::1] are part of an IPv6 address
         name = host
         port = str(DEFAULT_PORT)
     if not name or not port.isdecimal() or not 0 < int(port) < 2**16:

@@ -50,32 +50,23 @@ def predict(
 
     paths = []
     for path in images:
-        paths += (
-            [path / os.fsdecode(name) for name in list_images(bytes(path))]
-            if path.is_dir()
-            else [path]
-        )
+        if path.is_dir():
+            paths.extend(path / os.fsdecode(name) for name in list_images(bytes(path)))
+        else:
+            paths.append(path)
     if not paths:
         raise ConfigurationError(
             "found no images. Give files or folders, as in lasgd predict runs/one cat.jpg."
         )
     classifier, transform = load_classifier(run, model=model)
     rows = list(classify(classifier.to(pick_device(device)), transform, paths, top))
-    for row in (failed := [row for row in rows if "error" in row]):
+    failed = [row for row in rows if "error" in row]
+    for row in failed:
         print_error(f"lasgd: {row['image']}: {row['error']}")
     if json:
         print(dumps(as_json(rows), indent=2))
-    elif cells := [
-        (row["image"], best["class"], best["probability"])
-        for row in rows
-        for best in row.get("top", ())
-    ]:
-        _print_table(
-            [
-                ("image", "class", "probability"),
-                *((*names, f"{value:.1%}") for *names, value in cells),
-            ]
-        )
+    else:
+        _print_predictions(rows)
     return 1 if failed else 0
 
 
@@ -103,9 +94,14 @@ def evaluate(
     from lasgd.recipe.setup import pick_device
 
     classifier, transform = load_classifier(run, model=model)
-    record = None if data else read_run(run)
-    source = str(data if record is None else record.settings.get("data"))
-    was_trained_on = record is not None or _is_dataset_of_run(source, run)
+    if data:
+        record = None
+        source = data
+        was_trained_on = _is_dataset_of_run(source, run)
+    else:
+        record = read_run(run)
+        source = str(record.settings.get("data"))
+        was_trained_on = True
     try:
         with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
             images = open_validation(
@@ -117,16 +113,12 @@ def evaluate(
         raise DataError(
             f"{error} That is the dataset in {run / 'run.json'}; give its location with --data."
         ) from error
-    [result], skipped = evaluation.evaluate(
-        [classifier.to(target := pick_device(device))], images, target, workers
-    )
+    target = pick_device(device)
+    [result], skipped = evaluation.evaluate([classifier.to(target)], images, target, workers)
     for message in skipped:
         print_error(f"lasgd: skipped {message}")
-    if (
-        record is not None
-        and record.final is not None
-        and not _is_same_result(result, record.final)
-    ):
+    # The stored path may lead to other data by now. The run's own final result reveals that.
+    if record is not None and record.final and not _is_same_result(result, record.final):
         print_error(
             f"lasgd: run.json has a different result, with a top-1 of {record.final.top1:.2%}. "
             f"{os.path.abspath(source)} may not be the dataset of the run; give its location with "
@@ -137,7 +129,8 @@ def evaluate(
         print(dumps(result.model_dump() | {"images": num_images, "skipped_images": skipped}))
     else:
         loss = "not finite" if result.loss is None else f"{result.loss:.4f}"
-        counted = format_count(num_images, "held-out image" if images.is_val_held_out else "image")
+        noun = "held-out image" if images.is_val_held_out else "image"
+        counted = format_count(num_images, noun)
         print_line(f"top-1 {result.top1:.2%}, top-5 {result.top5:.2%}, loss {loss} on {counted}")
 
 
@@ -145,7 +138,7 @@ def _is_dataset_of_run(source: str, run: Path) -> bool:
     try:
         return os.path.samefile(os.path.expanduser(source), str(read_run(run).settings.get("data")))
     except (OSError, ConfigurationError):
-        # the model is usable without its dataset and its run.json
+        # The model is usable without its dataset and its run.json.
         return False
 
 
@@ -154,7 +147,17 @@ def _is_same_result(first: EvalResult, second: EvalResult) -> bool:
     return math.isclose(first.loss or 0.0, second.loss or 0.0, rel_tol=0.01, abs_tol=1e-4)
 
 
-def _print_table(rows: list[tuple[Any, ...]]) -> None:
+def _print_predictions(rows: list[dict[str, Any]]) -> None:
+    table = []
+    for row in rows:
+        for prediction in row.get("top", ()):
+            table.append((row["image"], prediction["class"], f"{prediction['probability']:.1%}"))
+    if table:
+        _print_table([("image", "class", "probability"), *table])
+
+
+def _print_table(rows: list[tuple[str, ...]]) -> None:
+    # A file name may contain a newline, which would break its row.
     rows = [tuple(cell.replace("\n", "\\n") for cell in row) for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:

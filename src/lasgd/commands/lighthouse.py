@@ -1,10 +1,7 @@
-"""The `lasgd lighthouse` command, which runs the rendezvous and membership server of an elastic run."""
+"""The `lasgd lighthouse` command, which runs the rendezvous server of an elastic run."""
 
 from __future__ import annotations
 
-import shlex
-import sys
-import tempfile
 import time
 from typing import Annotated
 
@@ -13,7 +10,6 @@ from lasgd.launcher.lighthouse import POLL_INTERVAL_S, Lighthouse, LighthouseOpt
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import raise_on_sigint
-from lasgd.library.communication.network.secret import Secret
 
 HELP = (
     "Run the rendezvous server of a multi-host run on a machine that does not train.\n\nStart it "
@@ -48,20 +44,3 @@ def lighthouse(
         raise LasgdError(failure)
     print_line("the run has ended")
     return 0
-
-
-def print_remote_command(command: str, secret: Secret) -> None:
-    """Prints a command for the user to run on other hosts, and how to pass `secret` to it.
-
-    A secret from the environment is never printed. A generated one is printed only to a terminal.
-    Otherwise it is written to a file with mode 0600, which keeps it out of logs.
-    """
-    if secret == Secret.from_environment():
-        print_line(f"Run on each host, with the same LASGD_SECRET:\n\n    {command}\n")
-    elif sys.stdout is not None and sys.stdout.isatty():
-        print_line(f"Run on each host:\n\n    {secret.shell_prefix()}{command}\n")
-    else:
-        with tempfile.NamedTemporaryFile("w", prefix="lasgd-secret-", delete=False) as file:
-            file.write(secret.environment()["LASGD_SECRET"])
-        print_line(f"Copy the generated secret in {file.name} to each host, and run there:\n")
-        print_line(f"    LASGD_SECRET_FILE={shlex.quote(file.name)} {command}\n")

@@ -1,4 +1,4 @@
-"""Resolves --nodes and --within-node, which group the ranks of a node into one synchronous (DDP) replica."""
+"""Resolves --nodes and --within-node, which make the ranks of a node one DDP replica."""
 
 from __future__ import annotations
 
@@ -11,24 +11,39 @@ from lasgd.recipe.settings import SimulationSettings, TrainSettings
 def resolve_nodes(
     settings: TrainSettings, environment: Mapping[str, str], resumes: bool = False
 ) -> TrainSettings:
-    """Returns the settings with the final value of `nodes`, which is None if every rank is a separate replica.
+    """Returns the settings with the final `nodes`, which is None if every rank is its own replica.
 
     `environment` has torchrun's variables, if any. A resumed run keeps its grouping. Raises
     ConfigurationError.
     """
-    is_automatic = settings.within_node == "auto" and (settings.nodes is None or resumes)
-    if (
-        is_automatic
-        and settings.nodes is None
-        and (resumes or not _is_multi_gpu_cluster(settings, environment))
-    ):
-        return settings
     if settings.within_node == "async":
         if settings.nodes is not None:
             raise ConfigurationError("--nodes cannot be combined with --within-node async")
         return settings
-    ranks = settings.world_size
+    is_unspecified = settings.within_node == "auto" and settings.nodes is None
+    if is_unspecified and (resumes or not _is_multi_gpu_cluster(settings, environment)):
+        return settings
+
     nodes = settings.nodes or _count_torchrun_nodes(settings.world_size, environment)
+    _check_nodes_supported(settings, nodes, environment)
+    if settings.world_size > nodes:
+        # "auto" lets the ranks fall back to independent replicas if the machines turn out to
+        # differ. In a resumed run, `nodes` may be the stored result of an automatic choice.
+        is_automatic = is_unspecified or (settings.within_node == "auto" and resumes)
+        within_node = "auto" if is_automatic else "sync"
+        return settings.model_copy(update={"nodes": nodes, "within_node": within_node})
+
+    # Each node has one rank, which needs no DDP.
+    if settings.nodes is not None and settings.within_node == "sync" and not settings.elastic:
+        raise ConfigurationError("--within-node sync: each node has only one rank. Omit the option")
+    return settings.model_copy(update={"nodes": None})
+
+
+def _check_nodes_supported(
+    settings: TrainSettings, nodes: int, environment: Mapping[str, str]
+) -> None:
+    """Raises ConfigurationError if the settings do not allow grouping the ranks into `nodes`."""
+    # Other nodes may join an elastic run later.
     if nodes < 2 and not settings.elastic:
         raise ConfigurationError(
             "--within-node sync: all ranks are on one node, so there is nothing to average. Split "
@@ -50,19 +65,10 @@ def resolve_nodes(
         raise ConfigurationError(
             "--faults: cut: network partitions cannot be combined with --nodes"
         )
-    if ranks > nodes:
-        # "auto" lets the ranks fall back to independent replicas if the machines turn out to
-        # differ.
-        return settings.model_copy(
-            update={"nodes": nodes, "within_node": "auto" if is_automatic else "sync"}
-        )
-    if settings.nodes is not None and settings.within_node == "sync" and not settings.elastic:
-        raise ConfigurationError("--within-node sync: each node has only one rank. Omit the option")
-    return settings.model_copy(update={"nodes": None})
 
 
 def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:
-    """Returns simulation settings in which each node is one rank with the combined batch size of the node."""
+    """Returns simulation settings in which each node is one rank with the node's total batch."""
     if settings.nodes is None:
         return settings
     if "nodes=" in (settings.network or ""):
@@ -70,15 +76,14 @@ def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:
             "--nodes: one rank is simulated for each node, so --network describes the links "
             "between nodes, as in --network 25gbit. Remove either its nodes= or --nodes"
         )
-    ranks = settings.world_size
-    nodes = _check_divisible(settings, settings.nodes)
-    return settings.model_copy(
-        update={"ranks": nodes, "nodes": None, "batch_size": settings.batch_size * (ranks // nodes)}
-    )
+    nodes = settings.nodes
+    _check_divisible(settings, nodes)
+    batch_size = settings.batch_size * (settings.world_size // nodes)
+    return settings.model_copy(update={"ranks": nodes, "nodes": None, "batch_size": batch_size})
 
 
 def reject_nodes(settings: TrainSettings) -> None:
-    """Raises ConfigurationError if --nodes or --within-node sync is set, for commands that do not support them."""
+    """Raises ConfigurationError if the settings ask for nodes, for commands without them."""
     if settings.nodes is not None or settings.within_node == "sync":
         raise ConfigurationError(
             "--nodes and --within-node sync work only with lasgd train and lasgd simulate. Use one "
@@ -86,26 +91,22 @@ def reject_nodes(settings: TrainSettings) -> None:
         )
 
 
-def _check_divisible(settings: TrainSettings, nodes: int) -> int:
-    """Returns `nodes`. Raises ConfigurationError if the world size is not a multiple of it."""
+def _check_divisible(settings: TrainSettings, nodes: int) -> None:
+    """Raises ConfigurationError if the world size is not a multiple of `nodes`."""
     if settings.world_size % nodes:
         raise ConfigurationError(
             f"--nodes {nodes}: {format_count(settings.world_size, 'rank')} cannot be divided among "
             "them equally. Each rank averages with the same local rank on other nodes, so start "
             "the same number on every node"
         )
-    return nodes
 
 
 def _is_multi_gpu_cluster(settings: TrainSettings, environment: Mapping[str, str]) -> bool:
-    """Returns whether torchrun started several ranks on each of several nodes, with one GPU per rank."""
+    """Returns whether torchrun started several ranks on each of several nodes, one per GPU."""
     local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or 1)
-    if (
-        local_ranks < 2
-        or local_ranks >= settings.world_size
-        or settings.device == "cpu"
-        or settings.algorithm != "lasgd"
-    ):
+    if not 1 < local_ranks < settings.world_size:
+        return False
+    if settings.device == "cpu" or settings.algorithm != "lasgd":
         return False
     if settings.world_size % local_ranks:  # machines differ, so each rank is a replica of its own
         return False

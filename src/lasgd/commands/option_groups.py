@@ -50,7 +50,10 @@ CommonPath = Annotated[Path | None, Parameter(group=COMMON)]
 
 
 def assign_help_groups(model: type[TrainSettings]) -> None:
-    """Annotates the fields of a settings class with their help sections, so that ranks need not import cyclopts."""
+    """Annotates the fields of a settings class with their help sections.
+
+    The class does not declare them itself, so that ranks need not import cyclopts.
+    """
     for group, names in _FIELDS_BY_GROUP:
         for name in model.model_fields.keys() & names.split():
             field = model.model_fields[name]

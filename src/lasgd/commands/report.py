@@ -25,12 +25,13 @@ def report(*folders: Path, out: Path | None = None) -> int:
         raise ConfigurationError(
             "lasgd report needs the folder of a run or a comparison, as in lasgd report runs/one."
         )
-    if out is None and folders[1:]:
+    first, *others = folders
+    if out is None and others:
         raise ConfigurationError(
             "a report of several folders needs a folder of its own: give --out DIR."
         )
     from lasgd.lab.report.writer import write_report  # requires the `compare` extra
 
-    for path in write_report(list(folders), out or folders[0]):
+    for path in write_report(list(folders), out or first):
         print_line(f"report: {path}")
     return 0

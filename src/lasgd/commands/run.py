@@ -12,7 +12,7 @@ import re
 import shlex
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -45,6 +45,8 @@ SILENCE_WARNING_S = 120.0
 
 
 class _Parser(argparse.ArgumentParser):
+    """An argument parser whose errors do not quote an invitation, which contains a secret."""
+
     def error(self, message: str) -> NoReturn:
         super().error(INVITATION.sub("INVITATION", message))
 
@@ -56,6 +58,13 @@ def build_parser() -> argparse.ArgumentParser:
     """
     usage = "lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
     parser = _Parser("lasgd run", usage, HELP, allow_abbrev=False)
+    _add_common_options(parser)
+    _add_instrumentation_options(parser)
+    _add_lighthouse_options(parser)
+    return parser
+
+
+def _add_common_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add(
         "command",
@@ -87,6 +96,9 @@ def build_parser() -> argparse.ArgumentParser:
         metavar="N",
         help="Maximum number of lost ranks to replace. Default: 10.",
     )
+
+
+def _add_instrumentation_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("options for programs that do not import lasgd").add_argument
     add(
         "--speed",
@@ -104,6 +116,10 @@ def build_parser() -> argparse.ArgumentParser:
         action="store_true",
         help="Run a few steps on this machine alone, and report what would be shared.",
     )
+
+
+def _add_lighthouse_options(parser: argparse.ArgumentParser) -> None:
+    """Adds one option for each field of `LighthouseOptions`."""
     add = parser.add_argument_group("options of the first machine").add_argument
     add(
         "--machines",
@@ -128,7 +144,6 @@ def build_parser() -> argparse.ArgumentParser:
         metavar="FILE",
         help="File for the invitation. Default: in ~/.cache/lasgd.",
     )
-    return parser
 
 
 def main(tokens: Sequence[str]) -> int:
@@ -142,7 +157,9 @@ def main(tokens: Sequence[str]) -> int:
 
 
 def _run(options: argparse.Namespace, stack: ExitStack) -> int:
-    words = options.command[options.command[:1] == ["--"] :]
+    words = options.command
+    if words[:1] == ["--"]:
+        words = words[1:]
     if any(map(INVITATION.search, words)):
         raise ConfigurationError(
             "the invitation belongs before the script: lasgd run --join INVITATION SCRIPT"
@@ -150,46 +167,32 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     command = ProgramCommand(words, options.module)
     is_instrumented = options.within_node != "sync" and not command.imports_lasgd
     _check_options(options, is_instrumented)
-    lighthouse = None if options.check else Invitation.wait_given(options.join, options.address)
 
-    import torch  # it takes seconds, and would stall a running lighthouse
+    if options.check:
+        # A check runs one rank on its own, and its first failure is the answer.
+        lighthouse = None
+        max_restarts = 0
+    else:
+        lighthouse = Invitation.wait_given(options.join, options.address)
+        max_restarts = options.max_restarts
 
+    # Importing torch takes seconds and would stall a running lighthouse, so it happens first.
+    gpus = _visible_gpus()
     from lasgd.launcher.local_ranks import RankLauncher
 
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    gpus = [
-        visible.split(",")[index] if visible else str(index)
-        for index in range(torch.cuda.device_count())
-    ]
-    count = 1 if options.check else options.ranks or len(gpus) or 1
+    count = _count_ranks(options, gpus)
     node_size = count if options.within_node == "sync" else 1
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
     if lighthouse is None:
         lighthouse = stack.enter_context(_start_lighthouse(options, words, folder))
-    secret = (lighthouse.local if isinstance(lighthouse, Lighthouse) else lighthouse).secret
+        secret = lighthouse.local.secret
+    else:
+        secret = lighthouse.secret
     settings = _program_settings(options, secret) if is_instrumented else None
+    # The processes of a node see all GPUs and choose theirs by LOCAL_RANK, as under torchrun.
+    assigned_gpus = gpus if node_size == 1 else []
+    rank_command = _rank_commands(command, settings, assigned_gpus, folder)
 
-    def rank_command(rank: int, local_rank: int) -> RankCommand:
-        environment = (
-            {"CUDA_VISIBLE_DEVICES": gpus[local_rank % len(gpus)]}
-            if gpus and node_size == 1
-            else {}
-        )
-        directory = None
-        if settings is not None:
-            if local_rank > 0 and not command.has_rank_placeholder:
-                directory = create_mirror(Path.cwd(), local_rank)
-                print_line(f"rank {rank} writes its files to {directory}")
-            speeds_folder = os.path.join(settings.speeds_folder, str(local_rank))
-            own = replace(
-                settings, speeds_folder=speeds_folder, private_directory=str(directory or "")
-            )
-            environment |= own.environment()
-        return RankCommand(
-            command.argv(local_rank), environment, folder / str(rank), None, directory
-        )
-
-    max_restarts = 0 if options.check else options.max_restarts
     ranks = RankLauncher(
         lighthouse,
         rank_command,
@@ -207,6 +210,55 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     with ranks.supervisor as supervisor:
         outcome = supervisor.wait_ended()
     return _finish(ranks, outcome)
+
+
+def _visible_gpus() -> list[str]:
+    """Returns the ID of each GPU, as CUDA_VISIBLE_DEVICES would name it. Imports torch."""
+    import torch
+
+    count = torch.cuda.device_count()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible:
+        return visible.split(",")[:count]
+    return [str(index) for index in range(count)]
+
+
+def _count_ranks(options: argparse.Namespace, gpus: Sequence[str]) -> int:
+    if options.check:
+        return 1
+    if options.ranks is not None:
+        return options.ranks
+    return max(1, len(gpus))
+
+
+def _rank_commands(
+    command: ProgramCommand, settings: ProgramSettings | None, gpus: Sequence[str], folder: Path
+) -> Callable[[int, int], RankCommand]:
+    """Returns a function that says how to start a rank, given its rank and its local rank.
+
+    `settings` is None unless the program is instrumented. Each rank sees only one of `gpus`.
+    """
+
+    def rank_command(rank: int, local_rank: int) -> RankCommand:
+        environment = {}
+        if gpus:
+            environment["CUDA_VISIBLE_DEVICES"] = gpus[local_rank % len(gpus)]
+        directory = None
+        if settings is not None:
+            # Every rank of an unchanged program writes the same file names, so further ranks need
+            # a working directory of their own, unless the command already tells them apart.
+            if local_rank > 0 and not command.has_rank_placeholder:
+                directory = create_mirror(Path.cwd(), local_rank)
+                print_line(f"rank {rank} writes its files to {directory}")
+            speeds_folder = os.path.join(settings.speeds_folder, str(local_rank))
+            rank_settings = replace(
+                settings, speeds_folder=speeds_folder, private_directory=str(directory or "")
+            )
+            environment |= rank_settings.environment()
+        argv = command.argv(local_rank)
+        return RankCommand(argv, environment, folder / str(rank), None, directory)
+
+    return rank_command
 
 
 def _check_options(options: argparse.Namespace, is_instrumented: bool) -> None:
@@ -228,28 +280,35 @@ def _start_lighthouse(
     if options.check:
         private = LighthouseOptions(host="127.0.0.1", port=0, invitation_file=folder / "invitation")
         return Lighthouse(private, "", "--check")
-    given = {
-        name: value
-        for name in vars(LighthouseOptions())
-        if (value := getattr(options, name)) is not None
-    }
-    prefix = ["--within-node", "sync"] * (options.within_node == "sync") + ["-m"] * options.module
-    prefix += ["--"] * (options.command[0] == "--")
+    given = {}
+    for name in vars(LighthouseOptions()):
+        value = getattr(options, name)
+        if value is not None:
+            given[name] = value
+    # The lighthouse prints the command for the other machines, with the invitation in place of {}.
+    prefix = []
+    if options.within_node == "sync":
+        prefix += ["--within-node", "sync"]
+    if options.module:
+        prefix.append("-m")
+    if options.command[0] == "--":
+        prefix.append("--")
     template = f"lasgd run --join {{}} {shlex.join([*prefix, *words])}"
     return Lighthouse(LighthouseOptions(**given), template, words[0])
 
 
 def _program_settings(options: argparse.Namespace, secret: Secret) -> ProgramSettings:
     directory = Path.cwd()
-    is_recorded = not options.check and os.access(directory, os.W_OK)
+    run_folder = ""  # nothing is recorded
+    if not options.check and os.access(directory, os.W_OK):
+        run_folder = str(directory / "runs" / time.strftime("lasgd-%Y%m%d-%H%M%S"))
+    # Measured speeds are remembered per working directory.
+    directory_hash = hashlib.sha256(bytes(directory)).hexdigest()[:12]
     return ProgramSettings(
+        # All machines know the secret, so they agree on the seed without exchanging it.
         seed=int.from_bytes(secret.derive_key("seed")[:3]),
-        run_folder=str(directory / "runs" / time.strftime("lasgd-%Y%m%d-%H%M%S"))
-        if is_recorded
-        else "",
-        speeds_folder=str(
-            private_folder() / "speeds" / hashlib.sha256(bytes(directory)).hexdigest()[:12]
-        ),
+        run_folder=run_folder,
+        speeds_folder=str(private_folder() / "speeds" / directory_hash),
         speed=options.speed,
         needs_exact_length=options.exact_length,
         is_check=options.check,
@@ -257,7 +316,7 @@ def _program_settings(options: argparse.Namespace, secret: Secret) -> ProgramSet
 
 
 def _warn_of_silence(ranks: RankLauncher) -> None:
-    """Warns once if the program may be training alone, because the instrumentation has not reached its Python."""
+    """Warns once if the instrumentation may have missed the program, which then trains alone."""
     deadline_s = time.monotonic() + SILENCE_WARNING_S
 
     def check() -> None:
@@ -275,12 +334,13 @@ def _warn_of_silence(ranks: RankLauncher) -> None:
 
 
 def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:
-    """Says how this machine's ranks have ended, stays while the run needs it, and returns the exit code."""
+    """Reports how the local ranks ended, and returns the exit code.
+
+    It returns only when the run no longer needs this machine.
+    """
     result = ranks.wait_judged(outcome)
-    was_just_printed = outcome.cause is not None and ranks.script_failure in (
-        None,
-        ranks.last_reported,
-    )
+    has_no_new_failure = ranks.script_failure in (None, ranks.last_reported)
+    was_just_printed = outcome.cause is not None and has_no_new_failure
     if result.failure and not was_just_printed:
         print_error(f"lasgd: {result.failure}")
     elif result.state == "lost":
@@ -290,7 +350,7 @@ def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:
 
     begin_s = time.monotonic()
     run_failure = ranks.wait_run_ended(result)
-    # the last line explains the exit code
+    # A long wait prints lines of its own, and the last line should explain the exit code.
     if result.failure and time.monotonic() - begin_s > ANNOUNCE_AFTER_S:
         print_error(f"lasgd: {result.failure}")
     elif run_failure and not result.failure:
@@ -301,7 +361,10 @@ def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:
 
 
 def _report_failure(status: RankExit, message: str) -> None:
-    traceback = "" if status.error is None or status.is_lasgd_error else status.error.traceback
-    # rather than in Python's search for a missing module
-    is_in_script = re.search('File "[^<]', traceback)
-    print_error(f"{traceback if is_in_script else ''}lasgd: {message}")
+    """Prints why a rank was lost, after the traceback if the user's program raised an error."""
+    traceback = ""
+    error = status.error
+    # A traceback with only frames such as <frozen runpy> is Python's search for a missing module.
+    if error is not None and not status.is_lasgd_error and re.search('File "[^<]', error.traceback):
+        traceback = error.traceback
+    print_error(f"{traceback}lasgd: {message}")

@@ -14,7 +14,10 @@ from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_
 def check_settings(
     settings: TrainSettings, launcher: Literal["local", "torchrun"] | None = None
 ) -> None:
-    """Raises ConfigurationError for invalid or conflicting options, and for those that `launcher` does not support."""
+    """Raises ConfigurationError for options that are invalid, conflict, or do not suit `launcher`.
+
+    `launcher` is None if no process is started for these settings yet, as in a simulation.
+    """
     settings.condition.check(settings.world_size)
     settings.faults.check(settings.world_size)
     links = settings.condition.links(settings.replicas, settings.faults.joining_ranks)
@@ -22,6 +25,7 @@ def check_settings(
     from lasgd.recipe.setup import budget, make_algorithm
 
     if settings.samples is not None:
+        # A budget in samples can be validated without opening the dataset.
         budget(settings, None)
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
     if launcher == "torchrun" and settings.faults:
@@ -51,28 +55,30 @@ def _check_elastic_options(
 ) -> None:
     """Raises ConfigurationError for options that require --elastic or conflict with it."""
     if settings.elastic:
-        message = "--elastic and --join cannot be combined with {}."
-        conflicts = {
-            f"--algorithm {settings.algorithm}, which needs a fixed set of ranks": not supports_elastic,
-            "round= in --condition": settings.condition.round_s is not None,
-            "torchrun. For several hosts, use --machines and --join without it": launcher
-            == "torchrun",
-        }
-    else:
-        message = "{} requires an elastic run. Add --elastic"
-        conflicts = {
-            "--min-ranks": settings.min_ranks > 1,
-            "--max-restarts": settings.max_restarts,
-            "--faults: join": launcher == "local"
-            and any(fault.kind == "join" for fault in settings.faults.planned),
-        }
-    for option, is_present in conflicts.items():
-        if is_present:
-            raise ConfigurationError(message.format(option))
+        conflict = None
+        if not supports_elastic:
+            conflict = f"--algorithm {settings.algorithm}, which needs a fixed set of ranks"
+        elif settings.condition.round_s is not None:
+            conflict = "round= in --condition"
+        elif launcher == "torchrun":
+            conflict = "torchrun. For several hosts, use --machines and --join without it"
+        if conflict is not None:
+            raise ConfigurationError(f"--elastic and --join cannot be combined with {conflict}.")
+        return
+
+    option = None
+    if settings.min_ranks > 1:
+        option = "--min-ranks"
+    elif settings.max_restarts:
+        option = "--max-restarts"
+    elif launcher == "local" and settings.faults.joining_ranks:
+        option = "--faults: join"
+    if option is not None:
+        raise ConfigurationError(f"{option} requires an elastic run. Add --elastic")
 
 
 def check_data_and_model(settings: TrainSettings) -> str:
-    """Opens the dataset and builds a custom model once, so that errors appear before the ranks start.
+    """Opens the dataset and builds a custom model, so that errors appear before the ranks start.
 
     This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
     the data to print. Raises ConfigurationError or DataError.
@@ -86,12 +92,13 @@ def check_data_and_model(settings: TrainSettings) -> str:
     with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive
         name = settings.model
         model = None
+        # This model is discarded, so its number of classes does not matter.
         if name not in BUILT_IN or settings.pretrained:
             model = build_model(
                 name, num_classes=10, channels=3, norm=settings.norm, pretrained=settings.pretrained
             )
         data = open_dataset(settings)
-        # some architectures have a fixed image size
+        # Some architectures accept only one image size.
         if model is not None and is_library_model(name):
             check_model(model, channels=3, image_size=data.image_size, num_classes=10)
     return data.describe()
@@ -100,13 +107,12 @@ def check_data_and_model(settings: TrainSettings) -> str:
 def check_simulation(settings: SimulationSettings) -> str | None:
     """Validates the options, dataset, model, cluster and memory requirements of a simulation.
 
-    Raises LasgdError.
-
-    Returns the description of the data to print, if it trains on any.
+    Returns the description of the data to print, if it trains on any. Raises LasgdError.
     """
     check_settings(settings)
     from lasgd.lab.simulator import recipe_setup
 
+    # The models and the simulation are built here only for the errors that they raise.
     recipe_setup.check_memory(settings.world_size)
     if settings.model_bytes is None:
         recipe_setup.build_cluster_models(settings, recipe_setup.DEFAULT_STEP_S)

@@ -53,6 +53,7 @@ def simulate(
         print_advice,
     )
 
+    # Read this first, because `model_copy` marks the fields that it updates as set.
     explicit = frozenset(resolved.model_fields_set)
     resolved = collapse_nodes(resolved.model_copy(update={"ranks": resolved.world_size}))
     if advise:
@@ -60,7 +61,9 @@ def simulate(
             raise ConfigurationError(
                 "--advise writes nothing, so it cannot be combined with --out."
             )
-        check_advice_options(() if settings is None else settings.model_fields_set)
+        # Only the command line is checked, so that a config file for training can be reused.
+        if settings is not None:
+            check_advice_options(settings.model_fields_set)
         check_settings(resolved)
         print_advice(resolved, explicit, run, EscapingConsole())
         return 0

@@ -1,4 +1,4 @@
-"""The `lasgd train` command, which launches the local ranks or, under torchrun, runs as one rank."""
+"""The `lasgd train` command, which launches the local ranks or runs as one rank of torchrun."""
 
 from __future__ import annotations
 
@@ -71,84 +71,117 @@ def train(
     """
     stored = None if resume is None else read_resumed_settings(resume)
     torchrun_size, rank = _read_torchrun_environment(os.environ)
-    if "LASGD_MACHINE" in os.environ:
+    if "LASGD_MACHINE" in os.environ:  # set by `lasgd run` for its ranks
         raise ConfigurationError(
             "lasgd train starts its own ranks. Instead of lasgd run, use its --machines or --join"
         )
-    invitation = Invitation.wait_given(join, lighthouse and lighthouse.address)
-    joins = invitation is not None or lighthouse is not None
-    settings = resolve_settings(settings, config, stored, preset=preset, joins=joins)
-    if joins:
-        settings = settings.model_copy(update={"elastic": True})
-    environment = {} if rank is None else os.environ
-    settings = resolve_nodes(
-        _resolve_ranks(settings, stored, torchrun_size), environment, resumes=stored is not None
-    )
-    check_settings(settings, "local" if rank is None else "torchrun")
-    tracker_names = tuple(name.strip() for name in trackers.split(",") if name.strip())
-    if tracker_names:
-        from lasgd.library.recording.trackers import check_trackers
+    address = None if lighthouse is None else lighthouse.address
+    rendezvous = Invitation.wait_given(join, address) or lighthouse
 
-        check_trackers(tracker_names)
+    # Resolve and check everything before any file is written.
+    settings = resolve_settings(
+        settings, config, stored, preset=preset, joins=rendezvous is not None
+    )
+    if rendezvous is not None:
+        settings = settings.model_copy(update={"elastic": True})
+    settings = _resolve_ranks(settings, stored, torchrun_size)
+    # Without torchrun, variables such as LOCAL_WORLD_SIZE do not describe this run.
+    environment = {} if rank is None else os.environ
+    settings = resolve_nodes(settings, environment, resumes=stored is not None)
+    launcher = "local" if rank is None else "torchrun"
+    check_settings(settings, launcher)
+    tracker_names = _parse_trackers(trackers)
     data_description = None
     if rank is None:
-        # under torchrun each rank does this itself
+        # Under torchrun, each rank does this when it starts.
         data_description = check_data_and_model(settings)
     elif out is None and resume is None:
         raise ConfigurationError(
             "under torchrun all ranks need the same run folder: give --out DIR."
         )
-    out = out or resume or new_run_path(run_name(settings))
-    is_multi_host = (
-        int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size) < settings.world_size
-    )
-    extends = stored is not None and any(
-        getattr(stored, name) != getattr(settings, name) for name in BUDGETS
-    )
 
+    out = out or resume or new_run_path(run_name(settings))
+    owns_folder = rank in (None, 0)
+    local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size)
+    is_multi_host = local_ranks < settings.world_size
+    extends = _extends_budget(stored, settings)
     with contextlib.ExitStack() as stack:
-        if rank in (None, 0):
+        if owns_folder:
             stack.enter_context(prepare_run_folder(out, resume, is_multi_host, extends))
-            nodes = "" if settings.nodes is None else f" on {format_count(settings.nodes, 'node')}"
-            print_line(
-                f"training {settings.model} on {settings.data} with {settings.algorithm}: "
-                f"{format_count(settings.world_size, 'rank')}{nodes}, condition "
-                f"{settings.condition}; results go to {out}"
-            )
+            print_line(_describe_run(settings, out))
         stack.enter_context(fail_safe_output())
         if data_description:
             print_line(data_description)
-        # every host may have a folder of its own
+        # Every host may have a run folder of its own, so one process per host prepares it.
         if extends and environment.get("LOCAL_RANK", "0") == "0":
             assert stored is not None and resume is not None
             _prepare_extension(stored, settings, resume, out)
         stack.enter_context(report_unexpected_errors(out))
         if rank is None:
-            from lasgd.recipe.launch import launch
-
-            # so that Ctrl-C removes an emulated network while no supervisor is running
-            with raise_on_sigint():
-                code = launch(
-                    settings, out, resume, trackers=tracker_names, join=invitation or lighthouse
-                )
-            if code == INTERRUPTED and is_finished(out):  # Ctrl-C came after the end of the run
-                return 0
+            code = _launch_ranks(settings, out, resume, tracker_names, rendezvous)
         else:
             code = _run_one_rank(settings, out, resume, rank=rank, trackers=tracker_names)
-        if code == INTERRUPTED and rank in (None, 0):
+        if code == INTERRUPTED and owns_folder:
             print_error(_resume_hint(resume_options(settings, out), out, is_multi_host))
         return code
+
+
+def _parse_trackers(text: str) -> tuple[str, ...]:
+    """Returns the names in --trackers. Raises ConfigurationError if one cannot be used."""
+    names = tuple(name.strip() for name in text.split(",") if name.strip())
+    if names:
+        from lasgd.library.recording.trackers import check_trackers
+
+        check_trackers(names)
+    return names
+
+
+def _extends_budget(stored: TrainSettings | None, settings: TrainSettings) -> bool:
+    """Returns whether a resumed run has been given a new budget."""
+    if stored is None:
+        return False
+    return any(getattr(stored, name) != getattr(settings, name) for name in BUDGETS)
+
+
+def _describe_run(settings: TrainSettings, out: Path) -> str:
+    ranks = format_count(settings.world_size, "rank")
+    if settings.nodes is not None:
+        ranks += f" on {format_count(settings.nodes, 'node')}"
+    return (
+        f"training {settings.model} on {settings.data} with {settings.algorithm}: {ranks}, "
+        f"condition {settings.condition}; results go to {out}"
+    )
+
+
+def _launch_ranks(
+    settings: TrainSettings,
+    out: Path,
+    resume: Path | None,
+    trackers: tuple[str, ...],
+    rendezvous: Invitation | LighthouseOptions | None,
+) -> int:
+    """Starts and supervises this machine's ranks, and returns the exit code."""
+    from lasgd.recipe.launch import launch
+
+    # Ctrl-C must remove an emulated network even while no supervisor is running.
+    with raise_on_sigint():
+        code = launch(settings, out, resume, trackers=trackers, join=rendezvous)
+    if code == INTERRUPTED and is_finished(out):  # Ctrl-C came after the end of the run
+        return 0
+    return code
 
 
 def _prepare_extension(
     stored: TrainSettings, settings: TrainSettings, resume: Path, out: Path
 ) -> None:
-    """Says how the run in `resume` is extended, and keeps its finished model if `out` is the same folder."""
+    """Prints how the run in `resume` is extended, and keeps a finished model that is in `out`."""
     from lasgd.recipe.resume import describe_extension  # imports torch
 
     print_line(describe_extension(stored, settings, is_finished(resume)))
-    if out.exists() and out.samefile(resume) and (subfolder := reopen_finished(out)):
-        print_line(f"the finished model is kept in {subfolder}")
+    if out.exists() and out.samefile(resume):
+        subfolder = reopen_finished(out)
+        if subfolder:
+            print_line(f"the finished model is kept in {subfolder}")
 
 
 def _resolve_ranks(
@@ -170,13 +203,14 @@ def _resolve_ranks(
 
 
 def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | None, int | None]:
-    """Returns (world size, rank) from torchrun's environment variables, or (None, None) without torchrun."""
+    """Returns (world size, rank) from torchrun's variables, or (None, None) without torchrun."""
     if "RANK" not in environment or "WORLD_SIZE" not in environment:
         return None, None
     try:
         rank = int(environment["RANK"])
         world_size = int(environment["WORLD_SIZE"])
     except ValueError:
+        # The check below reports these too.
         rank = -1
         world_size = 0
     if not 0 <= rank < world_size:
@@ -190,20 +224,23 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
 def _run_one_rank(
     settings: TrainSettings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]
 ) -> int:
-    emulation: LinkEmulation = (
-        "none" if settings.condition.bandwidth_bytes_per_s is None else "user space"
-    )
+    """Runs this process as one of torchrun's ranks, and returns the exit code."""
+    # Network namespaces would have to be created by the process that starts the ranks.
+    emulation: LinkEmulation = "none"
+    if settings.condition.bandwidth_bytes_per_s is not None:
+        emulation = "user space"
     stored = settings.model_dump(mode="json")
     try:
         if rank == 0:
             write_json_atomically(out / "settings.json", stored)
         from lasgd.recipe.rank import run_rank
 
-        # so that Ctrl-C removes a partially unpacked archive and restores the cursor
+        # Ctrl-C must remove a partially unpacked archive and restore the cursor.
         with raise_on_sigint():
             return run_rank(settings, out, resume, emulation, trackers)
     except Exception as error:
         record_error(error)  # torchrun shows it
+        # There is no supervisor to record the failure in the run folder, so rank 0 does.
         if rank == 0:
             with contextlib.suppress(LasgdError):  # the first error matters more
                 write_unfinished(

@@ -13,7 +13,7 @@ from lasgd.library.common.errors import LasgdError
 
 @contextlib.contextmanager
 def report_unexpected_errors(out: Path) -> Iterator[None]:
-    """Converts any other exception in the block into a LasgdError, and saves its traceback in `out`/logs."""
+    """Converts other exceptions in the block to LasgdError, saving the traceback in `out`/logs."""
     try:
         yield
     except LasgdError:
@@ -22,15 +22,18 @@ def report_unexpected_errors(out: Path) -> Iterator[None]:
         raise LasgdError(describe_unexpected_error(error, out / "logs")) from error
 
 
-def describe_unexpected_error(error: BaseException, *folders: Path) -> str:
-    """Saves the traceback in the first writable of `folders` or as a temporary file, and returns a message."""
+def describe_unexpected_error(error: BaseException, log_folder: Path | None = None) -> str:
+    """Saves the traceback of `error` and returns a message that names the file.
+
+    The file is in `log_folder` if that is writable, and otherwise in the temporary directory.
+    """
     message = (
         f"unexpected {type(error).__name__}: {error}. This is a bug in lasgd or in the model; "
         "please report it."
     )
     if isinstance(error, OSError):  # such as a full disk or a resource limit
         message = f"operating system error: {error}."
-    for folder in (*folders, None):
+    for folder in (log_folder, None):
         with contextlib.suppress(OSError):
             descriptor, path = tempfile.mkstemp(
                 prefix="lasgd-traceback-", suffix=".log", dir=folder

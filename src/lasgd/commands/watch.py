@@ -29,7 +29,7 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
         run: The run folder. Default: the newest one in runs/.
         json: Print the current state once, as a JSON object.
     """
-    folder = newest_run(Path("runs")) if run is None else run
+    folder = run or newest_run(Path("runs"))
     if json:
         print_line(_format_json(folder, read_status(folder)))
         return 0
@@ -58,16 +58,20 @@ def _wait_end(folder: Path) -> RunStatus:
 
 
 def _format_json(folder: Path, current: RunStatus) -> str:
-    latest: dict[str, Any] = dict(current.lines[-1]) if current.lines else {}
-    ranks: Mapping[str, list[Any]] = latest.get("ranks") or {"rank": []}
-    rows = [
-        {name: values[index] for name, values in ranks.items()}
-        for index in range(len(ranks["rank"]))
-    ]
-    state = {
+    state: dict[str, Any] = {
         "folder": str(folder),
         "status": current.status,
         "silent_s": round(current.silent_s, 1),
+        "error": None,
     }
-    error = None if current.run is None else current.run.get("error")
-    return dumps(as_json({**state, "error": error, **latest, "ranks": rows}))
+    if current.run is not None:
+        state["error"] = current.run.get("error")
+    if current.lines:
+        state.update(current.lines[-1])
+    # progress.jsonl has one list per statistic. The output has one object per rank.
+    columns: Mapping[str, list[Any]] = state.get("ranks") or {"rank": []}
+    rows = []
+    for index in range(len(columns["rank"])):
+        rows.append({name: values[index] for name, values in columns.items()})
+    state["ranks"] = rows
+    return dumps(as_json(state))

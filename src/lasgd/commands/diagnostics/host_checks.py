@@ -1,4 +1,4 @@
-"""Checks the local host: package versions, memory, GPUs, network interface, host name, limits, disk and clock."""
+"""Checks this host's packages, memory, GPUs, network interface, name, limits, disk and clock."""
 
 from __future__ import annotations
 
@@ -78,14 +78,15 @@ def package_versions() -> dict[str, str]:
 
 
 def external_address() -> str:
-    """Returns the address at which other hosts probably reach this one, or a loopback address if there is none."""
+    """Returns the address at which other hosts probably reach this one, or else a loopback one."""
     address = local_address("", configured_interface())
     if not is_loopback(address):
         return address
-    candidates = [
-        ip for addresses in interfaces().values() for ip in addresses if not is_loopback(ip)
-    ]
-    return next(iter(candidates), address)
+    for addresses in interfaces().values():
+        for candidate in addresses:
+            if not is_loopback(candidate):
+                return candidate
+    return address
 
 
 def external_hostname() -> str:
@@ -100,18 +101,17 @@ def _check_versions() -> DiagnosticResult:
 
 
 def _check_extras() -> DiagnosticResult:
-    missing = [
-        extra
-        for extra, packages in EXTRAS.items()
-        if any(find_spec(package) is None for package in packages)
-    ]
-    installed = ", ".join(extra for extra in EXTRAS if extra not in missing) or "none"
-    hint = (
-        f"; for more: pip install '.[{','.join(missing)}]' in lasgd's source folder"
-        if missing
-        else ""
-    )
-    return DiagnosticResult("extras", installed + hint)
+    installed = []
+    missing = []
+    for extra, packages in EXTRAS.items():
+        if all(find_spec(package) is not None for package in packages):
+            installed.append(extra)
+        else:
+            missing.append(extra)
+    detail = ", ".join(installed) or "none"
+    if missing:
+        detail += f"; for more: pip install '.[{','.join(missing)}]' in lasgd's source folder"
+    return DiagnosticResult("extras", detail)
 
 
 def _check_memory() -> DiagnosticResult:
@@ -131,6 +131,7 @@ def _check_gpus() -> DiagnosticResult:
         return DiagnosticResult(
             "GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names))
         )
+    # The device files tell a host without GPUs from one whose GPUs PyTorch cannot use.
     if not list(Path("/dev").glob("nvidia[0-9]*")):
         return DiagnosticResult("GPUs", "none")
     cuda = torch.version.cuda
@@ -160,11 +161,15 @@ def _check_interface() -> DiagnosticResult:
         return DiagnosticResult(
             "network", "this host has only a loopback address, which is enough for single-host runs"
         )
-    name = interface or next(
-        (name for name, addresses in interfaces().items() if address in addresses),
-        "unknown interface",
-    )
+    name = interface or _interface_with(address)
     return DiagnosticResult("network", f"other hosts reach this one at {address} ({name})")
+
+
+def _interface_with(address: str) -> str:
+    for name, addresses in interfaces().items():
+        if address in addresses:
+            return name
+    return "unknown interface"
 
 
 def _check_hostname() -> DiagnosticResult:
@@ -201,7 +206,9 @@ def _check_open_files() -> DiagnosticResult:
     import resource
 
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if 0 <= limit < MIN_OPEN_FILES:
+    if limit < 0:  # RLIM_INFINITY
+        return DiagnosticResult("open files", "not limited")
+    if limit < MIN_OPEN_FILES:
         detail = (
             f"a process may open {limit:,}, and needs several for each other rank and each image"
         )
@@ -210,15 +217,14 @@ def _check_open_files() -> DiagnosticResult:
             detail,
             f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.",
         )
-    return DiagnosticResult("open files", f"{limit:,} per process" if limit >= 0 else "not limited")
+    return DiagnosticResult("open files", f"{limit:,} per process")
 
 
 def _check_disk(run_folder: Path) -> DiagnosticResult:
-    existing = next(
-        folder
-        for folder in [run_folder.absolute(), *run_folder.absolute().parents]
-        if folder.exists()
-    )
+    # The run folder may not exist yet. It will be created in its nearest existing ancestor.
+    existing = run_folder.absolute()
+    while not existing.exists():
+        existing = existing.parent
     free = shutil.disk_usage(existing).free
     detail = f"{free / 1e9:,.1f} GB free for {run_folder}"
     if not os.access(existing, os.W_OK):
@@ -233,6 +239,7 @@ def _check_disk(run_folder: Path) -> DiagnosticResult:
 def _check_clock() -> DiagnosticResult:
     now_s = time.time()
     detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
+    # The time at which this file was installed is a lower bound that needs no network.
     if now_s < Path(__file__).stat().st_mtime:
         return failure(
             "clock",

@@ -38,16 +38,16 @@ from lasgd.library.communication.network.store_server import StoreServer
 
 REQUEST_TIMEOUT_S = 4.0
 PROBE_SIZES = (2**16, 2**18, 2**20, 2**22)  # bytes
-# no larger probe follows one that took this long, because the client resends after one second
+# No larger probe follows one that took this long, because the client resends after one second.
 MAX_PROBE_S = 0.2
-# above 1 Gbit/s, the store may be the bottleneck instead of the link
+# Above 1 Gbit/s, the store may be the bottleneck instead of the link.
 MAX_MEASURABLE_BYTES_PER_S = 1.25e8
 MAX_CLOCK_SKEW_S = 2.0
 
 
 @dataclass(frozen=True)
 class HostInfo:
-    """The name, probe address and package versions that two hosts exchange during a network check."""
+    """The name, probe address and package versions that two hosts exchange."""
 
     name: str
     address: Address  # of a store on an ephemeral port
@@ -124,7 +124,7 @@ class NetworkCheckServer:
 
 
 def check_network(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
-    """Checks the network in both directions between this host and the server at `address`, and yields the results."""
+    """Checks both directions between this host and the server at `address`, yielding results."""
     with closing(StoreClient(address, secret)) as client:
         try:
             [payload] = client.request_values(
@@ -158,6 +158,7 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> DiagnosticResult:
         return time.monotonic() - begin_s, reply
 
     latency_s = statistics.median(time_request(b"check", b"host")[0] for _ in range(5))
+    # Each probe replaces the rates of the smaller one before it. If one times out, those remain.
     rates = []
     try:
         for size in PROBE_SIZES:
@@ -174,10 +175,7 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> DiagnosticResult:
                 f"{PROBE_SIZES[0]:,} bytes did not arrive within {2 * REQUEST_TIMEOUT_S:g} s",
                 remedy,
             )
-    up, down = (
-        f"{'at least ' * (rate > MAX_MEASURABLE_BYTES_PER_S)}{8e-6 * rate:,.3g} Mbit/s"
-        for rate in rates
-    )
+    up, down = map(_format_rate, rates)
     detail = f"{up} to {peer.name}, {down} back; round-trip time {1000 * latency_s:.2g} ms"
     if min(rates) > MAX_MEASURABLE_BYTES_PER_S:
         return DiagnosticResult("speed", detail)
@@ -187,31 +185,35 @@ def _check_bandwidth(client: StoreClient, peer: HostInfo) -> DiagnosticResult:
     )
 
 
+def _format_rate(bytes_per_s: float) -> str:
+    rate = f"{8e-6 * bytes_per_s:,.3g} Mbit/s"
+    if bytes_per_s > MAX_MEASURABLE_BYTES_PER_S:
+        return f"at least {rate}"
+    return rate
+
+
 def _check_versions(peer: HostInfo) -> DiagnosticResult:
     local = package_versions()
-    # Build tags such as +cpu may differ.
-    remote = {name: version.split("+")[0] for name, version in peer.versions.items()}
-    differing = [
-        name for name in ("lasgd", "torch") if local[name].split("+")[0] != remote.get(name)
-    ]
-    if not differing:
+    differences = {}
+    for name in ("lasgd", "torch"):
+        remote = peer.versions.get(name)
+        # Build tags such as +cpu may differ.
+        if remote is None or remote.split("+")[0] != local[name].split("+")[0]:
+            differences[name] = f"{name} {local[name]} here and {remote} on {peer.name}"
+    if not differences:
         return DiagnosticResult("versions", f"same as on {peer.name}")
-    detail = ", ".join(
-        f"{name} {local[name]} here and {peer.versions.get(name)} on {peer.name}"
-        for name in differing
-    )
-    return failure(
-        "versions", detail, f"Install the same version of {' and '.join(differing)} on all hosts."
-    )
+    remedy = f"Install the same version of {' and '.join(differences)} on all hosts."
+    return failure("versions", ", ".join(differences.values()), remedy)
 
 
 def _check_reverse_connection(
     client: StoreClient, address: str, peer: HostInfo, secret: Secret
 ) -> Iterator[DiagnosticResult]:
-    """Requests the server to connect back to this host, and yields its results and any clock skew."""
-    with StoreServer(
-        local_address(parse_address(address)[0], configured_interface()), 0, secret
-    ) as store:
+    """Asks the server to connect back to this host, and yields its results and any clock skew."""
+    server_host, _ = parse_address(address)
+    own_host = local_address(server_host, configured_interface())
+    with StoreServer(own_host, 0, secret) as store:
+        # The counter gives each client its own keys, in the order in which the server reads them.
         [number] = client.request_values(
             1, "add", b"clients", INT64.pack(1), timeout_s=REQUEST_TIMEOUT_S
         )
@@ -282,11 +284,13 @@ def _check_hostname(peer: HostInfo) -> Iterator[DiagnosticResult]:
         f"on {external_hostname()}, {peer.name!r} resolves to "
         f"{', '.join(addresses) or 'no address'}"
     )
-    remedy = (
-        "If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr "
-        f"{address}."
-    )
-    yield DiagnosticResult("host name", detail, "" if address in addresses else remedy)
+    remedy = ""
+    if address not in addresses:
+        remedy = (
+            "If you use torchrun's --rdzv-backend c10d, start it on that host with --local-addr "
+            f"{address}."
+        )
+    yield DiagnosticResult("host name", detail, remedy)
 
 
 def ephemeral_ports() -> str:
@@ -294,7 +298,7 @@ def ephemeral_ports() -> str:
     try:
         return "-".join(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     except OSError:
-        return "49152-65535"
+        return "49152-65535"  # the IANA range, which macOS and Windows use
 
 
 def _timeout_reason(error: TimeoutError) -> str:

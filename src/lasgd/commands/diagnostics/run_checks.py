@@ -1,4 +1,4 @@
-"""Measures the links from this host to the ranks of an elastic run, without becoming a member of it."""
+"""Measures the links from this host to the ranks of an elastic run, without joining it."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ from lasgd.library.communication.rendezvous.membership_messages import ContactLi
 from lasgd.library.communication.transport.selection import create_messenger
 
 TIMEOUT_S = 20.0
+"""How long to wait for any answer."""
 DIRECT_TIMEOUT_S = 3.0
-"""The time for any answer, and that for a direct connection, to which five round trips are added.
-"""
+"""How long to wait for a direct connection, in addition to five round trips."""
+POLL_INTERVAL_S = 0.05
+
+# The probe of a rank is limited in time and size, because it competes with the averaging.
 PROBE_S = 2.0
 PROBE_MESSAGES = 32
 PROBE_MESSAGE_BYTES = 2**17
-"""The limits of the data that one rank is sent, which competes with the averaging."""
 
 
 def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
-    """Yields the route, rate and round trip to each rank of the run whose lighthouse is at `address`."""
+    """Yields the route, rate and round trip to each rank of the lighthouse at `address`."""
     with closing(StoreClient(address, secret)) as client:
         try:
-            client.request("contacts", timeout_s=TIMEOUT_S)  # includes the handshake
+            # The first request includes the handshake, so the second one is timed.
+            client.request("contacts", timeout_s=TIMEOUT_S)
             begin_s = time.monotonic()
             contacts = client.request_json("contacts", timeout_s=TIMEOUT_S, schema=ContactList)
         except (TimeoutError, PeerError) as error:
@@ -42,22 +45,27 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
         "lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered"
     )
     with closing(create_messenger(address, secret)) as messenger:
+        # All connections are attempted at once, so their timeouts count from the same moment.
         for _, contact in contacts:
             messenger.add(contact)
         begin_s = time.monotonic()
         for rank, (name, *_) in contacts:
-            yield _check_link(
-                messenger, name, f"rank {rank}" if rank >= 0 else "a new rank", begin_s
-            )
+            topic = f"rank {rank}" if rank >= 0 else "a new rank"
+            yield _check_link(messenger, name, topic, begin_s)
 
 
 def _check_link(messenger: Messenger, name: str, topic: str, begin_s: float) -> DiagnosticResult:
-    while (idle := messenger.link(name)).route != "direct" or not idle.round_trip_s:
-        if time.monotonic() - begin_s > (
-            DIRECT_TIMEOUT_S + 5 * idle.round_trip_s if idle.round_trip_s else TIMEOUT_S
-        ):
+    # The round trip is measured on the idle link, before the probe fills its queues.
+    while True:
+        idle = messenger.link(name)
+        if idle.route == "direct" and idle.round_trip_s:
             break
-        time.sleep(0.05)
+        timeout_s = TIMEOUT_S
+        if idle.round_trip_s:  # the rank answers through the relay
+            timeout_s = DIRECT_TIMEOUT_S + 5 * idle.round_trip_s
+        if time.monotonic() - begin_s > timeout_s:
+            break
+        time.sleep(POLL_INTERVAL_S)
     if idle.route == "none":
         return failure(
             topic,
@@ -73,9 +81,9 @@ def _check_link(messenger: Messenger, name: str, topic: str, begin_s: float) -> 
     messenger.close_channel(DISCARDED_CHANNEL)
     time.sleep(0.1 + 2 * idle.round_trip_s)  # for the acknowledgements
     link = messenger.link(name)
-    rate = (
-        f"about {8e-6 * link.bytes_per_s:,.2f} Mbit/s to it" if link.bytes_per_s else "rate unknown"
-    )
+    rate = "rate unknown"
+    if link.bytes_per_s:
+        rate = f"about {8e-6 * link.bytes_per_s:,.2f} Mbit/s to it"
     return DiagnosticResult(
         topic, f"{link.route}, {rate}, round trip {1000 * idle.round_trip_s:,.1f} ms"
     )
