@@ -1,4 +1,4 @@
-"""Emulates slow links in user space, without root, by padding collectives and messages with sleep."""
+"""Emulates slow links without root, by padding collectives and messages with sleep."""
 
 from __future__ import annotations
 
@@ -43,31 +43,36 @@ class EmulatedLink:
         self._round_s_per_byte = (spec.round_s or 0.0) / vector_bytes
 
     def all_reduce_s(self, n_bytes: int, header_bytes: int) -> float:
-        """Returns the emulated duration of a ring all-reduce of `n_bytes` of parameters and the status header."""
+        """Returns the duration of a ring all-reduce of `n_bytes` and the status header."""
         ring_s = cost.ring_all_reduce_s(
             header_bytes + n_bytes, self._world_size, self.latency_s, self._bandwidth
         )
         return max(self._round_s_per_byte * n_bytes, ring_s)
 
     def all_to_all_s(self, n_bytes: int, header_bytes: int) -> float:
-        """Returns the emulated time of an all-to-all or all-gather: half an all-reduce, but all status bytes."""
+        """Returns the duration of an all-to-all or an all-gather."""
+        # Each is half of an all-reduce. The header is sent whole, so it is doubled before halving.
         return self.all_reduce_s(n_bytes, 2 * header_bytes) / 2
 
     def message_s(self, values: Tensor | None) -> float:
-        """Returns how long a message with this tensor occupies the emulated link, excluding the latency."""
+        """Returns how long a message with this tensor occupies the link, without the latency."""
         n = self._world_size
-        n_bytes = MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
+        n_bytes = MESSAGE_HEADER_BYTES
+        if values is not None:
+            n_bytes += values.nbytes
         # A round time implies the bandwidth at which a ring all-reduce would take that long.
-        implied_s = self._round_s_per_byte * n_bytes * n / (2 * (n - 1)) if n > 1 else 0.0
+        implied_s = 0.0
+        if n > 1:
+            implied_s = self._round_s_per_byte * n_bytes * n / (2 * (n - 1))
         return max(implied_s, n_bytes / self._bandwidth)
 
     def broadcast_s(self, n_bytes: int) -> float:
-        """Returns the emulated duration of a broadcast, which is 0 if the bandwidth is unlimited."""
+        """Returns the duration of a broadcast, which is 0 if the bandwidth is unlimited."""
         return cost.broadcast_s(n_bytes, self._world_size, self.latency_s, self._bandwidth)
 
 
 class DelayedTransport:
-    """Wraps a transport and sleeps after each collective until it would have finished on an emulated slow link."""
+    """Wraps a transport and sleeps after each collective until it would end on the slow link."""
 
     def __init__(
         self,
@@ -101,7 +106,7 @@ class DelayedTransport:
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """All-reduces the status header and the vector, and then sleeps for the rest of the emulated duration."""
+        """All-reduces the header and the vector, and sleeps until the emulated end."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_reduce(header, vector, timeout_s)
         # The emulated time begins when the last member has joined, as on a slow link. If it began
@@ -114,7 +119,7 @@ class DelayedTransport:
     def wait_all_to_all(
         self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one chunk to each rank (all-to-all), and then sleeps for the rest of the emulated duration."""
+        """Sends one chunk to each rank, and sleeps until the emulated end."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_to_all(header, chunks, received, timeout_s)
         n_bytes = max(cost.total_bytes(chunks), cost.total_bytes(received))
@@ -150,7 +155,7 @@ class DelayedTransport:
     def wait_end(
         self, operation: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float
     ) -> float:
-        """Sleeps until `end_s`, the emulated end of a collective that really finished at `arrived_s`.
+        """Sleeps until `end_s`, the emulated end of a collective that finished at `arrived_s`.
 
         Returns the completion time. Raises PeerError if the sleep extends beyond `timeout_s` after
         `begin_s`.
@@ -174,7 +179,7 @@ class DelayedTransport:
             self._sleep(remaining_s)
 
     def wait_gradient_group(self, timeout_s: float) -> DelayedDDPProcessGroup:
-        """Opens a process group for DDP whose gradient all-reduces are slowed down to the emulated link."""
+        """Opens a process group for DDP whose all-reduces are slowed down to the emulated link."""
         return DelayedDDPProcessGroup(self._transport.wait_gradient_group(timeout_s), self)
 
     def wait_p2p(self, timeout_s: float) -> DelayedP2PTransport:
@@ -197,7 +202,7 @@ class DelayedAllReduceHandle:
 
 
 class DelayedDDPProcessGroup:
-    """Wraps DDP's gradient process group, so that its all-reduces run one after another at an emulated link's speed.
+    """Wraps DDP's process group, so that its all-reduces take turns on the emulated link.
 
     The emulated time of each starts when all ranks have joined it and the previous one has
     finished.
@@ -228,20 +233,19 @@ class DelayedDDPProcessGroup:
     def start_all_reduce(
         self, tensor: Tensor, timeout_s: float, is_payload: bool = True
     ) -> DelayedAllReduceHandle:
-        """Starts an asynchronous in-place sum of the tensor over all ranks, and returns its handle."""
+        """Starts an asynchronous in-place sum over all ranks, and returns its handle."""
         begin_s = self._transport.clock()
         marker = self._gradient_group.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
         inner = self._gradient_group.start_all_reduce(tensor, timeout_s, is_payload)
         return DelayedAllReduceHandle(marker, inner, tensor.nbytes, begin_s, timeout_s)
 
     def wait_all_reduce(self, handle: DelayedAllReduceHandle) -> None:
-        """Waits for an asynchronous all-reduce, and then until it would have finished on the emulated link."""
+        """Waits for an asynchronous all-reduce, and then for its end on the emulated link."""
         self._gradient_group.wait_all_reduce(handle.marker)
         joined_s = self._transport.clock()
         self._gradient_group.wait_all_reduce(handle.inner)
-        self._free_s = max(self._free_s, joined_s) + self._transport.link.all_reduce_s(
-            handle.n_bytes, 0
-        )
+        start_s = max(self._free_s, joined_s)
+        self._free_s = start_s + self._transport.link.all_reduce_s(handle.n_bytes, 0)
         operation = f"all-reduce of gradients of {handle.n_bytes / 1e6:.3g} MB"
         self._transport.wait_end(
             operation, self._transport.clock(), self._free_s, handle.begin_s, handle.timeout_s
@@ -255,7 +259,7 @@ class DelayedDDPProcessGroup:
 
 
 class DelayedP2PTransport:
-    """Wraps a point-to-point transport and withholds each message until it would have arrived on emulated links.
+    """Wraps a point-to-point transport and withholds each message until its emulated arrival.
 
     A message sent at time t departs at max(t, the previous departure) + its transmission time. It
     arrives at max(its departure + latency, the previous arrival + its transmission time). Both
@@ -274,8 +278,9 @@ class DelayedP2PTransport:
         self._rank = rank
         self._link = link
         self._clock = clock
-        # when this rank's link becomes free, in each direction
-        self._up_free_s = self._down_free_s = 0.0
+        # The times at which this rank's link becomes free in each direction. Each has its own lock.
+        self._up_free_s = 0.0
+        self._down_free_s = 0.0
         self._send_lock = threading.Lock()
         self._receive_lock = threading.Lock()
         self._pending: dict[int, list[P2PMessage]] = {}  # by channel, in the order of arrival
@@ -294,7 +299,7 @@ class DelayedP2PTransport:
         tag: int,
         due_s: float = 0.0,
     ) -> None:
-        """Sends a message immediately, stamped with the earliest time at which the receiver may deliver it."""
+        """Sends a message at once, stamped with the earliest time at which it may be delivered."""
         if peer != self._rank:
             with self._send_lock:
                 begin_s = max(self._clock(), self._up_free_s)
@@ -303,10 +308,11 @@ class DelayedP2PTransport:
         self._p2p.send(peer, channel, values, weight, tag, due_s)
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Returns the next message on `channel` once its emulated arrival time has passed, or None on timeout."""
+        """Returns the next message on `channel` after its emulated arrival, or None on timeout."""
         pending = self._pending.setdefault(channel, [])
         deadline_s = self._clock() + timeout_s
         while True:
+            # Messages from all peers are collected, because they share the emulated downlink.
             while (message := self._p2p.wait_receive(channel, None, 0.0)) is not None:
                 pending.append(self._schedule_arrival(message))
             from_peer = (message for message in pending if peer in (None, message.source))
@@ -315,15 +321,18 @@ class DelayedP2PTransport:
             if earliest is not None and earliest.due_s <= now_s:
                 pending.remove(earliest)
                 return earliest
-            until_s = deadline_s if earliest is None else min(deadline_s, earliest.due_s)
             if now_s >= deadline_s:
                 return None
+            until_s = deadline_s
+            if earliest is not None:
+                until_s = min(deadline_s, earliest.due_s)
+            # Wait on the transport instead of sleeping, so that new messages are noticed.
             message = self._p2p.wait_receive(channel, None, max(0.0, until_s - now_s))
             if message is not None:
                 pending.append(self._schedule_arrival(message))
 
     def _schedule_arrival(self, message: P2PMessage) -> P2PMessage:
-        """Queues a received message on this rank's emulated downlink, and returns it with its arrival time."""
+        """Queues a message on this rank's downlink, and returns it with its arrival time."""
         if message.source == self._rank:
             return replace(message, due_s=0.0)
         seconds = self._link.message_s(message.values)

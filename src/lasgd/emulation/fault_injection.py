@@ -1,4 +1,4 @@
-"""Injects planned faults into the processes and links of a real run, and records which were injected.
+"""Injects planned faults into the processes and links of a real run, and records them.
 
 The supervisor kills, suspends and starts ranks and partitions the network. It follows the run in
 progress.jsonl, which is written every second, so these faults are up to a second late. A rank
@@ -33,18 +33,17 @@ PROGRESS_LAG_S = 2.0
 
 
 def log_fault(out: Path, record: FaultRecord) -> None:
-    """Appends a record to the run's fault log in a single write, so that concurrent processes do not mix lines."""
+    """Appends a record to the run's fault log."""
+    # One unbuffered write keeps the lines of concurrent processes from being mixed.
     with open(out / FAULT_LOG, "ab", buffering=0) as log:
         log.write((record.model_dump_json() + "\n").encode())
 
 
 def read_fault_records(faults: FaultPlan, out: Path) -> list[FaultRecord]:
     """Reads the fault log of the run folder `out` and returns one record for each planned fault."""
-    lines = (
-        (out / FAULT_LOG).read_text(encoding="utf-8").splitlines()
-        if (out / FAULT_LOG).exists()
-        else []
-    )
+    lines = []
+    if (out / FAULT_LOG).exists():
+        lines = (out / FAULT_LOG).read_text(encoding="utf-8").splitlines()
     return match_fault_records(faults, map(FaultRecord.model_validate_json, lines))
 
 
@@ -59,22 +58,24 @@ def match_fault_records(faults: FaultPlan, records: Iterable[FaultRecord]) -> li
     reason = "the run ended before it was due"
     if faults.keep:
         reason += f", or before it would have left {format_count(faults.keep, 'rank')}"
-    return [
-        by_fault[name].pop(0) if by_fault.get(name) else FaultRecord(fault=name, why_not=reason)
-        for name in map(str, faults.planned)
-    ]
+    matched = []
+    for name in map(str, faults.planned):
+        # A plan may list the same fault twice, so each record is used only once.
+        if by_fault.get(name):
+            matched.append(by_fault[name].pop(0))
+        else:
+            matched.append(FaultRecord(fault=name, why_not=reason))
+    return matched
 
 
 def missed_faults_error(records: Iterable[FaultRecord]) -> LasgdError | None:
-    """Returns an error that lists the planned faults that were not injected and why, or None if all were."""
+    """Returns an error that says which faults were not injected and why, or None if all were."""
     missing = [
         f"{record.fault} ({record.why_not})" for record in records if record.happened_s is None
     ]
-    return (
-        LasgdError(f"--faults: some faults were not injected: {', '.join(missing)}.")
-        if missing
-        else None
-    )
+    if not missing:
+        return None
+    return LasgdError(f"--faults: some faults were not injected: {', '.join(missing)}.")
 
 
 def clear_fault_logs(out: Path) -> None:
@@ -84,7 +85,7 @@ def clear_fault_logs(out: Path) -> None:
 
 
 class FaultInjector:
-    """Injects the `kill`, `hang`, `cut` and `join` faults of a plan from the supervisor, which calls `poll`."""
+    """Injects a plan's `kill`, `hang`, `cut` and `join` faults. The supervisor calls `poll`."""
 
     def __init__(
         self,
@@ -104,11 +105,11 @@ class FaultInjector:
         self._supervisor = supervisor
         self._network = network
         self._start_rank = start_rank
-        # hangs and cuts, with the times at which they end
+        # The hangs and cuts in progress, with the times at which they end.
         self._active: list[tuple[float, Fault]] = []
         self._members: set[int] = set()  # according to progress.jsonl
         self._written_s = 0.0  # when its last line was written
-        # by rank: until when progress.jsonl may list it wrongly
+        # By rank, the time until which progress.jsonl may list it although a fault has removed it.
         self._stale_until_s: dict[int, float] = {}
         self._mtime_ns = 0  # of progress.jsonl at the last read
         self._round = 0
@@ -120,21 +121,17 @@ class FaultInjector:
         Does not block.
         """
         now_s = time.time()
-        for end_s, fault in [entry for entry in self._active if entry[0] <= now_s]:
-            self._active.remove((end_s, fault))
-            if fault.rank is not None:
-                self._supervisor.signal_rank(fault.rank, signal.SIGCONT)
-            elif self._network is not None:
-                self._network.heal(fault.sides)
+        self._end_expired_faults(now_s)
         if not self._pending:
             return
         self._read_progress()
         if self._start_s is None:
             return
         elapsed_s = now_s - self._start_s
-        for fault in [fault for fault in self._pending if fault.at.is_due(self._round, elapsed_s)]:
+        due = [fault for fault in self._pending if fault.at.is_due(self._round, elapsed_s)]
+        for fault in due:
             if self._must_postpone(fault):
-                # later faults wait too, or a rank might join before the one it replaces is killed
+                # Later faults wait too, or a rank might join before the one it replaces is killed.
                 break
             self._pending.remove(fault)
             why_not = self._inject(fault, now_s)
@@ -144,13 +141,24 @@ class FaultInjector:
             )
             log_fault(self._out, record)
 
+    def _end_expired_faults(self, now_s: float) -> None:
+        expired = [(end_s, fault) for end_s, fault in self._active if end_s <= now_s]
+        for end_s, fault in expired:
+            self._active.remove((end_s, fault))
+            if fault.rank is not None:
+                self._supervisor.signal_rank(fault.rank, signal.SIGCONT)
+            elif self._network is not None:
+                self._network.heal(fault.sides)
+
     def _must_postpone(self, fault: Fault) -> bool:
+        # A rank that a fault has hit counts only once a later line of progress.jsonl lists it.
         members = {
             rank for rank in self._members if self._written_s >= self._stale_until_s.get(rank, 0.0)
         }
-        # Waiting does not help if a target rank has exited.
-        is_running = (self._supervisor.signal_rank(rank, 0) for rank in fault.lost)
-        return self._faults.must_postpone(fault, members) and all(is_running)
+        if not self._faults.must_postpone(fault, members):
+            return False
+        # Waiting does not help if a target rank has exited. Signal 0 only tests for that.
+        return all(self._supervisor.signal_rank(rank, 0) for rank in fault.lost)
 
     def _read_progress(self) -> None:
         try:
@@ -161,10 +169,13 @@ class FaultInjector:
             return
         self._mtime_ns = mtime_ns
         lines = read_progress(self._out)
-        if lines and "at" in lines[-1]:
-            self._round, self._written_s = lines[-1]["rounds"], lines[-1]["at"]
-            self._start_s = self._written_s - lines[-1]["elapsed_s"]
-            self._members = set(lines[-1].get("ranks", {}).get("rank", ()))
+        if not lines or "at" not in lines[-1]:
+            return
+        latest = lines[-1]
+        self._round = latest["rounds"]
+        self._written_s = latest["at"]
+        self._start_s = self._written_s - latest["elapsed_s"]
+        self._members = set(latest.get("ranks", {}).get("rank", ()))
 
     def _inject(self, fault: Fault, now_s: float) -> str | None:
         """Injects one fault into the running job.
@@ -197,7 +208,7 @@ class FaultInjector:
 
 
 class RankFaultInjector:
-    """Injects a rank's `nan` faults on its training thread, and logs its steps for the analysis of a chaos test."""
+    """Injects a rank's `nan` faults on its training thread, and logs its steps for chaos tests."""
 
     def __init__(self, faults: FaultPlan, rank: int, out: Path):
         self._pending = [
@@ -208,11 +219,10 @@ class RankFaultInjector:
 
     @torch.no_grad()
     def at_boundary(self, model: nn.Module, round_: int, counters: RankCounters) -> None:
-        """Logs the completed local step, and fills the parameters with NaN if such a fault is due."""
+        """Logs the completed step, and fills the parameters with NaN if such a fault is due."""
         self._steps.add(counters.samples, round_)
-        for fault in [
-            fault for fault in self._pending if fault.at.is_due(round_, counters.elapsed_s)
-        ]:
+        due = [fault for fault in self._pending if fault.at.is_due(round_, counters.elapsed_s)]
+        for fault in due:
             self._pending.remove(fault)
             for parameter in model.parameters():
                 parameter.fill_(float("nan"))

@@ -11,9 +11,10 @@ The kernel's token bucket filter (tbf) limits each link in both directions. A li
 loss, a buffer size or NAT has a router, because TCP keeps a queue on its own host short. Delay and
 loss come from the kernel's netem, or else from VDE's `wirefilter`, a process between two TAP
 devices. The bridge has its own namespace, so the machine's firewall and forwarding rules do not
-affect the ranks and need no change. Namespaces are named `lasgd-<pid>-<start
-time>-<number>-<role>`, after the process that created them. If that process was killed, they are
-removed when the next network is created.
+affect the ranks and need no change.
+
+Namespaces are named `lasgd-<pid>-<start time>-<number>-<role>`, after the process that created
+them. If that process was killed, they are removed when the next network is created.
 """
 
 from __future__ import annotations
@@ -42,13 +43,16 @@ MAX_RANKS = 64
 
 _DEVICE = "link0"  # the rank's end of its link, with the same name in every namespace
 _COMMAND_TIMEOUT_S = 10.0
-# never removed, because another process may just be opening it
+_MAX_NETWORKS = 100  # per process
+_MIN_WIREFILTER_LATENCY_S = 2e-3  # it delays by whole milliseconds, and each link causes half
+_FIRST_ROUTER_HOST = 128  # in the /24 subnet, the parent is host 1 and ranks start at host 2
+# The lock file is never removed, because another process may just be opening it.
 _LOCK = Path("/run/lasgd-network.lock")
 _NAME = re.compile(r"lasgd-(\d+)-(\d+)-(\d+)-\w+")  # pid, start time, number
 # 198.18/15 is reserved for benchmarks (RFC 2544) and hardly ever in use; if it is, private
 # addresses serve instead.
 _BLOCKS = (IPv4Network("198.18.0.0/15"), IPv4Network("10.192.0.0/15"))
-# the same behind every router, as in most homes
+# The private addresses are the same behind every router, as in most homes.
 _PRIVATE_ADDRESS = "192.168.1.2"
 _GATEWAY = "192.168.1.1"
 _NAT_RULES = """table ip lasgd {
@@ -77,22 +81,7 @@ def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 
         with _machine_lock():
             remove_stale_networks()
         try:
-            _ip(f"netns add {probe}")
-            _ip(f"-n {probe} link add name bridge0 type bridge")
-            _ip(f"-n {probe} link add name port0 type veth peer name {_DEVICE}")
-            _shape(probe, _DEVICE, 2.5e6)
-            if any(link.has_nat for link in links):
-                _run("ip", "netns", "exec", probe, _path_of("nft"), _NAT_RULES)
-            if any(link.latency_s or link.loss for link in links) and not _has_netem(
-                probe, "port0"
-            ):
-                if any(0 < link.latency_s < 2e-3 for link in links):
-                    return "a latency below 2 ms needs netem, which this kernel lacks"
-                _path_of(
-                    "wirefilter",
-                    "latency and loss need netem, which this kernel lacks, or wirefilter: ",
-                )
-                _ip(f"-n {probe} tuntap add name tap0 mode tap")
+            _try_features(probe, links)
         finally:
             _remove([probe])
     except (ConfigurationError, OSError) as error:
@@ -100,11 +89,32 @@ def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 
     return None
 
 
+def _try_features(namespace: str, links: Sequence[Link]) -> None:
+    """Creates `namespace` and uses each kernel feature and tool that `links` need in it.
+
+    Raises ConfigurationError if one is missing.
+    """
+    _ip(f"netns add {namespace}")
+    _ip(f"-n {namespace} link add name bridge0 type bridge")
+    _ip(f"-n {namespace} link add name port0 type veth peer name {_DEVICE}")
+    _shape(namespace, _DEVICE, 2.5e6)
+    if any(link.has_nat for link in links):
+        _enable_nat(namespace)
+    has_delay_or_loss = any(link.latency_s or link.loss for link in links)
+    if not has_delay_or_loss or _has_netem(namespace, "port0"):
+        return
+    if any(0 < link.latency_s < _MIN_WIREFILTER_LATENCY_S for link in links):
+        raise ConfigurationError("a latency below 2 ms needs netem, which this kernel lacks")
+    _path_of("wirefilter", "latency and loss need netem, which this kernel lacks, or wirefilter: ")
+    _ip(f"-n {namespace} tuntap add name tap0 mode tap")
+
+
 class ShapedNetwork:
     """A context manager that gives each local rank a network namespace with an emulated link.
 
         with ShapedNetwork(4, 2.5e6) as network:
-            Popen([*network.command_prefix(rank), ...], env={**os.environ, **network.environment(rank)})
+            env = {**os.environ, **network.environment(rank)}
+            Popen([*network.command_prefix(rank), ...], env=env)
 
     Ranks reach each other at `rank_address`, and the parent process at `host_address`, where its
     store must listen. They reach nothing else: no name server, no downloads. The parent's own link
@@ -125,13 +135,12 @@ class ShapedNetwork:
                 f"{world_size} ranks on emulated links; expected 1 to {MAX_RANKS}."
             )
         self.world_size = world_size
-        self.links = (
-            list(links) if isinstance(links, Sequence) else [Link(links, links)] * world_size
-        )
-        if (
-            sum(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in self.links)
-            != world_size
-        ):
+        if isinstance(links, Sequence):
+            self.links = list(links)
+        else:
+            self.links = [Link(links, links)] * world_size
+        usable = sum(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in self.links)
+        if usable != world_size:
             raise ConfigurationError(
                 f"emulated links {links}; expected {world_size}, each with a positive bandwidth."
             )
@@ -149,6 +158,7 @@ class ShapedNetwork:
                 "this emulated network is in use already; create one ShapedNetwork for each run."
             )
         try:
+            # A subnet looks free until a device has its address, so the lock also covers _create.
             with _machine_lock():
                 remove_stale_networks()
                 self._names = _NamespaceNames(_free_number())
@@ -182,15 +192,15 @@ class ShapedNetwork:
             names.remove()
 
     def namespace(self, role: str) -> str:
-        """Returns the name of the namespace of `hub`, of a rank (`r0`), or of a rank's router (`router0`)."""
+        """Returns the name of the namespace of `hub`, a rank (`r0`) or its router (`router0`)."""
         return self._active_names.namespace(role)
 
     def command_prefix(self, rank: int) -> list[str]:
-        """Returns the command-line prefix that runs a program in the rank's network namespace, with the same pid."""
+        """Returns the prefix that runs a command in the rank's namespace, with the same pid."""
         return [_path_of("ip"), "netns", "exec", self.namespace(f"r{self._check_rank(rank)}")]
 
     def environment(self, rank: int) -> dict[str, str]:
-        """Returns the environment variables that make Gloo and NCCL use the rank's emulated link."""
+        """Returns the environment variables that make Gloo and NCCL use the rank's link."""
         self._check_rank(rank)
         # Ranks cannot reach a name server, and torch would warn of that whenever a rank opens its
         # store.
@@ -214,6 +224,7 @@ class ShapedNetwork:
         The parent and unlisted ranks belong to the first group. TCP retransmits lost data when the
         partition ends.
         """
+        # The first group stays on bridge0, and each other group moves to a bridge of its own.
         for side in sides[1:]:
             self._run_in_hub(f"link add name cut{side[0]} type bridge")
             self._run_in_hub(f"link set cut{side[0]} up")
@@ -257,63 +268,82 @@ class ShapedNetwork:
         _ip(f"link set {names.device} up")
         for rank, link in enumerate(self.links):
             namespace = names.namespace(f"r{rank}")
-            port = f"r{rank}"
             _ip(f"netns add {namespace}")
             _ip(f"-n {namespace} link set lo up")
             if link.latency_s or link.needs_packets:
-                self._create_router(rank, link)
-                continue
-            mtu = mtu_bytes(min(link.up_bytes_per_s, link.down_bytes_per_s))
-            _use_reno(namespace)
-            _ip(f"-n {hub} link add name {port} type veth peer name {_DEVICE} netns {namespace}")
-            _ip(f"-n {hub} link set {port} mtu {mtu} master bridge0 up")
-            _ip(f"-n {namespace} addr add {self.rank_address(rank)}/{bits} dev {_DEVICE}")
-            _ip(f"-n {namespace} link set {_DEVICE} mtu {mtu} up")
-            _shape(hub, port, link.down_bytes_per_s)
-            _shape(namespace, _DEVICE, link.up_bytes_per_s)
+                self._connect_through_router(rank, link)
+            else:
+                self._connect_directly(rank, link)
 
-    def _create_router(self, rank: int, link: Link) -> None:
-        """Connects a rank to the hub through a router, with standard frames and the system's congestion control."""
-        hub, host, router = map(self.namespace, ("hub", f"r{rank}", f"router{rank}"))
+    def _connect_directly(self, rank: int, link: Link) -> None:
+        """Connects a rank to the hub with a veth pair, which limits only the bandwidth."""
+        hub = self.namespace("hub")
+        host = self.namespace(f"r{rank}")
         port = f"r{rank}"
-        public = self.rank_address(rank)
+        mtu = mtu_bytes(min(link.up_bytes_per_s, link.down_bytes_per_s))
+        _use_reno(host)
+        _ip(f"-n {hub} link add name {port} type veth peer name {_DEVICE} netns {host}")
+        _ip(f"-n {hub} link set {port} mtu {mtu} master bridge0 up")
+        _ip(f"-n {host} addr add {self.rank_address(rank)}/{self._subnet.prefixlen} dev {_DEVICE}")
+        _ip(f"-n {host} link set {_DEVICE} mtu {mtu} up")
+        # tbf limits only outgoing traffic, so the download is limited at the hub's end.
+        _shape(hub, port, link.down_bytes_per_s)
+        _shape(host, _DEVICE, link.up_bytes_per_s)
+
+    def _connect_through_router(self, rank: int, link: Link) -> None:
+        """Connects a rank to the hub through a router, which adds delay, loss, a buffer and NAT.
+
+        Such a link has standard frames and the system's congestion control.
+        """
+        hub = self.namespace("hub")
+        host = self.namespace(f"r{rank}")
+        router = self.namespace(f"router{rank}")
+        port = f"r{rank}"
         _ip(f"netns add {router}")
         _ip(f"-n {router} link add name lan0 type veth peer name {_DEVICE} netns {host}")
+
+        # A packet between two ranks crosses two links, each of which causes half of the latency
+        # and lets the square root of the surviving fraction pass.
         delay_s = link.latency_s / 2
         loss_percent = 100 * (1 - (1 - link.loss) ** 0.5)
-        if (delay_s or loss_percent) and not _has_netem(router, "lan0"):
+        has_delay_or_loss = delay_s > 0 or loss_percent > 0
+        if has_delay_or_loss and not _has_netem(router, "lan0"):
             self._start_wirefilter(router, port, delay_s, loss_percent)
             _ip(f"-n {router} link set {port} netns {hub}")
         else:
             _ip(f"-n {router} link add name wan0 type veth peer name {port} netns {hub}")
-            netem = (
-                f"root netem delay {round(delay_s * 1e6)}us loss {loss_percent:f}% limit 1000000"
-            )
-            for namespace, device in (
-                ((hub, port), (host, _DEVICE)) if delay_s or loss_percent else ()
-            ):
-                # or one loss drops many segments
-                _ip(f"-n {namespace} link set {device} gso_max_segs 1")
-                _run("tc", *f"-n {namespace} qdisc add dev {device} {netem}".split())
+            if has_delay_or_loss:
+                _add_netem(hub, port, delay_s, loss_percent)
+                _add_netem(host, _DEVICE, delay_s, loss_percent)
+
         _ip(f"-n {hub} link set {port} master bridge0 up")
         for namespace, device in ((router, "wan0"), (router, "lan0"), (host, _DEVICE)):
             _ip(f"-n {namespace} link set {device} mtu {STANDARD_MTU_BYTES} up")
+        self._set_up_routing(rank, host, router, link.has_nat)
+        _shape(router, "wan0", link.up_bytes_per_s, link.buffer_s)
+        _shape(router, "lan0", link.down_bytes_per_s, link.buffer_s)
+
+    def _set_up_routing(self, rank: int, host: str, router: str, has_nat: bool) -> None:
+        """Assigns the addresses and routes of a rank's namespace `host` and of its router."""
+        public = self.rank_address(rank)
+        if has_nat:
+            host_address = _PRIVATE_ADDRESS
+            router_address = public
+        else:
+            host_address = public
+            router_address = self._subnet[_FIRST_ROUTER_HOST + rank]
         _ip(f"-n {router} addr add {_GATEWAY}/24 dev lan0")
-        _ip(f"-n {host} addr add {_PRIVATE_ADDRESS if link.has_nat else public}/32 dev {_DEVICE}")
+        _ip(f"-n {host} addr add {host_address}/32 dev {_DEVICE}")
         _ip(f"-n {host} route add default via {_GATEWAY} dev {_DEVICE} onlink")
         _set_sysctl(router, "ip_forward", "1")
-        _ip(
-            f"-n {router} addr add {public if link.has_nat else self._subnet[128 + rank]}/24 dev "
-            "wan0"
-        )
-        if link.has_nat:
-            _run("ip", "netns", "exec", router, _path_of("nft"), _NAT_RULES)
-        else:  # the router answers ARP requests for its rank
+        _ip(f"-n {router} addr add {router_address}/24 dev wan0")
+        if has_nat:
+            _enable_nat(router)
+        else:
+            # The rank is not on the bridge, so its router answers ARP requests for it.
             _ip(f"-n {router} route add {public} dev lan0")
             _ip(f"-n {router} neigh add proxy {public} dev wan0")
             _set_sysctl(router, "neigh/wan0/proxy_delay", "0")
-        _shape(router, "wan0", link.up_bytes_per_s, link.buffer_s)
-        _shape(router, "lan0", link.down_bytes_per_s, link.buffer_s)
 
     def _start_wirefilter(
         self, router: str, port: str, delay_s: float, loss_percent: float
@@ -329,39 +359,33 @@ class ShapedNetwork:
             # user's default switch.
             Path(home, ".vdeplug").mkdir()
             Path(home, ".vdeplug", "default").write_text("tap://wan0\n")
-            pipes: dict = {
-                "stdin": subprocess.PIPE,
-                "stdout": subprocess.DEVNULL,
-                "stderr": subprocess.PIPE,
-            }
             # It has its own session, so that the links outlast a Ctrl-C while the ranks shut down.
             wire = subprocess.Popen(
-                command, env={"HOME": home}, start_new_session=True, text=True, **pipes
+                command,
+                env={"HOME": home},
+                start_new_session=True,
+                text=True,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
             )
             self._wires.enter_context(wire)
             self._wires.callback(wire.kill)
             assert wire.stderr is not None
-            if "starting" not in (message := wire.stderr.readline()):
+            message = wire.stderr.readline()
+            if "starting" not in message:
                 raise ConfigurationError(
                     f"emulated network: `{shlex.join(command)}` failed: {message.strip()}"
                 )
 
     def _check_reachable(self) -> None:
-        """Raises ConfigurationError if rank 0 cannot connect to the parent; without this check, ranks would hang."""
+        """Raises ConfigurationError if rank 0 cannot reach the parent, as ranks would then hang."""
         connect = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 5)"
         with socket.create_server((self.host_address, 0)) as server:
             port = server.getsockname()[1]
+            python = [sys.executable, "-I", "-S", "-c", connect]
             try:
-                _run(
-                    *self.command_prefix(0),
-                    sys.executable,
-                    "-I",
-                    "-S",
-                    "-c",
-                    connect,
-                    self.host_address,
-                    str(port),
-                )
+                _run(*self.command_prefix(0), *python, self.host_address, str(port))
             except ConfigurationError as error:
                 raise ConfigurationError(
                     f"ranks in network namespaces cannot connect to {self.host_address} on this "
@@ -375,9 +399,11 @@ def remove_stale_networks() -> None:
 
     Raises ConfigurationError on failure.
     """
-    networks = {
-        tuple(map(int, match.groups())) for match in map(_NAME.fullmatch, _namespaces()) if match
-    }
+    networks = set()
+    for name in _namespaces():
+        match = _NAME.fullmatch(name)
+        if match:
+            networks.add(tuple(map(int, match.groups())))
     for pid, start, number in sorted(networks):
         if _start_time(pid) != start:
             _NamespaceNames(number, pid, start).remove()
@@ -390,10 +416,12 @@ class _NamespaceNames:
     """
 
     def __init__(self, number: int, pid: int | None = None, start: int | None = None) -> None:
-        pid = os.getpid() if pid is None else pid
-        start = _start_time(pid) if start is None else start
+        if pid is None:
+            pid = os.getpid()
+        if start is None:
+            start = _start_time(pid)
         self.prefix = f"lasgd-{pid}-{start}-{number}-"
-        # pid < 2**22 and number < 100 stay within the kernel's 15 characters
+        # With pid < 2**22 and number < 100, this stays within the kernel's 15 characters.
         self.device = f"lasgd{pid}n{number}"
 
     def namespace(self, role: str) -> str:
@@ -404,14 +432,16 @@ class _NamespaceNames:
 
 
 def _start_time(pid: int) -> int | None:
-    """Returns the start time of a process in clock ticks since boot, or None if it is dead or a zombie."""
+    """Returns a process's start time in clock ticks since boot, or None if it has exited."""
     try:
         # The file reads `pid (name) state ...`. The start time is field 22; the name may contain
         # brackets and spaces.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:
         return None
-    return None if fields[0] in "ZX" else int(fields[19])
+    if fields[0] in "ZX":  # a zombie, or dead
+        return None
+    return int(fields[19])
 
 
 def _namespaces() -> set[str]:
@@ -432,10 +462,12 @@ def _remove(namespaces: Iterable[str], device: str = "") -> None:
     def cleanup_commands() -> list[str]:
         # The device would disappear with its namespace, but only some time later; deleting it takes
         # effect at once.
-        devices = _devices() & {device} if device else ()
-        return [f"link del {device}" for _ in devices] + [
-            f"netns del {n}" for n in sorted(namespaces & _namespaces())
-        ]
+        commands = []
+        if device and device in _devices():
+            commands.append(f"link del {device}")
+        for name in sorted(namespaces & _namespaces()):
+            commands.append(f"netns del {name}")
+        return commands
 
     errors: list[ConfigurationError] = []
     for command in cleanup_commands():
@@ -443,6 +475,7 @@ def _remove(namespaces: Iterable[str], device: str = "") -> None:
             _ip(command)
         except ConfigurationError as error:
             errors.append(error)
+    # An error does not matter if its namespace or device is gone anyway.
     if errors and cleanup_commands():
         raise errors[0]
 
@@ -451,31 +484,31 @@ def _free_number() -> int:
     """Returns the lowest index that none of this process's emulated networks uses."""
     devices = _devices()
     namespaces = _namespaces()
-    for number in range(100):
+    for number in range(_MAX_NETWORKS):
         names = _NamespaceNames(number)
-        if names.device not in devices and not any(
-            name.startswith(names.prefix) for name in namespaces
-        ):
+        has_namespace = any(name.startswith(names.prefix) for name in namespaces)
+        if names.device not in devices and not has_namespace:
             return number
-    raise ConfigurationError("this process has 100 emulated networks already; close some of them.")
+    raise ConfigurationError(
+        f"this process has {_MAX_NETWORKS} emulated networks already; close some of them."
+    )
 
 
 def _free_subnet() -> IPv4Network:
     """Returns a /24 subnet that no device or route of this machine uses."""
-    used = [
-        IPv4Interface(f"{address['local']}/{address['prefixlen']}").network
-        for device in json.loads(_ip("-j -4 addr show") or "[]")
-        for address in device.get("addr_info", [])
-    ]
+    used = []
+    for device in json.loads(_ip("-j -4 addr show") or "[]"):
+        for address in device.get("addr_info", []):
+            used.append(IPv4Interface(f"{address['local']}/{address['prefixlen']}").network)
     for route in json.loads(_ip("-j -4 route show table all") or "[]"):
         with contextlib.suppress(ValueError):  # `default` is not a network
             network = ip_network(route.get("dst", ""), strict=False)
-            # a tunnel may take half of all addresses
+            # Wider routes are ignored, because a tunnel may take half of all addresses.
             if isinstance(network, IPv4Network) and network.prefixlen >= 8:
                 used.append(network)
     for block in _BLOCKS:
         subnets = list(block.subnets(new_prefix=24))
-        # containers do not see each other's devices, and so rarely choose the same
+        # Containers do not see each other's devices. An offset makes them rarely choose alike.
         first = os.getpid() % len(subnets)
         for subnet in subnets[first:] + subnets[:first]:
             if not any(subnet.overlaps(network) for network in used):
@@ -488,7 +521,7 @@ def _free_subnet() -> IPv4Network:
 def token_bucket_bytes(
     bandwidth_bytes_per_s: float, buffer_s: float | None = None
 ) -> tuple[int, int]:
-    """Returns the burst size and the queue limit of the token bucket filter for a link with this bandwidth.
+    """Returns the burst size and the queue limit of a link's token bucket filter.
 
     A burst passes at once after a pause, so it must be small compared to a fragment of 150 kB and
     to the pauses between rounds: at most 128 KiB and 10 ms. It must hold two full frames, or
@@ -497,13 +530,14 @@ def token_bucket_bytes(
     """
     ten_ms = 1e-2 * bandwidth_bytes_per_s
     one_ms = 1e-3 * bandwidth_bytes_per_s
-    burst = round(max(2 * frame_bytes(bandwidth_bytes_per_s), min(128 * 1024, ten_ms), one_ms))
-    queue = (
-        buffer_s * bandwidth_bytes_per_s
-        if buffer_s
-        else max(64 * 1024, 0.2 * bandwidth_bytes_per_s)
-    )
-    return burst, min(burst + round(queue), 2**32 - 1)
+    min_burst = max(2 * frame_bytes(bandwidth_bytes_per_s), one_ms)
+    burst = round(max(min_burst, min(128 * 1024, ten_ms)))
+    if buffer_s:
+        queue = buffer_s * bandwidth_bytes_per_s
+    else:
+        queue = max(64 * 1024, 0.2 * bandwidth_bytes_per_s)
+    limit = min(burst + round(queue), 2**32 - 1)  # the kernel stores it in 32 bits
+    return burst, limit
 
 
 def _shape(
@@ -511,19 +545,28 @@ def _shape(
 ) -> None:
     burst, limit = token_bucket_bytes(bandwidth_bytes_per_s, buffer_s)
     rate_bits_per_s = round(bandwidth_bytes_per_s * 8)
-    add = f"-n {namespace} qdisc add dev {device}"
-    _run(
-        "tc",
-        *f"{add} root handle 1: tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b".split(),
-    )
+    tbf = f"tbf rate {rate_bits_per_s}bit burst {burst}b limit {limit}b"
+    _tc(f"-n {namespace} qdisc add dev {device} root handle 1: {tbf}")
+
+
+def _add_netem(namespace: str, device: str, delay_s: float, loss_percent: float) -> None:
+    """Delays and drops the packets that leave `device`."""
+    # With segmentation offload, one loss would drop many segments.
+    _ip(f"-n {namespace} link set {device} gso_max_segs 1")
+    netem = f"netem delay {round(delay_s * 1e6)}us loss {loss_percent:f}% limit 1000000"
+    _tc(f"-n {namespace} qdisc add dev {device} root {netem}")
+
+
+def _enable_nat(namespace: str) -> None:
+    _run("ip", "netns", "exec", namespace, _path_of("nft"), _NAT_RULES)
 
 
 def _has_netem(namespace: str, device: str) -> bool:
     try:
-        _run("tc", *f"-n {namespace} qdisc add dev {device} root netem".split())
+        _tc(f"-n {namespace} qdisc add dev {device} root netem")
     except ConfigurationError:
         return False
-    _run("tc", *f"-n {namespace} qdisc del dev {device} root".split())
+    _tc(f"-n {namespace} qdisc del dev {device} root")
     return True
 
 
@@ -544,11 +587,11 @@ def _use_reno(namespace: str) -> None:
 
 @contextlib.contextmanager
 def _machine_lock() -> Iterator[None]:
-    """Holds a machine-wide file lock, so that only one process at a time allocates namespace names and subnets."""
+    """Holds a file lock, so that one process at a time allocates namespace names and subnets."""
     import fcntl
 
     with _LOCK.open("w") as file:
-        # the timeouts of its commands limit how long a process holds the lock
+        # This needs no timeout, because each command of the lock's holder has one.
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
@@ -565,6 +608,10 @@ def _path_of(tool: str, context: str = "") -> str:
 
 def _ip(arguments: str) -> str:
     return _run("ip", *arguments.split())
+
+
+def _tc(arguments: str) -> str:
+    return _run("tc", *arguments.split())
 
 
 def _run(*command: str) -> str:

@@ -16,9 +16,12 @@ from lasgd.emulation.cluster.compute_models import is_stalled
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.library.common.errors import InternalError
 
+_RECENT_STEPS = 9
+"""The number of steps whose median compute time predicts that of the current step."""
+
 
 class SlowStepEmulator:
-    """Sleeps on the training thread, so that forward and backward passes take as long as a `ClusterSpec` specifies.
+    """Sleeps on the training thread, so that steps take as long as a `ClusterSpec` specifies.
 
     With `step=`, the target duration is step_s times the rank's straggler factor. Without it, the
     target is the compute time times that factor. Stalls are added at the start of the step. A step
@@ -51,14 +54,15 @@ class SlowStepEmulator:
         clock: Callable[[], float] = time.perf_counter,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Raises ConfigurationError if a straggler of the emulated cluster is not one of `world_size` ranks.
+        """Raises ConfigurationError if a straggler in `spec` is not one of `world_size` ranks.
 
         `local_step` is the index of the next step, so that a resumed run continues the same
         sequence of stalls. `waited_s` returns the total time for which forward and backward passes
         have waited for the network.
         """
         spec.check(world_size)
-        self.steps = self.overruns = 0
+        self.steps = 0
+        self.overruns = 0
         self._spec = spec
         self._rank = rank
         self._seed = seed
@@ -73,32 +77,31 @@ class SlowStepEmulator:
         self._waited_before_s = 0.0  # `waited_s()` when the step began
         self._slept_s = 0.0  # within the step
         self._stalled_s = 0.0
-        self._recent_s: deque[float] = deque(maxlen=9)  # compute times of the latest steps
+        self._recent_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # their compute times
 
     def begin(self) -> None:
         """Starts timing a local step.
 
         Call it before the forward pass; a second call restarts the timing.
         """
-        if not self.is_idle:
-            self._start_s, self._waited_before_s, self._slept_s = (
-                self._clock(),
-                self._waited_s(),
-                0.0,
-            )
-            stalls = is_stalled(
-                self._spec.stall_probability, self._seed, self._rank, self._local_step
-            )
-            self._stalled_s = self._spec.stall_s if stalls else 0.0
+        if self.is_idle:
+            return
+        self._start_s = self._clock()
+        self._waited_before_s = self._waited_s()
+        self._slept_s = 0.0
+        self._stalled_s = 0.0
+        if is_stalled(self._spec.stall_probability, self._seed, self._rank, self._local_step):
+            self._stalled_s = self._spec.stall_s
 
     def wait_gradient_ready(self) -> None:
-        """Sleeps until the emulated slower machine would have reached the current point of the backward pass."""
+        """Sleeps until the emulated machine would have reached this point of the backward pass."""
         if self._start_s is None:
             return
         computed_s = self._computed_s(self._start_s)
         self._sleep_to(self._start_s, max(computed_s, self._stretched_s(computed_s)))
 
     def _stretched_s(self, computed_s: float) -> float:
+        """Returns how long the emulated machine needs for what took `computed_s` here."""
         if self._spec.step_s is None:
             return computed_s * self._factor
         if not self._recent_s:
@@ -107,20 +110,21 @@ class SlowStepEmulator:
         return min(padded_s, computed_s * padded_s / statistics.median(self._recent_s))
 
     def _computed_s(self, start_s: float) -> float:
-        """Returns the compute time of the current step so far, excluding sleep and network waits."""
+        """Returns the current step's compute time so far, without sleep and network waits."""
         return self._clock() - start_s - self._slept_s - self._network_s()
 
     def _network_s(self) -> float:
         return self._waited_s() - self._waited_before_s
 
     def _sleep_to(self, start_s: float, length_s: float) -> None:
-        """Sleeps until the current step has lasted `length_s` plus its stall and its network waits."""
+        """Sleeps until the current step has lasted `length_s` plus its stall and network waits."""
         # The end is counted from the step's own beginning, so that waking up late lengthens one
         # step and not the next. On Linux, time.sleep wakes up 0.1 ms late if a core is free
         # (median; 0.2 ms at the 90th percentile), and milliseconds late if none is. Busy waiting
         # would take a core from the other ranks.
         deadline_s = start_s + self._network_s() + self._stalled_s + length_s
-        sleep_start_s = now_s = self._clock()
+        sleep_start_s = self._clock()
+        now_s = sleep_start_s
         while (remaining_s := deadline_s - now_s) > 0:
             self._sleep(remaining_s)
             now_s = self._clock()
@@ -144,7 +148,8 @@ class SlowStepEmulator:
             target_s = computed_s * self._factor
         else:
             target_s = self._spec.step_s * self._factor
-            self.overruns += computed_s > target_s
+            if computed_s > target_s:
+                self.overruns += 1
         self._sleep_to(self._start_s, max(computed_s, target_s))
         self._recent_s.append(computed_s)
         self.steps += 1

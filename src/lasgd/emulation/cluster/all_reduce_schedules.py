@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class AllReduceStep(NamedTuple):
-    """One step of an all-reduce algorithm: a set of equally large messages that are sent concurrently."""
+    """One step of an all-reduce: a set of equally large messages that are sent concurrently."""
 
     pairs: list[tuple[int, int]]
     """The (source, target) of each message."""
@@ -22,17 +22,16 @@ class AllReduceStep(NamedTuple):
 
 
 def ring(members: Sequence[int]) -> list[AllReduceStep]:
-    """Returns the schedule of a ring all-reduce: each of n members sends 1/n of the data to the next, 2(n-1) times."""
+    """Returns a ring all-reduce: each of n members sends 1/n to the next, 2(n-1) times."""
     n = len(members)
     if n == 1:
         return []
-    return [
-        AllReduceStep([(members[i], members[(i + 1) % n]) for i in range(n)], 1 / n, 2 * (n - 1))
-    ]
+    pairs = [(members[i], members[(i + 1) % n]) for i in range(n)]
+    return [AllReduceStep(pairs, fraction=1 / n, repeats=2 * (n - 1))]
 
 
 def halving_doubling(members: Sequence[int]) -> list[AllReduceStep]:
-    """Returns the schedule of an all-reduce by recursive halving and doubling, nearest partners first, as in MPICH.
+    """Returns an all-reduce by recursive halving and doubling, nearest partners first, as in MPICH.
 
     If the number of members is not a power of two, the first members form pairs, and one of each
     pair represents both.
@@ -42,14 +41,11 @@ def halving_doubling(members: Sequence[int]) -> list[AllReduceStep]:
     senders = members[0 : 2 * n_extra : 2]
     receivers = members[1 : 2 * n_extra : 2]
     active = [*receivers, *members[2 * n_extra :]]
-    steps = [
-        AllReduceStep(
-            [(member, active[i ^ 1 << k]) for i, member in enumerate(active)],
-            0.5 ** (k + 1),
-            repeats=2,
-        )
-        for k in range(exchanges)
-    ]
+    steps = []
+    for k in range(exchanges):
+        # Partners differ in bit k of their index. They meet once to halve and once to double.
+        pairs = [(member, active[i ^ (1 << k)]) for i, member in enumerate(active)]
+        steps.append(AllReduceStep(pairs, fraction=0.5 ** (k + 1), repeats=2))
     if n_extra:
         steps.insert(0, AllReduceStep(list(zip(senders, receivers, strict=True)), 1.0))
         steps.append(AllReduceStep(list(zip(receivers, senders, strict=True)), 1.0))
@@ -57,13 +53,13 @@ def halving_doubling(members: Sequence[int]) -> list[AllReduceStep]:
 
 
 def tree(members: Sequence[int]) -> list[AllReduceStep]:
-    """Returns the schedule of a tree all-reduce: a binomial-tree reduce to the first member, then a broadcast."""
+    """Returns a tree all-reduce: a binomial-tree reduce to the first member, then a broadcast."""
     reduce = _reduce(members)
     return [*reduce, *_reverse(reduce)]
 
 
 def hierarchical(nodes: Sequence[Sequence[int]]) -> list[AllReduceStep]:
-    """Returns the schedule of a hierarchical all-reduce: reduce in each node, ring between nodes, then broadcast.
+    """Returns a hierarchical all-reduce: reduce in each node, ring between nodes, broadcast.
 
     All nodes reduce and broadcast concurrently along binomial trees. The first member of each node
     is in the ring.
@@ -78,12 +74,15 @@ def hierarchical(nodes: Sequence[Sequence[int]]) -> list[AllReduceStep]:
 
 
 def _reduce(members: Sequence[int]) -> list[AllReduceStep]:
+    """Returns a reduce to the first member along a binomial tree."""
     n = len(members)
-    distances = [1 << k for k in range((n - 1).bit_length())]
-    return [
-        AllReduceStep([(members[i + d], members[i]) for i in range(0, n - d, 2 * d)], 1.0)
-        for d in distances
-    ]
+    steps = []
+    distance = 1
+    while distance < n:
+        pairs = [(members[i + distance], members[i]) for i in range(0, n - distance, 2 * distance)]
+        steps.append(AllReduceStep(pairs, 1.0))
+        distance *= 2
+    return steps
 
 
 def _reverse(steps: Sequence[AllReduceStep]) -> list[AllReduceStep]:

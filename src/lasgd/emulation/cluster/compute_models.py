@@ -35,10 +35,10 @@ _LOG_NORMAL_STREAM = 1
 
 
 class ComputeModel(Protocol):
-    """The interface through which the simulator gets the duration of each local step of each rank."""
+    """The interface through which the simulator gets the duration of each rank's local steps."""
 
     def durations(self, rank: int) -> Iterator[float]:
-        """Returns a new infinite iterator over the durations of the rank's local steps, in seconds."""
+        """Returns a new infinite iterator over the rank's step times in seconds."""
         ...
 
 
@@ -90,7 +90,7 @@ class LogNormalStepTime:
 
 @dataclass(frozen=True)
 class StepTimesWithStragglers:
-    """Wraps a compute model and multiplies the step times of the ranks in `factors` by their slowdown factors."""
+    """Wraps a compute model and multiplies the step times of some ranks by slowdown factors."""
 
     model: ComputeModel
     factors: Mapping[int, float]
@@ -103,12 +103,14 @@ class StepTimesWithStragglers:
         """Returns the wrapped model's step times, multiplied by the rank's slowdown factor."""
         durations = self.model.durations(rank)
         factor = float(self.factors.get(rank, 1.0))
-        return durations if factor == 1.0 else map(factor.__mul__, durations)
+        if factor == 1.0:
+            return durations
+        return map(factor.__mul__, durations)
 
 
 @dataclass(frozen=True)
 class StepTimesWithStalls:
-    """Wraps a compute model and adds random stalls, at the same steps as in an emulated run with the same seed."""
+    """Wraps a compute model and adds stalls, at the same steps as in an emulated run."""
 
     model: ComputeModel
     stall_s: float
@@ -130,15 +132,15 @@ class StepTimesWithStalls:
 
     def _chunks(self, rank: int) -> Iterator[list[float]]:
         for first in count(0, CHUNK):
-            steps = range(first, first + CHUNK)
-            yield [
-                self.stall_s if is_stalled(self.probability, self.seed, rank, step) else 0.0
-                for step in steps
-            ]
+            stalls_s = [0.0] * CHUNK
+            for offset in range(CHUNK):
+                if is_stalled(self.probability, self.seed, rank, first + offset):
+                    stalls_s[offset] = self.stall_s
+            yield stalls_s
 
 
 def stall_s(model: Any, rank: int, local_step: int) -> float:
-    """Returns for how long a local step stalls before it computes, summed over `model` and the models it wraps."""
+    """Returns for how long a local step stalls, summed over `model` and the models it wraps."""
     seconds = 0.0
     while model is not None:
         if isinstance(model, StepTimesWithStalls) and is_stalled(
@@ -191,9 +193,8 @@ def is_stalled(probability: float, seed: int, rank: int, local_step: int) -> boo
     """
     if probability == 0.0:
         return False
-    digest = blake2b(
-        struct.pack("<3q", seed, rank, local_step), digest_size=8, person=b"lasgd stall"
-    ).digest()
-    # uniform in [0, 1]: 100 % must always stall, hence <= below
+    key = struct.pack("<3q", seed, rank, local_step)
+    digest = blake2b(key, digest_size=8, person=b"lasgd stall").digest()
+    # The quotient can round to 1, and a probability of 100 % must always stall, hence <= below.
     uniform = int.from_bytes(digest, "little") / 2**64
     return uniform <= probability

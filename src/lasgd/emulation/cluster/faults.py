@@ -1,11 +1,11 @@
 """Plans of faults to inject into a real or simulated run, and the parser of --faults.
 
-    kill=2@round5              rank 2 is killed when round 5 has ended
-    hang=1@20s:8s              rank 1 is suspended for 8 s, starting 20 s after the first local step
-    cut=0,1|2,3@30s:10s        the network is partitioned for 10 s, between ranks 0 and 1 and ranks 2 and 3
-    join=@40s                  an additional rank joins
-    nan=3@round7               the parameters of rank 3 are set to NaN
-    keep=3                     faults are injected in order, and each is postponed until at least 3 ranks would remain
+    kill=2@round5          rank 2 is killed when round 5 has ended
+    hang=1@20s:8s          rank 1 is suspended for 8 s, starting 20 s after the first local step
+    cut=0,1|2,3@30s:10s    ranks 0 and 1 cannot reach ranks 2 and 3 for 10 s
+    join=@40s              an additional rank joins
+    nan=3@round7           the parameters of rank 3 are set to NaN
+    keep=3                 faults are injected in order, each once at least 3 ranks would remain
 
 Terms are joined by `+`, in any order. Any fault may be triggered by a round or by a time. Ranks
 keep their initial numbers, and a joining rank gets the next unused number.
@@ -16,6 +16,7 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Literal, cast, get_args
 
 from lasgd.emulation.cluster.spec_syntax import DURATION, OptionTermParser, partition, split_terms
@@ -37,7 +38,7 @@ _EXAMPLES = {
 
 @dataclass(frozen=True)
 class FaultTrigger:
-    """When a fault is injected: either at the end of a round (counted from 1) or some seconds after the first step."""
+    """When a fault is due: after a round (counted from 1), or some seconds after the first step."""
 
     round: int | None = None
     seconds: float | None = None
@@ -46,11 +47,15 @@ class FaultTrigger:
         DURATION.check("faults: the time of a fault in seconds", self.seconds)
 
     def __str__(self) -> str:
-        return f"round{self.round}" if self.seconds is None else DURATION.format(self.seconds)
+        if self.seconds is None:
+            return f"round{self.round}"
+        return DURATION.format(self.seconds)
 
     def is_due(self, round_: int, seconds: float) -> bool:
-        """Returns whether the fault is due in a run that has finished `round_` rounds and trained for `seconds`."""
-        return round_ >= self.round if self.round is not None else seconds >= (self.seconds or 0.0)
+        """Returns whether the fault is due after `round_` rounds and `seconds` of training."""
+        if self.round is not None:
+            return round_ >= self.round
+        return seconds >= (self.seconds or 0.0)
 
 
 @dataclass(frozen=True)
@@ -70,29 +75,29 @@ class Fault:
         object.__setattr__(self, "sides", tuple(tuple(sorted(side)) for side in self.sides))
 
     def __str__(self) -> str:
-        target = (
-            "|".join(",".join(map(str, side)) for side in self.sides)
-            if self.rank is None
-            else self.rank
-        )
-        duration = "" if self.duration_s is None else f":{DURATION.format(self.duration_s)}"
-        return f"{self.kind}={target}@{self.at}{duration}"
+        if self.rank is None:
+            target = "|".join(",".join(map(str, side)) for side in self.sides)
+        else:
+            target = str(self.rank)
+        text = f"{self.kind}={target}@{self.at}"
+        if self.duration_s is not None:
+            text += f":{DURATION.format(self.duration_s)}"
+        return text
 
     @property
     def ranks(self) -> tuple[int, ...]:
         """All ranks that the fault refers to."""
-        return (
-            tuple(rank for side in self.sides for rank in side)
-            if self.rank is None
-            else (self.rank,)
-        )
+        if self.rank is not None:
+            return (self.rank,)
+        return tuple(chain.from_iterable(self.sides))
 
     @property
     def lost(self) -> tuple[int, ...]:
         """The ranks that the fault removes from the run, temporarily or permanently."""
         if self.kind in ("kill", "hang"):
             return self.ranks
-        return tuple(rank for side in self.sides[1:] for rank in side)
+        # The first side of a cut stays connected to the parent process, which has the store.
+        return tuple(chain.from_iterable(self.sides[1:]))
 
 
 @dataclass(frozen=True)
@@ -118,10 +123,10 @@ class FaultPlan:
     @property
     def canonical(self) -> str:
         """The value of --faults that parses to this plan."""
-        return (
-            "+".join([*map(str, self.planned), *([f"keep={self.keep}"] if self.keep else [])])
-            or "none"
-        )
+        terms = [str(fault) for fault in self.planned]
+        if self.keep:
+            terms.append(f"keep={self.keep}")
+        return "+".join(terms) or "none"
 
     @property
     def joining_ranks(self) -> int:
@@ -129,22 +134,23 @@ class FaultPlan:
         return sum(fault.kind == "join" for fault in self.planned)
 
     def must_postpone(self, fault: Fault, members: Collection[int]) -> bool:
-        """Returns whether a fault has to wait, because its target is absent or fewer than `keep` ranks would remain."""
+        """Returns whether a fault must wait: its target is absent, or too few ranks would stay."""
         lost = set(fault.lost)
-        return bool(self.keep and lost) and not (
-            lost.issubset(members) and len(members) - len(lost) >= self.keep
-        )
+        if not self.keep or not lost:
+            return False
+        if not lost.issubset(members):
+            return True
+        return len(members) - len(lost) < self.keep
 
     def check(self, world_size: int) -> None:
-        """Raises ConfigurationError if a fault refers to a rank that is neither an initial member nor joins later."""
+        """Raises ConfigurationError if a fault refers to a rank that the run never has."""
         total = world_size + self.joining_ranks
         for fault in self.planned:
-            if (rank := max(fault.ranks, default=0)) >= total:
-                joining = (
-                    f" and {format_count(self.joining_ranks, 'joining rank')}"
-                    if self.joining_ranks
-                    else ""
-                )
+            rank = max(fault.ranks, default=0)
+            if rank >= total:
+                joining = ""
+                if self.joining_ranks:
+                    joining = f" and {format_count(self.joining_ranks, 'joining rank')}"
                 raise ConfigurationError(
                     f"faults term '{fault}': there is no rank {rank} among "
                     f"{format_count(world_size, 'rank')}{joining}. Expected 0 to {total - 1}."
@@ -174,8 +180,11 @@ def _parse_fault(term: OptionTermParser) -> Fault:
     kind = cast(FaultKind, term.name)
     target, timing = term.split(term.value, "@", "followed by `@` and a round or a time")
     start, has_duration, duration = partition(timing, ":")
-    if has_duration != (kind in ("hang", "cut")):
-        term.fail(f"`{kind}` takes no duration" if has_duration else f"`{kind}` needs a duration")
+    needs_duration = kind in ("hang", "cut")
+    if has_duration and not needs_duration:
+        term.fail(f"`{kind}` takes no duration")
+    if needs_duration and not has_duration:
+        term.fail(f"`{kind}` needs a duration")
     if start.startswith("round"):
         trigger = FaultTrigger(
             round=term.parse_integer(start.removeprefix("round"), "a round (1 or more)", minimum=1)
@@ -210,17 +219,17 @@ def draw_fault_plan(
 ) -> FaultPlan:
     """Returns a random plan of `number` faults within `seconds`.
 
-    Raises ConfigurationError if they do not fit.
-
     A majority of the `ranks` (or one of two) is available at all times, and a rank joins only to
     replace a killed one. Hangs and cuts last for a time within the range `duration_s`. No fault
     hits a rank for `settle_s` after it has joined or returned, nor any rank in the first and last
     `settle_s` of the run.
+
+    Raises ConfigurationError if the faults do not fit.
     """
     rng = random.Random(seed)
-    # for each live rank, the time from which it is available
+    # For each live rank, the time from which it is available.
     ready_s = dict.fromkeys(range(ranks), 0.0)
-    min_ranks = max(1, ranks // 2 + (ranks > 2))
+    min_ranks = ranks // 2 + 1 if ranks > 2 else 1
     # The last fault may have to wait for a rank to return, then runs its course, and then its own
     # rank has to settle.
     interval_s = max(0.0, seconds - 3 * settle_s - 2 * duration_s[1]) / max(1, number)
@@ -228,36 +237,26 @@ def draw_fault_plan(
     now_s = 0.0
     next_rank = ranks
     for index in range(number):
+        # Each fault gets a random time within an interval of its own, which spreads them evenly.
         earliest_s = _round_time(max(settle_s + (index + rng.random()) * interval_s, now_s))
-        for now_s in (
-            earliest_s,
-            *sorted(time_s for time_s in ready_s.values() if time_s > earliest_s),
-        ):
-            available = [rank for rank, time_s in ready_s.items() if time_s <= now_s]
-            is_possible = {"join": len(ready_s) < ranks, "nan": len(available) > 1}
-            if candidates := [
-                kind for kind in kinds if is_possible.get(kind, len(available) > min_ranks)
-            ]:
-                break
-        else:
-            raise ConfigurationError(
-                f"no fault of the kinds {', '.join(kinds)} leaves {min_ranks} of "
-                f"{format_count(ranks, 'rank')} available. Allow `join` in addition to `kill`, or "
-                "use more ranks."
-            )
+        now_s, available, candidates = _next_opportunity(
+            earliest_s, ready_s, kinds, ranks, min_ranks
+        )
         kind = cast(FaultKind, rng.choice(candidates))
         rank = None
         sides = ()
         if kind == "join":
             affected = [next_rank]
-            next_rank = next_rank + 1
+            next_rank += 1
         elif kind == "cut":
             affected = rng.sample(available, rng.randint(1, len(available) - min_ranks))
             sides = (tuple(other for other in ready_s if other not in affected), tuple(affected))
         else:
             rank = rng.choice(available)
             affected = [rank]
-        length_s = _round_time(rng.uniform(*duration_s)) if kind in ("hang", "cut") else None
+        length_s = None
+        if kind in ("hang", "cut"):
+            length_s = _round_time(rng.uniform(*duration_s))
         settled_s = now_s + (length_s or 0.0) + settle_s
         if settled_s > seconds:
             raise ConfigurationError(
@@ -269,6 +268,39 @@ def draw_fault_plan(
             del ready_s[affected[0]]
         planned.append(Fault(kind, FaultTrigger(seconds=now_s), rank, length_s, sides))
     return FaultPlan(tuple(planned), keep=min_ranks)
+
+
+def _next_opportunity(
+    earliest_s: float,
+    ready_s: dict[int, float],
+    kinds: Sequence[FaultKind],
+    ranks: int,
+    min_ranks: int,
+) -> tuple[float, list[int], list[FaultKind]]:
+    """Finds the first time from `earliest_s` at which a fault of one of the `kinds` is possible.
+
+    Returns that time, the ranks that are available then, and the possible kinds.
+    """
+    # The possibilities change only when a rank becomes available.
+    later_s = sorted(time_s for time_s in ready_s.values() if time_s > earliest_s)
+    for now_s in (earliest_s, *later_s):
+        available = [rank for rank, time_s in ready_s.items() if time_s <= now_s]
+        can_lose_rank = len(available) > min_ranks
+        is_possible = {
+            "kill": can_lose_rank,
+            "hang": can_lose_rank,
+            "cut": can_lose_rank,
+            "join": len(ready_s) < ranks,
+            "nan": len(available) > 1,
+        }
+        candidates: list[FaultKind] = [kind for kind in kinds if is_possible[kind]]
+        if candidates:
+            return now_s, available, candidates
+    raise ConfigurationError(
+        f"no fault of the kinds {', '.join(kinds)} leaves {min_ranks} of "
+        f"{format_count(ranks, 'rank')} available. Allow `join` in addition to `kill`, or use "
+        "more ranks."
+    )
 
 
 def _round_time(seconds: float) -> float:

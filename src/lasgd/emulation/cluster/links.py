@@ -1,4 +1,4 @@
-"""The description of one rank's link to the network, and its syntax in --condition and --network."""
+"""The description of one rank's link, and its syntax in --condition and --network."""
 
 from __future__ import annotations
 
@@ -35,22 +35,25 @@ class Link:
     """Whether the rank has a private address behind a router that accepts no inbound connection."""
 
     def describe(self, default: Link | None = None) -> str:
-        """Returns the options from which `parse_link` restores this link, given the same `default`."""
+        """Returns the options from which `parse_link` restores this link, given `default`."""
         base = default or Link(0.0, 0.0)
-        options = [
-            f"{name}={units.format(getattr(self, key))}"
-            for name, (key, units) in _QUANTITIES.items()
-            if name in ("up", "down") or getattr(self, key) != getattr(base, key)
-        ]
+        up = BANDWIDTH.format(self.up_bytes_per_s)
         if self.up_bytes_per_s == self.down_bytes_per_s:
-            options[:2] = [BANDWIDTH.format(self.up_bytes_per_s)]
-        return ",".join(
-            options + ["nat" if self.has_nat else "nat=no"] * (self.has_nat != base.has_nat)
-        )
+            options = [up]
+        else:
+            options = [f"up={up}", f"down={BANDWIDTH.format(self.down_bytes_per_s)}"]
+        for name in ("latency", "loss", "buffer"):
+            field, units = _QUANTITIES[name]
+            value = getattr(self, field)
+            if value != getattr(base, field):
+                options.append(f"{name}={units.format(value)}")
+        if self.has_nat != base.has_nat:
+            options.append("nat" if self.has_nat else "nat=no")
+        return ",".join(options)
 
     @property
     def needs_packets(self) -> bool:
-        """Whether the link has a property that only real packets show: loss, a buffer size or NAT."""
+        """Whether the link has loss, a buffer size or NAT, which only real packets can show."""
         return bool(self.loss or self.buffer_s or self.has_nat)
 
 
@@ -61,16 +64,18 @@ def parse_link(
 
     Without a `default` for the rest, both directions need a bandwidth.
     """
-    options = ({"up": options[""], "down": options[""]} if "" in options else {}) | options
+    if "" in options:
+        # The unnamed value is the bandwidth of each direction that has none of its own.
+        options = {"up": options[""], "down": options[""]} | options
     for direction in ("up", "down"):
         if default is None and direction not in options:
             term.fail(f"the link needs a bandwidth for both directions, or `{direction}=`")
-    given = {
-        key: term.parse_quantity(options[n], units)
-        for n, (key, units) in _QUANTITIES.items()
-        if n in options
-    }
-    link = replace(default or Link(0.0, 0.0), **given)
-    if options.get("nat", "yes") not in ("yes", "no"):
-        term.fail(f"{options['nat']!r} is not a value of `nat`", "`nat`, nat=yes or nat=no")
-    return replace(link, has_nat=options["nat"] == "yes") if "nat" in options else link
+    fields = {}
+    for name, (field, units) in _QUANTITIES.items():
+        if name in options:
+            fields[field] = term.parse_quantity(options[name], units)
+    if "nat" in options:
+        if options["nat"] not in ("yes", "no"):
+            term.fail(f"{options['nat']!r} is not a value of `nat`", "`nat`, nat=yes or nat=no")
+        fields["has_nat"] = options["nat"] == "yes"
+    return replace(default or Link(0.0, 0.0), **fields)

@@ -1,9 +1,9 @@
-"""A model of a cluster's network, which predicts the duration of messages and all-reduces on unequal links.
+"""A model of a cluster's network, which predicts the duration of messages and all-reduces.
 
-                      node 0                          backbone                      node 1
-    rank 0 ── up, down ──┐                                                           ┌── up, down ── rank 4
-    rank 1 ── up, down ──┼── node up, node down ───────────┬─── node up, node down ──┼── up, down ── rank 5
-    ...                  ┘                                                           └  ...
+                node 0                     backbone                node 1
+    rank 0 ── up, down ─┐                                          ┌─ up, down ── rank 4
+    rank 1 ── up, down ─┼─ node up, down ─────┬──── node up, down ─┼─ up, down ── rank 5
+    ...                 ┘                                          └  ...
 
 Every rank has its own link, with a bandwidth in each direction. The ranks of a node share the
 node's link to other nodes, and all messages (between nodes, if there are nodes) share the backbone.
@@ -49,7 +49,7 @@ STANDARD_MTU_BYTES = 1500
 JUMBO_MTU_BYTES = 9000
 _TCP_IP_HEADER_BYTES = 52
 _ETHERNET_HEADER_BYTES = 14
-_MAX_FRAME_S = 3.6e-3
+_MAX_FRAME_S = 3.6e-3  # the time that a jumbo frame takes at 20 Mbit/s
 _MAX_CACHED_COSTS = 1024
 _BACKBONE: LinkId = ("backbone", 0)
 
@@ -119,6 +119,7 @@ class NetworkModel:
             0 < self.full_window_s < math.inf,
             "a finite number above 0",
         )
+        # Values become floats or tuples, so `isinstance(value, float)` means "equal for all ranks".
         for name in (
             "up_bytes_per_s",
             "latency_s",
@@ -127,22 +128,12 @@ class NetworkModel:
             "initial_window_bytes",
         ):
             object.__setattr__(self, name, _validate(name, getattr(self, name), self.world_size))
-        down = self.up_bytes_per_s if self.down_bytes_per_s is None else self.down_bytes_per_s
-        object.__setattr__(
-            self, "down_bytes_per_s", _validate("down_bytes_per_s", down, self.world_size)
-        )
-        if (nodes := self.nodes) is not None:
-            check_value(
-                "ranks_per_node", nodes.ranks_per_node, nodes.ranks_per_node >= 1, "at least 1"
-            )
-            count = nodes.node_of(self.world_size - 1) + 1
-            _validate("inside_latency_s", nodes.inside_latency_s, count)
-            up = down = _validate("up_bytes_per_s", nodes.up_bytes_per_s, count, "node")
-            if nodes.down_bytes_per_s is not None:
-                down = _validate("down_bytes_per_s", nodes.down_bytes_per_s, count, "node")
-            object.__setattr__(
-                self, "nodes", NodeTopology(nodes.ranks_per_node, up, down, nodes.inside_latency_s)
-            )
+        down = self.up_bytes_per_s
+        if self.down_bytes_per_s is not None:
+            down = _validate("down_bytes_per_s", self.down_bytes_per_s, self.world_size)
+        object.__setattr__(self, "down_bytes_per_s", down)
+        if self.nodes is not None:
+            object.__setattr__(self, "nodes", _validate_nodes(self.nodes, self.world_size))
 
     def path(self, source: int, target: int) -> tuple[LinkId, ...]:
         """Returns the links that a message between two ranks crosses.
@@ -155,10 +146,11 @@ class NetworkModel:
         if self.nodes is None:
             if self.backbone_bytes_per_s != math.inf:
                 between = (_BACKBONE,)
-        elif (source_node := self.nodes.node_of(source)) != (
-            target_node := self.nodes.node_of(target)
-        ):
-            between = ("node up", source_node), _BACKBONE, ("node down", target_node)
+        else:
+            source_node = self.nodes.node_of(source)
+            target_node = self.nodes.node_of(target)
+            if source_node != target_node:
+                between = ("node up", source_node), _BACKBONE, ("node down", target_node)
         return ("up", source), *between, ("down", target)
 
     def capacity(self, link: LinkId) -> float:
@@ -166,11 +158,14 @@ class NetworkModel:
         kind, index = link
         if kind == "backbone":
             return self.backbone_bytes_per_s
-        owner = self if kind in ("up", "down") else self.nodes
-        assert owner is not None, "the network has no nodes"
-        return _value_at(
-            owner.up_bytes_per_s if kind in ("up", "node up") else owner.down_bytes_per_s, index
-        )
+        if kind == "up":
+            return _value_at(self.up_bytes_per_s, index)
+        if kind == "down":
+            return _value_at(self.down_bytes_per_s, index)
+        assert self.nodes is not None, "the network has no nodes"
+        if kind == "node up":
+            return _value_at(self.nodes.up_bytes_per_s, index)
+        return _value_at(self.nodes.down_bytes_per_s, index)
 
     def message_latency_s(self, source: int, target: int) -> float:
         """Returns the one-way latency between two ranks."""
@@ -190,7 +185,7 @@ class NetworkModel:
     def all_reduce_s(
         self, n_bytes: float, members: Sequence[int], method: str = "ring", *, fraction: float = 1.0
     ) -> float:
-        """Returns the duration of an all-reduce on an otherwise idle network, counted from when the last member joins.
+        """Returns the duration of an all-reduce on an idle network, once all members have joined.
 
         `fraction` is the fraction of all parameters that `n_bytes` holds, and scales `round_s`. On
         unequal links the result may be a few latencies too long, because a real rank need not wait
@@ -199,6 +194,7 @@ class NetworkModel:
         Raises ConfigurationError for an unknown method and for `hierarchical` without nodes, and
         ValueError if the members are not distinct ranks.
         """
+        # Every method costs a latency plus a time per byte, so one evaluation serves all sizes.
         if method in _FLAT_METHODS and self._has_equal_links:
             closed_form = _FLAT_METHODS[method][0]
             n = len(members)
@@ -216,14 +212,13 @@ class NetworkModel:
 
     @property
     def _has_equal_links(self) -> bool:
-        is_scalar = (
-            isinstance(value, float)
-            for value in (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s)
-        )
-        return self.nodes is None and self.backbone_bytes_per_s == math.inf and all(is_scalar)
+        if self.nodes is not None or self.backbone_bytes_per_s != math.inf:
+            return False
+        values = (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s)
+        return all(isinstance(value, float) for value in values)
 
     def _schedule_cost(self, members: Sequence[int], method: str) -> tuple[float, float]:
-        """Returns the latency and the seconds per byte of an all-reduce, summed over the steps of its schedule."""
+        """Returns the latency and the seconds per byte of an all-reduce, summed over its steps."""
         if method not in METHODS:
             raise unknown_name_error("all-reduce method", method, METHODS)
         if (
@@ -246,7 +241,8 @@ class NetworkModel:
                 "nodes=8x4,inside=10gbit,between=1gbit. Expected nodes, or one of ring, "
                 "halving_doubling, tree."
             )
-        latency_s = s_per_byte = 0.0
+        latency_s = 0.0
+        s_per_byte = 0.0
         for step in steps:
             messages_by_link = Counter(link for pair in step.pairs for link in self.path(*pair))
             # Under max-min fairness, the slowest messages are those on the link with the least
@@ -262,7 +258,21 @@ class NetworkModel:
 
 def _value_at(values: PerLink | None, index: int) -> float:
     assert values is not None  # __post_init__ has filled in the defaults
-    return values if isinstance(values, int | float) else values[index]
+    if isinstance(values, int | float):
+        return values
+    return values[index]
+
+
+def _validate_nodes(nodes: NodeTopology, world_size: int) -> NodeTopology:
+    """Returns `nodes` with validated bandwidths, and the default download bandwidth filled in."""
+    check_value("ranks_per_node", nodes.ranks_per_node, nodes.ranks_per_node >= 1, "at least 1")
+    count = nodes.node_of(world_size - 1) + 1
+    _validate("inside_latency_s", nodes.inside_latency_s, count)
+    up = _validate("up_bytes_per_s", nodes.up_bytes_per_s, count, "node")
+    down = up
+    if nodes.down_bytes_per_s is not None:
+        down = _validate("down_bytes_per_s", nodes.down_bytes_per_s, count, "node")
+    return NodeTopology(nodes.ranks_per_node, up, down, nodes.inside_latency_s)
 
 
 def _validate(name: str, values: PerLink, count: int, owner: str = "rank") -> PerLink:
@@ -293,7 +303,7 @@ def _validate_number(name: str, value: float) -> float:
 
 
 def mtu_bytes(bandwidth_bytes_per_s: float) -> int:
-    """Returns the MTU of an emulated link: 1500 bytes on slow links, rising to 9000 bytes at 20 Mbit/s.
+    """Returns the MTU of an emulated link: 1500 bytes if it is slow, and 9000 from 20 Mbit/s.
 
     The kernel uses a timer for each frame at both ends of a link. With standard frames, 4 ranks at
     20 Mbit/s need 13,000 timers per second on the cores that the ranks compute on, so fast links
@@ -310,7 +320,6 @@ def frame_bytes(bandwidth_bytes_per_s: float) -> int:
 
 
 def payload_fraction(bandwidth_bytes_per_s: float) -> float:
-    """Returns the fraction of an emulated link's bandwidth that remains after Ethernet, IP and TCP headers."""
-    return (mtu_bytes(bandwidth_bytes_per_s) - _TCP_IP_HEADER_BYTES) / frame_bytes(
-        bandwidth_bytes_per_s
-    )
+    """Returns the fraction of a link's bandwidth that Ethernet, IP and TCP headers leave."""
+    payload_bytes = mtu_bytes(bandwidth_bytes_per_s) - _TCP_IP_HEADER_BYTES
+    return payload_bytes / frame_bytes(bandwidth_bytes_per_s)

@@ -141,16 +141,15 @@ class ClusterSpec:
 
     @property
     def canonical(self) -> str:
-        """The equivalent value of --condition, with presets expanded and the terms in a fixed order."""
+        """The equivalent value of --condition, with presets expanded and in a fixed order."""
         terms = []
         if self.link is not None:
             terms.append(f"link={self.link.describe()}")
             terms += [f"rank={rank}:{link.describe(self.link)}" for rank, link in self.rank_links]
         terms += [f"straggler={rank}:{SLOWDOWN.format(factor)}" for rank, factor in self.stragglers]
         if self.stall_s:
-            terms.append(
-                f"stall={DURATION.format(self.stall_s)}@{PROBABILITY.format(self.stall_probability)}"
-            )
+            probability = PROBABILITY.format(self.stall_probability)
+            terms.append(f"stall={DURATION.format(self.stall_s)}@{probability}")
         if self.step_s is not None:
             terms.append(f"step={DURATION.format(self.step_s)}")
         if self.round_s is not None:
@@ -159,8 +158,9 @@ class ClusterSpec:
 
     @property
     def link(self) -> Link | None:
-        """The link of every rank that is not in `rank_links`, or None if links are not slowed down."""
-        if (down := self.bandwidth_bytes_per_s) is None:
+        """The link of every rank that is not in `rank_links`, or None if links are not slowed."""
+        down = self.bandwidth_bytes_per_s
+        if down is None:
             return None
         return Link(
             self.up_bytes_per_s or down,
@@ -172,33 +172,37 @@ class ClusterSpec:
         )
 
     def links(self, world_size: int, joining_ranks: int = 0) -> list[Link]:
-        """Returns the link of each rank, also of those that join later, or [] if links are not slowed down."""
-        own = {world_size - 1 if rank == "last" else rank: link for rank, link in self.rank_links}
-        if len(own) < len(self.rank_links) or max(own, default=0) >= world_size + joining_ranks:
+        """Returns the link of each rank, including joining ones, or [] if links are not slowed."""
+        total = world_size + joining_ranks
+        by_rank = {_resolve_rank(rank, world_size): link for rank, link in self.rank_links}
+        if len(by_rank) < len(self.rank_links) or max(by_rank, default=0) >= total:
             raise ConfigurationError(
                 f"condition '{self}': `rank=` names a rank twice, or one that is not among "
                 f"{world_size} ranks. Expected 0 to {world_size - 1} or `last`, each at most once."
             )
-        return (
-            []
-            if self.link is None
-            else [own.get(rank, self.link) for rank in range(world_size + joining_ranks)]
-        )
+        default = self.link
+        if default is None:
+            return []
+        return [by_rank.get(rank, default) for rank in range(total)]
 
     @property
     def needs_namespaces(self) -> bool:
-        """Whether the links have more than one bandwidth and one latency, which is all that padding can emulate."""
+        """Whether the links need more than `DelayedTransport`'s one bandwidth and one latency."""
         return bool(
             self.up_bytes_per_s or self.rank_links or (self.link and self.link.needs_packets)
         )
 
     def factor(self, rank: int, world_size: int) -> float:
-        """Returns how many times slower `rank` computes than normal, which is 1.0 unless it is a straggler."""
+        """Returns how many times slower `rank` computes, which is 1.0 unless it is a straggler."""
         factors = dict(self.stragglers)
-        return factors.get(rank, factors.get("last", 1.0) if rank == world_size - 1 else 1.0)
+        if rank in factors:
+            return factors[rank]
+        if rank == world_size - 1:
+            return factors.get("last", 1.0)
+        return 1.0
 
     def check(self, world_size: int) -> None:
-        """Raises ConfigurationError if a straggler is not one of `world_size` ranks or has two slowdown factors."""
+        """Raises ConfigurationError if a straggler is not among the ranks or has two factors."""
         last = world_size - 1
         factors = dict(self.stragglers)
         for rank in factors:
@@ -216,7 +220,7 @@ class ClusterSpec:
     def compute_model(
         self, world_size: int, seed: int, default_step_s: float | None = None
     ) -> ComputeModel:
-        """Returns the simulator's model of step times, with the same stragglers and stalls as an emulated run.
+        """Returns the simulator's step times, with the stragglers and stalls of an emulated run.
 
         Raises ConfigurationError if neither this cluster description nor `default_step_s` gives a
         step time.
@@ -230,11 +234,13 @@ class ClusterSpec:
                     f"condition '{self}' has no step time. Add one, as in step=100ms."
                 )
             model = ConstantStepTime(step_s)
-        if factors := {
-            rank: factor
-            for rank in range(world_size)
-            if (factor := self.factor(rank, world_size)) != 1.0
-        }:
+        factors = {}
+        for rank in range(world_size):
+            factor = self.factor(rank, world_size)
+            if factor != 1.0:
+                factors[rank] = factor
+        # Stalls wrap the stragglers, because a stall is equally long on a slow rank.
+        if factors:
             model = compute_models.StepTimesWithStragglers(model, factors)
         if self.stall_probability:
             model = compute_models.StepTimesWithStalls(
@@ -243,7 +249,7 @@ class ClusterSpec:
         return model
 
     def network_model(self, world_size: int, joining_ranks: int = 0) -> NetworkModel:
-        """Returns the simulator's model of the links, including TCP's slow start and packet header overhead.
+        """Returns the simulator's model of the links, with TCP's slow start and packet headers.
 
         Raises ConfigurationError for links with loss, a buffer size or NAT, because the simulator
         has no packets.
@@ -254,7 +260,8 @@ class ClusterSpec:
                 f"condition '{self}': the simulator does not model `loss=`, `buffer=` and `nat`. "
                 "Leave them out, or emulate them with `lasgd train` as root."
             )
-        if (bandwidth := self.bandwidth_bytes_per_s) is None:
+        bandwidth = self.bandwidth_bytes_per_s
+        if bandwidth is None:
             network = self.network or NetworkModel(world_size, math.inf)
             mtu = STANDARD_MTU_BYTES
         else:
@@ -294,22 +301,14 @@ def parse_condition(text: str) -> ClusterSpec:
         match term.name:
             case "link":
                 link = parse_link(term, term.parse_options(term.value, LINK_OPTIONS))
-                up = link.up_bytes_per_s
-                down = link.down_bytes_per_s
-                fields |= {
-                    "bandwidth_bytes_per_s": down,
-                    "up_bytes_per_s": None if up == down else up,
-                }
-                fields |= {
-                    name: getattr(link, name)
-                    for name in ("latency_s", "loss", "buffer_s", "has_nat")
-                }
+                fields |= _link_fields(link)
             case "rank":
+                # Its defaults come from `link=`, which may follow it, so it is parsed last.
                 rank_terms.append(term)
             case "straggler":
                 rank, factor = term.split(term.value, ":", "a rank and a factor")
-                rank = rank if rank == "last" else term.parse_integer(rank)
-                fields["stragglers"] += ((rank, term.parse_quantity(factor, SLOWDOWN)),)
+                straggler = (_parse_rank(term, rank), term.parse_quantity(factor, SLOWDOWN))
+                fields["stragglers"] += (straggler,)
             case "stall":
                 duration, probability = term.split(term.value, "@", "a duration and a probability")
                 fields["stall_s"] = term.parse_quantity(duration, DURATION)
@@ -324,12 +323,25 @@ def parse_condition(text: str) -> ClusterSpec:
     return ClusterSpec(**fields, rank_links=rank_links, text=text)
 
 
+def _link_fields(link: Link) -> dict[str, Any]:
+    """Returns the fields of a `ClusterSpec` whose `link` property is `link`."""
+    fields = {
+        "bandwidth_bytes_per_s": link.down_bytes_per_s,
+        "latency_s": link.latency_s,
+        "loss": link.loss,
+        "buffer_s": link.buffer_s,
+        "has_nat": link.has_nat,
+    }
+    if link.up_bytes_per_s != link.down_bytes_per_s:
+        fields["up_bytes_per_s"] = link.up_bytes_per_s
+    return fields
+
+
 def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> NetworkModel:
     """Parses the value of --network, such as `100mbit,latency=20ms`.
 
-    Raises ConfigurationError if it is invalid.
-
-    The result also has links for `joining_ranks` ranks that join the run later.
+    The result also has links for `joining_ranks` ranks that join the run later. Raises
+    ConfigurationError if the text is invalid.
     """
     first, *rank_terms = split_terms("network", text, _NETWORK_EXAMPLES)
     link = Link(math.inf, math.inf)
@@ -340,6 +352,8 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
             first.text, (*_LINK_OPTIONS, *_NODE_OPTIONS, "nodes", "backbone")
         )
         if options.keys() & {"nodes", *_NODE_OPTIONS}:
+            # From here on, errors should show an example with nodes.
+            first = OptionTermParser("network", first.text, {"": _NETWORK_EXAMPLES["nodes"]})
             nodes = _parse_nodes(first, options, world_size)
             options[""] = options["inside"]
         link = parse_link(first, options)
@@ -350,7 +364,7 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
         if term.name != "rank":
             term.fail("only the link of a single rank may follow `+`", _NETWORK_EXAMPLES["rank"])
         rank, own_link = _parse_rank_link(term, _LINK_OPTIONS, link)
-        rank = world_size - 1 if rank == "last" else rank
+        rank = _resolve_rank(rank, world_size)
         if rank >= world_size:
             term.fail(
                 f"there is no rank {rank} among {world_size} ranks",
@@ -365,10 +379,21 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
 
 def _parse_rank_link(
     term: OptionTermParser, known: Sequence[str], default: Link | None
-) -> tuple[Any, Link]:
+) -> tuple[int | Literal["last"], Link]:
     rank, description = term.split(term.value, ":", "a rank and its link")
     link = parse_link(term, term.parse_options(description, known), default)
-    return rank if rank == "last" else term.parse_integer(rank), link
+    return _parse_rank(term, rank), link
+
+
+def _parse_rank(term: OptionTermParser, text: str) -> int | Literal["last"]:
+    # `last` stays symbolic, because a condition is parsed before the world size is known.
+    if text == "last":
+        return "last"
+    return term.parse_integer(text)
+
+
+def _resolve_rank(rank: int | Literal["last"], world_size: int) -> int:
+    return world_size - 1 if rank == "last" else rank
 
 
 def _model_of(links: Sequence[Link], payload: float = 1.0) -> NetworkModel:
@@ -380,12 +405,15 @@ def _model_of(links: Sequence[Link], payload: float = 1.0) -> NetworkModel:
         (payload * link.up_bytes_per_s, payload * link.down_bytes_per_s, link.latency_s)
         for link in links
     ]
-    up, down, latency_s = rows[0] if len(set(rows)) == 1 else zip(*rows, strict=True)
+    if len(set(rows)) == 1:
+        # Single values let the model use the closed forms for equal links.
+        up, down, latency_s = rows[0]
+    else:
+        up, down, latency_s = zip(*rows, strict=True)
     return NetworkModel(len(links), up, down, latency_s)
 
 
 def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: int) -> NodeTopology:
-    term.example = _NETWORK_EXAMPLES["nodes"]
     for name in ("nodes", "inside", "between"):
         if name not in options:
             term.fail(f"a network with nodes needs `{name}=`")
@@ -397,45 +425,41 @@ def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: in
         term.fail(
             f"{n_nodes} nodes of {size} are {n_nodes * size} ranks, and the run has {world_size}"
         )
-    latency_s = (
-        term.parse_quantity(options["inside-latency"], DURATION)
-        if "inside-latency" in options
-        else 0.0
-    )
-    return NodeTopology(
-        size, term.parse_quantity(options["between"], BANDWIDTH), inside_latency_s=latency_s
-    )
+    latency_s = 0.0
+    if "inside-latency" in options:
+        latency_s = term.parse_quantity(options["inside-latency"], DURATION)
+    between = term.parse_quantity(options["between"], BANDWIDTH)
+    return NodeTopology(size, between, inside_latency_s=latency_s)
 
 
 def parse_compute(text: str, world_size: int, seed: int) -> ComputeModel:
-    """Parses the value of --compute, such as `lognormal=100ms,sigma=0.2`, into a model of step times.
+    """Parses the value of --compute, such as `lognormal=100ms,sigma=0.2`.
 
     Raises ConfigurationError if the text is invalid, and DataError if the file of `trace=` does not
     hold step times.
     """
-    texts = text.split("+")
-    # A file name may contain `+`, so the first term is the longest prefix that names an existing
-    # trace file.
-    prefixes = [
-        OptionTermParser("compute", "+".join(texts[:n]), _COMPUTE_EXAMPLES)
-        for n in range(len(texts), 0, -1)
-    ]
-    first = next(
-        (term for term in prefixes if term.name == "trace" and os.path.isfile(term.value)),
-        prefixes[-1],
-    )
-    slowdowns = texts[first.text.count("+") + 1 :]
-    for term in (
-        OptionTermParser("compute", slowdown, _COMPUTE_EXAMPLES) for slowdown in slowdowns
-    ):
+    first, slowdowns = _split_compute(text)
+    for slowdown in slowdowns:
+        term = OptionTermParser("compute", slowdown, _COMPUTE_EXAMPLES)
         if term.name in ("lognormal", "trace"):
             term.fail(f"step times are given twice in {text!r}")
         if term.text.casefold() != "straggler":  # the preset, which needs no value
             term.check_name(("straggler", "stall"))
-    spec = replace(
-        parse_condition("+".join(slowdowns) or "fast"), compute=_parse_step_times(first, seed)
-    )
+    condition = parse_condition("+".join(slowdowns) or "fast")
+    spec = replace(condition, compute=_parse_step_times(first, seed))
     return spec.compute_model(world_size, seed)
+
+
+def _split_compute(text: str) -> tuple[OptionTermParser, list[str]]:
+    """Splits the value of --compute into the term with the step times and the other terms."""
+    parts = text.split("+")
+    # A file name may contain `+`, so the first term is the longest prefix that names an existing
+    # trace file.
+    for length in range(len(parts), 1, -1):
+        term = OptionTermParser("compute", "+".join(parts[:length]), _COMPUTE_EXAMPLES)
+        if term.name == "trace" and os.path.isfile(term.value):
+            return term, parts[length:]
+    return OptionTermParser("compute", parts[0], _COMPUTE_EXAMPLES), parts[1:]
 
 
 def _parse_step_times(term: OptionTermParser, seed: int) -> ComputeModel:
@@ -445,9 +469,9 @@ def _parse_step_times(term: OptionTermParser, seed: int) -> ComputeModel:
         term.fail("the step time must come first", f"100ms+{term.text}")
     term.check_name(("lognormal", "trace"))
     if term.name == "trace":
-        return compute_models.RecordedStepTimes(
-            read_step_times(term.value or term.fail("the file name is missing"))
-        )
+        if not term.value:
+            term.fail("the file name is missing")
+        return compute_models.RecordedStepTimes(read_step_times(term.value))
     options = {"": "", "sigma": ""} | term.parse_options(term.value, ["sigma"])
     if not re.fullmatch(DECIMAL_PATTERN, options["sigma"], re.ASCII):
         term.fail(f"sigma is {options['sigma']!r}, not a positive decimal number")

@@ -19,7 +19,7 @@ from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 
 @dataclass(frozen=True)
 class MeasurementUnits:
-    """A kind of number in a command-line option's value, such as a duration, with its units and its valid range."""
+    """A kind of quantity in an option's value, such as a duration, with its units and range."""
 
     description: str
     units: Mapping[str, str]
@@ -32,15 +32,16 @@ class MeasurementUnits:
 
         Parsing the result restores the float exactly.
         """
+        # Decimal arithmetic avoids the rounding errors of dividing floats by the unit's size.
         exact = Decimal(repr(float(value)))
-        unit = next(
-            (unit for unit, size in self.units.items() if exact >= Decimal(size)),
-            list(self.units)[-1],
-        )
-        return f"{(exact / Decimal(self.units[unit])).normalize():f}{unit}"
+        fitting = [unit for unit, size in self.units.items() if exact >= Decimal(size)]
+        smallest = list(self.units)[-1]
+        unit = fitting[0] if fitting else smallest
+        number = (exact / Decimal(self.units[unit])).normalize()
+        return f"{number:f}{unit}"
 
     def check(self, name: str, value: float | None) -> None:
-        """Raises ConfigurationError, which mentions `name`, if `value` is given and outside the valid range."""
+        """Raises ConfigurationError, which mentions `name`, if `value` is outside the range."""
         if value is not None:
             check_value(
                 name,
@@ -68,7 +69,7 @@ class OptionTermParser:
     """
 
     def __init__(self, option: str, text: str, examples: Mapping[str, str]):
-        """`examples` maps the names of terms to valid examples for errors; the key "" holds the fallback."""
+        """`examples` maps term names to valid examples for errors. The key "" is the fallback."""
         self.option = option
         self.text = text.strip()
         name, self.has_value, self.value = partition(text, "=")
@@ -76,7 +77,7 @@ class OptionTermParser:
         self.example = examples.get(self.name, examples[""])
 
     def fail(self, reason: str, expected: str | None = None) -> NoReturn:
-        """Raises a ConfigurationError that quotes the term, the reason why it is invalid and what was expected."""
+        """Raises a ConfigurationError that quotes the term, the reason and what was expected."""
         raise ConfigurationError(
             f"{self.option} term {self.text!r}: {reason}. Expected {expected or self.example}."
         )
@@ -107,7 +108,7 @@ class OptionTermParser:
         return int(text)
 
     def parse_quantity(self, text: str, quantity: MeasurementUnits) -> float:
-        """Parses a number with a unit into base units, such as `100ms` into 0.1, and checks its range."""
+        """Parses a number with a unit, such as `100ms` into 0.1, and checks its range."""
         match = re.fullmatch(f"({DECIMAL_PATTERN})([a-z%]+)", text.casefold(), re.ASCII)
         if match is None or match[2] not in quantity.units:
             units = " or ".join(quantity.units)
@@ -129,11 +130,14 @@ class OptionTermParser:
         """
         options: dict[str, str] = {}
         for item in text.casefold().split(","):
-            name, has_value, value = partition("nat=yes" if item.strip() == "nat" else item, "=")
+            if item.strip() == "nat":  # the only option that may be given without a value
+                item = "nat=yes"
+            name, has_value, value = partition(item, "=")
             if not has_value:
                 if options or not name:
                     self.fail(f"{name!r} is not an option")
-                name, value = "", name
+                value = name
+                name = ""
             elif name not in known:
                 raise unknown_name_error(f"{self.option} term {self.text!r}: option", name, known)
             if name in options:
@@ -157,7 +161,7 @@ def split_terms(
 
 
 def partition(text: str, separator: str) -> tuple[str, bool, str]:
-    """Returns the stripped text before `separator`, whether the separator occurs, and the stripped text after it."""
+    """Like `str.partition`, but strips both sides and returns whether `separator` occurs."""
     left, match, right = text.partition(separator)
     return left.strip(), bool(match), right.strip()
 

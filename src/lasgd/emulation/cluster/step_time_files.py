@@ -23,7 +23,7 @@ _EXAMPLE = (
 
 
 def read_step_times(path: Path | str) -> tuple[tuple[float, ...], ...]:
-    """Reads a timeline or a CSV file and returns the durations of each rank's local steps in seconds.
+    """Reads a timeline or a CSV file, and returns each rank's step times in seconds.
 
     Raises DataError, which names the file and the line or rank, for a file of another kind, for a
     rank without steps, and for a time that is not a finite number above 0.
@@ -35,8 +35,10 @@ def read_step_times(path: Path | str) -> tuple[tuple[float, ...], ...]:
         raise DataError(f"{path} cannot be read: {error.strerror}. {_EXAMPLE}.") from error
     if not data.strip():
         raise DataError(f"{path} is empty. {_EXAMPLE}.")
-    is_compressed = data.startswith(_GZIP_MAGIC) or path.suffix == ".gz"
-    by_rank = _read_timeline(path) if is_compressed else _read_csv(path, data)
+    if data.startswith(_GZIP_MAGIC) or path.suffix == ".gz":
+        by_rank = _read_timeline(path)
+    else:
+        by_rank = _read_csv(path, data)
     for rank in range(max(by_rank, default=0) + 1):
         if not by_rank.get(rank):
             raise DataError(
@@ -47,16 +49,14 @@ def read_step_times(path: Path | str) -> tuple[tuple[float, ...], ...]:
 
 
 def _read_timeline(path: Path) -> dict[int, list[float]]:
+    # In the Chrome trace format, `pid` is the rank and phase X is an interval, in microseconds.
     events = read_chrome_trace(path)
     by_rank: dict[int, list[float]] = {event["pid"]: [] for event in events}
     for event in events:
         if event["ph"] == "X" and event["name"] == "compute":
             times = by_rank[event["pid"]]
-            times.append(
-                _parse_step_time(
-                    f"{path}: rank {event['pid']}, local step {len(times)}", event["dur"], 1e-6
-                )
-            )
+            location = f"{path}: rank {event['pid']}, local step {len(times)}"
+            times.append(_parse_step_time(location, event["dur"], unit_s=1e-6))
     return by_rank
 
 
