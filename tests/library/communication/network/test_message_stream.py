@@ -105,7 +105,7 @@ def test_a_long_transfer_fills_the_link_and_not_its_buffer(bytes_per_s, delay_s)
 
 def test_a_transfer_with_a_limit_on_queueing_still_fills_the_link():
     link = Link(2.5e6, 0.025)
-    link.streams[0].window.max_queueing_s = 0.04
+    link.streams[0].window.limit_queueing(0.04)
     link.send("bulk", bytes(25_000_000))
     link.run(12, until=1)
     assert link.received and link.longest_queue_s < 0.15
@@ -212,7 +212,7 @@ def test_a_sender_that_waits_for_acknowledgements_asks_for_them():
     link.send("short", b"1")
     link.run(1)
     assert not link.streams[0].is_idle
-    link.streams[0].is_flushing = True
+    link.streams[0].flush()
     link.run(1)
     assert link.streams[0].is_idle
 

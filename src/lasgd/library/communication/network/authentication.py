@@ -1,4 +1,4 @@
-"""Restricts listening ZeroMQ sockets to clients that know the run's secret, and limits connection floods.
+"""Admits only clients that know the run's secret, and limits connection floods.
 
 An unauthenticated client holds a file descriptor until its handshake times out, so a flood could
 exhaust the descriptors that a rank needs for checkpoints. New connections are therefore dropped
@@ -17,7 +17,7 @@ import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import zmq
@@ -38,12 +38,14 @@ dropped."""
 MAX_PENDING_HANDSHAKES = 256
 """Number of pending handshakes from all addresses at which all new connections are dropped."""
 POLL_INTERVAL_S = 0.5
+RECENT_DISCONNECT_S = 1.5
+"""For this long after a connection has closed, the others are probed to find out which it was."""
 CURVE_BYTES = 64
 """An upper bound on the bytes that CURVE encryption adds to a ZeroMQ frame."""
 
 
 class _HandshakeLimiter:
-    """Counts the pending handshakes of listening sockets by source address, and blocks sources that have too many."""
+    """Counts pending handshakes by source address, and blocks the sources that have too many."""
 
     def __init__(self) -> None:
         # by the monitor socket that reports their events
@@ -54,22 +56,32 @@ class _HandshakeLimiter:
         self.disconnected_s = -math.inf
 
     def update(self, authenticated_source: str | None) -> None:
-        """Updates the blocked addresses from new connection events and the address of a just authenticated client."""
+        """Updates the blocked addresses, given that of a client that has just authenticated."""
         for monitor in self.listeners:
             while monitor.poll(0):
-                event = parse_monitor_message(monitor.recv_multipart())
-                descriptor = int(event["value"])
-                self._pending.pop(descriptor, None)
-                if event["event"] == zmq.EVENT_ACCEPTED:
-                    # may be closed by now
-                    with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:
-                        if connection.family != socket.AF_UNIX:
-                            self._pending[descriptor] = (
-                                connection.getpeername()[0],
-                                time.monotonic(),
-                            )
-                else:
-                    self.disconnected_s = time.monotonic()
+                self._record_event(parse_monitor_message(monitor.recv_multipart()))
+        self._remove_finished(authenticated_source)
+        blocked = self._sources_to_block()
+        changed = blocked ^ self._blocked
+        self._blocked = blocked
+        for source, listener in itertools.product(changed, self.listeners.values()):
+            sockets.block_connections(listener, source, source in blocked)
+
+    def _record_event(self, event: Mapping[str, Any]) -> None:
+        """Records that a connection has been accepted or closed."""
+        descriptor = int(event["value"])
+        self._pending.pop(descriptor, None)
+        if event["event"] != zmq.EVENT_ACCEPTED:
+            self.disconnected_s = time.monotonic()
+            return
+        # The connection may be closed by now, and its descriptor may have been reused.
+        with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:
+            if connection.family != socket.AF_UNIX:
+                source = connection.getpeername()[0]
+                self._pending[descriptor] = (source, time.monotonic())
+
+    def _remove_finished(self, authenticated_source: str | None) -> None:
+        """Forgets the handshake that has just succeeded, and those that have timed out."""
         # ZeroMQ reports the address of an authenticated client, but not its descriptor. The newest
         # connection from that address is assumed. If that is wrong, the entry left behind expires.
         for descriptor, (source, accepted_s) in reversed(list(self._pending.items())):
@@ -78,25 +90,25 @@ class _HandshakeLimiter:
                 authenticated_source = None
             elif time.monotonic() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
                 del self._pending[descriptor]
+
+    def _sources_to_block(self) -> set[str | None]:
         counts = Counter(source for source, _ in self._pending.values())
         blocked: set[str | None] = {
             source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE
         }
         # A burst can overshoot the limit before the source is blocked. One source still must not
         # block all others.
-        if (
-            sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values())
-            >= MAX_PENDING_HANDSHAKES
-        ):
+        total = sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values())
+        if total >= MAX_PENDING_HANDSHAKES:
             blocked.add(None)
-        changed = blocked ^ self._blocked
-        self._blocked = blocked
-        for source, listener in itertools.product(changed, self.listeners.values()):
-            sockets.block_connections(listener, source, source in blocked)
+        return blocked
 
 
 class CurveAuthenticator:
-    """Authenticates the clients of a ZeroMQ context's listening sockets, on a thread that ends with the context."""
+    """Authenticates the clients of a ZeroMQ context's listening sockets.
+
+    It runs on a thread that ends with the context.
+    """
 
     def __init__(self, context: zmq.Context, secret: Secret):
         self._secret = secret
@@ -109,8 +121,8 @@ class CurveAuthenticator:
 
     @property
     def has_disconnected(self) -> bool:
-        """Whether an accepted connection has been closed in the last moments. Thread-safe."""
-        return time.monotonic() - self._limiter.disconnected_s < 1.5
+        """Whether an accepted connection has been closed recently. Thread-safe."""
+        return time.monotonic() - self._limiter.disconnected_s < RECENT_DISCONNECT_S
 
     def bind(self, server: zmq.Socket, listener: socket.socket, max_frame_bytes: int) -> None:
         """Binds the ROUTER socket `server` with authentication required.
@@ -138,14 +150,6 @@ class CurveAuthenticator:
         """Starts the authentication thread. Call it after binding all sockets."""
         self._thread.start()
 
-    def close(self) -> None:
-        """Closes the authenticator's sockets if its thread never started.
-
-        Call it before terminating the context.
-        """
-        if self._thread.ident is None:
-            self._close_sockets()
-
     def _run(self) -> None:
         has_logged = False
         while True:
@@ -153,7 +157,10 @@ class CurveAuthenticator:
                 ready, _, _ = zmq.select(
                     [self._zap, *self._limiter.listeners], [], [], POLL_INTERVAL_S
                 )
-                self._limiter.update(self._authenticate() if self._zap in ready else None)
+                source = None
+                if self._zap in ready:
+                    source = self._authenticate()
+                self._limiter.update(source)
             except zmq.ContextTerminated:
                 break
             except Exception:
@@ -178,15 +185,16 @@ class CurveAuthenticator:
 
         Returns the client's IP address if its key is valid, otherwise None.
         """
-        version, request_id, _domain, source, *_, mechanism, key = self._zap.recv_multipart(
-            zmq.NOBLOCK
+        request = self._zap.recv_multipart(zmq.NOBLOCK)
+        version, request_id, _domain, source, *_, mechanism, key = request
+        expected_key = z85.decode(self._secret.client_keys.public)
+        if mechanism == b"CURVE" and secrets.compare_digest(key, expected_key):
+            self._zap.send_multipart([version, request_id, b"200", b"OK", b"", b""])
+            return source.decode()
+        self._zap.send_multipart(
+            [version, request_id, b"400", b"not the key of this run", b"", b""]
         )
-        is_valid = mechanism == b"CURVE" and secrets.compare_digest(
-            key, z85.decode(self._secret.client_keys.public)
-        )
-        status = (b"200", b"OK") if is_valid else (b"400", b"not the key of this run")
-        self._zap.send_multipart([version, request_id, *status, b"", b""])
-        return source.decode() if is_valid else None
+        return None
 
 
 def send_routed(server: zmq.Socket, frames: Sequence[Any]) -> bool:
@@ -204,7 +212,7 @@ def send_routed(server: zmq.Socket, frames: Sequence[Any]) -> bool:
 
 
 def configure_socket(endpoint: zmq.Socket, max_frame_bytes: int) -> None:
-    """Sets the timeouts of a ZeroMQ socket, and the size of the largest frame for which it allocates memory."""
+    """Sets the timeouts of a ZeroMQ socket, and the size of the largest frame that it accepts."""
     for option, value in (
         (zmq.LINGER, 0),
         (zmq.IPV6, 1),

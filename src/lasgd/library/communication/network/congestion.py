@@ -1,4 +1,4 @@
-"""Delay-based congestion control, which limits the bytes in flight so that router buffers stay short.
+"""Delay-based congestion control, which keeps the queues in routers short.
 
 TCP alone fills a router's buffer, and every heartbeat then waits behind seconds of bulk data. The
 window here grows while the one-way delay is near its recent minimum, and shrinks when a queue
@@ -24,7 +24,11 @@ retransmissions, so a lower target leaves the link idle."""
 DRAIN_INTERVAL_S = 10.0
 """A long transfer pauses this often for one round trip, so that its own queue never counts as the
 minimum delay."""
+DELAY_HISTORY_S = DRAIN_INTERVAL_S + 1
+"""Delays are remembered for long enough to include one such pause."""
 RATE_WINDOW_S = 5.0
+ROUND_TRIP_SMOOTHING = 0.125
+"""The weight of a new sample in the moving average of the round trip, as in TCP (RFC 6298)."""
 
 
 class RecentRange:
@@ -35,26 +39,31 @@ class RecentRange:
 
     def __init__(self, period_s: float):
         self.min = self.max = 0.0
-        self.period_s = period_s
+        self._period_s = period_s
         self._begin_s = -math.inf
-        self._current: tuple[float, ...] = ()
+        self._current: tuple[float, ...] = ()  # the minimum and the maximum of this period
+
+    def set_period(self, period_s: float) -> None:
+        """Changes the length of the current period and of later ones."""
+        self._period_s = period_s
 
     def add(self, sample: float, now_s: float) -> None:
         """Records a sample that was taken at `now_s`."""
-        if now_s > self._begin_s + self.period_s:
+        if now_s > self._begin_s + self._period_s:
             self.min, self.max = self._current or (sample, sample)
             self._current = ()
             self._begin_s = now_s
         self._current = min((sample, *self._current)), max((sample, *self._current))
-        self.min, self.max = min(self.min, sample), max(self.max, sample)
+        self.min = min(self.min, sample)
+        self.max = max(self.max, sample)
 
 
 class RateMeter:
-    """Measures the recent rate at which a peer's data arrives, without latency and the times in which it sent none."""
+    """Measures the recent rate at which a peer's data arrives, excluding latency and idle time."""
 
     def __init__(self) -> None:
         self.bytes_per_s = self._arrived_s = self._busy_s = self._bytes = 0.0
-        self._delays = RecentRange(DRAIN_INTERVAL_S + 1)
+        self._delays = RecentRange(DELAY_HISTORY_S)
 
     def add(self, n_bytes: int, one_way_s: float, now_s: float) -> None:
         """Records the arrival of a packet.
@@ -64,38 +73,41 @@ class RateMeter:
         self._delays.add(one_way_s, now_s)
         if n_bytes:
             decay = math.exp((self._arrived_s - now_s) / RATE_WINDOW_S)
-            self._busy_s = decay * self._busy_s + max(
-                1e-5, min(now_s - self._arrived_s, one_way_s - self._delays.min)
-            )
+            # The link was busy with this packet for no longer than the time since the previous one,
+            # and no longer than the packet's delay in excess of the latency.
+            busy_s = min(now_s - self._arrived_s, one_way_s - self._delays.min)
+            self._busy_s = decay * self._busy_s + max(1e-5, busy_s)
             self._bytes = decay * self._bytes + n_bytes
             self._arrived_s = now_s
             self.bytes_per_s = self._bytes / self._busy_s
 
 
 class CongestionWindow:
-    """Measures the round trip of the path to one peer, and decides how many bytes may be in flight."""
+    """Measures the round trip to one peer, and decides how many bytes may be in flight."""
 
     def __init__(self) -> None:
         self.size_bytes = float(INITIAL_WINDOW_BYTES)
         self.round_trip_s = 0.0
         """The moving average of the round trip, including queueing. It is 0 until it has been
         measured."""
-        self.max_queueing_s = math.inf
-        """Lowers the accepted queueing delay, so that this path yields to others on the same link.
-        """
+        self._max_queueing_s = math.inf
         self._drained_s = self._queueing_s = 0.0
         self.change_path(MAX_WINDOW_BYTES)
 
     def change_path(self, max_bytes: int) -> None:
         """Forgets the measured delays, and limits the window to `max_bytes`."""
-        self.round_trips, self._delays = (
-            RecentRange(DRAIN_INTERVAL_S + 1),
-            RecentRange(DRAIN_INTERVAL_S + 1),
-        )
-        self._max_bytes, self.size_bytes = max_bytes, min(self.size_bytes, max_bytes)
+        self.round_trips = RecentRange(DELAY_HISTORY_S)
+        self._delays = RecentRange(DELAY_HISTORY_S)
+        self._max_bytes = max_bytes
+        self.size_bytes = min(self.size_bytes, max_bytes)
+
+    def limit_queueing(self, max_s: float) -> None:
+        """Lowers the accepted queueing delay, so that this path yields to others on its link."""
+        self._max_queueing_s = max_s
 
     def allows(self, in_flight_bytes: int, now_s: float) -> bool:
         """Returns whether another packet may be sent."""
+        # If the path has not been empty for DRAIN_INTERVAL_S, nothing is sent until it is.
         if in_flight_bytes < MIN_WINDOW_BYTES:
             self._drained_s = now_s
         return in_flight_bytes < self.size_bytes and now_s - self._drained_s < DRAIN_INTERVAL_S
@@ -105,11 +117,12 @@ class CongestionWindow:
 
         `one_way_s` may include a constant offset between the two clocks.
         """
-        self.round_trip_s += (round_trip_s - self.round_trip_s) * (
-            0.125 if self.round_trip_s else 1.0
-        )
-        # spans a pause
-        self.round_trips.period_s = self._delays.period_s = DRAIN_INTERVAL_S + 1 + 2 * round_trip_s
+        weight = ROUND_TRIP_SMOOTHING if self.round_trip_s else 1.0
+        self.round_trip_s += (round_trip_s - self.round_trip_s) * weight
+        # The history must include the end of a pause, which comes later on a slow path.
+        period_s = DELAY_HISTORY_S + 2 * round_trip_s
+        self.round_trips.set_period(period_s)
+        self._delays.set_period(period_s)
         self.round_trips.add(round_trip_s, now_s)
         self._delays.add(one_way_s, now_s)
         self._queueing_s = one_way_s - self._delays.min
@@ -117,11 +130,10 @@ class CongestionWindow:
     def acknowledge(self, n_bytes: int, is_limiting: bool) -> None:
         """Records the arrival of `n_bytes`. The window grows only if it `is_limiting`."""
         base_s = self.round_trips.min
-        target_s = min(TARGET_DELAY_S + base_s, self.max_queueing_s)
-        gain = min(
-            1.0, max(-0.5, (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3))
-        )
-        # the additive term makes the flows that share a link converge to equal windows
+        target_s = min(TARGET_DELAY_S + base_s, self._max_queueing_s)
+        gain = (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)
+        gain = min(1.0, max(-0.5, gain))  # at most doubles or halves the window per round trip
+        # The additive term makes the flows that share a link converge to equal windows.
         if is_limiting or gain < 0:
             size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 2 / self.size_bytes)
             self.size_bytes = min(self._max_bytes, max(MIN_WINDOW_BYTES, size))

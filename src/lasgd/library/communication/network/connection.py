@@ -28,10 +28,8 @@ class ClientConnection:
         ):
             self.socket.setsockopt(option, value)
         self.created_s = time.monotonic()
-        self._endpoint, self._retry_s = (
-            f"tcp://{address}",
-            self.created_s + authentication.HANDSHAKE_TIMEOUT_S,
-        )
+        self._endpoint = f"tcp://{address}"
+        self._retry_s = self.created_s + authentication.HANDSHAKE_TIMEOUT_S
         self.socket.connect(self._endpoint)
 
     def wait_connected(self, timeout_ms: int = 0) -> bool:
@@ -40,14 +38,15 @@ class ClientConnection:
         ZeroMQ reconnects by itself, except after a protocol error such as modified bytes. This
         method covers that case.
         """
-        if (
-            self.socket.poll(timeout_ms, zmq.POLLOUT)
-            if timeout_ms
-            else self.socket.get(zmq.EVENTS) & zmq.POLLOUT
-        ):
-            self._retry_s = 0.0
+        if timeout_ms:
+            is_writable = self.socket.poll(timeout_ms, zmq.POLLOUT)
+        else:
+            is_writable = self.socket.get(zmq.EVENTS) & zmq.POLLOUT
+        if is_writable:
+            self._retry_s = 0.0  # if this connection breaks, the next call reconnects at once
             return True
-        if (now_s := time.monotonic()) > self._retry_s:
+        now_s = time.monotonic()
+        if now_s > self._retry_s:
             self._retry_s = now_s + authentication.HANDSHAKE_TIMEOUT_S
             self.socket.disconnect(self._endpoint)
             self.socket.connect(self._endpoint)

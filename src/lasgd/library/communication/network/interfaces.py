@@ -1,4 +1,4 @@
-"""Selects the IP address at which other ranks reach this host, for Gloo and for point-to-point messages.
+"""Selects the IP address at which other ranks reach this host.
 
 Gloo resolves the host name by default, which is unreliable: on Debian it maps to 127.0.1.1. This
 module uses the routing table instead. Each rank publishes the source address of its route to
@@ -23,36 +23,42 @@ _MAX_LISTED_ADDRESSES = 8
 
 
 def configured_interface() -> str | None:
-    """Returns the first network interface in GLOO_SOCKET_IFNAME, or None if the variable is not set."""
+    """Returns the first network interface in GLOO_SOCKET_IFNAME, or None if it is not set."""
     return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
 
 
 def local_address(remote_host: str, interface: str | None = None) -> str:
-    """Returns this host's IP address on `interface` or, by default, the source address of its route to `remote_host`.
+    """Returns this host's IP address on `interface`, or else that of its route to `remote_host`.
 
     An empty `remote_host` selects the default route, or loopback if there is none. IPv4 is
     preferred, so that all ranks use the same address family. Raises PeerError if there is no such
     address.
     """
-    addresses = interfaces() if interface else {}
-    if addresses:  # empty without psutil; Gloo finds the interface by itself
-        if not addresses.get(str(interface)):
+    # Without psutil the interfaces are unknown. Gloo then finds the interface by itself.
+    if interface and (addresses := interfaces()):
+        if not addresses.get(interface):
             raise PeerError(
                 f"the network interface {interface!r} (GLOO_SOCKET_IFNAME) has no address on this "
                 "machine"
             )
-        return addresses[str(interface)][0]
+        return addresses[interface][0]
+    return _route_source(remote_host)
+
+
+def _route_source(remote_host: str) -> str:
+    """Returns the source address of the route to `remote_host`. Raises PeerError."""
+    candidates = []
     last_error = OSError("no route to host")
     try:
         candidates = socket.getaddrinfo(
             remote_host or _EXTERNAL_ADDRESS, _PROBE_PORT, type=socket.SOCK_DGRAM
         )
-    except (OSError, ValueError) as error:  # ValueError: it is not even a host name
-        candidates = []
-        last_error = error if isinstance(error, OSError) else last_error
-    for family, kind, protocol, _, target in sorted(
-        candidates, key=lambda candidate: candidate[0] != socket.AF_INET
-    ):
+    except OSError as error:
+        last_error = error
+    except ValueError:
+        pass  # it is not even a host name
+    candidates = sorted(candidates, key=lambda candidate: candidate[0] != socket.AF_INET)
+    for family, kind, protocol, _, target in candidates:
         try:
             with socket.socket(family, kind, protocol) as probe:
                 # connecting a UDP socket looks up the route and sends nothing
@@ -69,7 +75,9 @@ def local_address(remote_host: str, interface: str | None = None) -> str:
 
 
 def advertised_address(local: str, rank_addresses: Sequence[str]) -> str:
-    """Returns the address at which other ranks reach this host, given this rank's and all ranks' `local_address`.
+    """Returns the address at which other ranks reach this host.
+
+    `local` is this rank's `local_address`, and `rank_addresses` are those of all ranks.
 
     If all ranks are on one host, this is a loopback address, which other hosts cannot reach. Raises
     PeerError if a rank has published an invalid address.
@@ -77,16 +85,19 @@ def advertised_address(local: str, rank_addresses: Sequence[str]) -> str:
     if len(set(rank_addresses)) == 1:
         return local if is_loopback(local) else LOOPBACK
     remote = [address for address in rank_addresses if not is_loopback(address)]
-    return local_address(remote[0]) if is_loopback(local) and remote else local
+    if is_loopback(local) and remote:
+        # This is the master's host, on which MASTER_ADDR resolves to loopback.
+        return local_address(remote[0])
+    return local
 
 
 def interface_of(address: str) -> str:
-    """Returns the name of the network interface that has `address`, or "" if it is unknown or psutil is missing."""
+    """Returns the name of the interface that has `address`, or "" if it is unknown."""
     return next((name for name, addresses in interfaces().items() if address in addresses), "")
 
 
 def format_rank_addresses(addresses: Sequence[str]) -> str:
-    """Formats one address per rank for a log line: `ranks 0, 1 at 10.0.0.1 (eth0); rank 2 at ...`."""
+    """Formats one address per rank, as in `ranks 0, 1 at 10.0.0.1 (eth0); rank 2 at ...`."""
     ranks: dict[str, list[int]] = {}
     for rank, address in enumerate(addresses):
         ranks.setdefault(address, []).append(rank)
@@ -99,21 +110,18 @@ def format_rank_addresses(addresses: Sequence[str]) -> str:
 
 
 def interfaces() -> dict[str, list[str]]:
-    """Returns the IP addresses of each network interface, IPv4 first, or an empty dict if psutil is missing."""
+    """Returns the IP addresses of each network interface, IPv4 first. Empty without psutil."""
     if find_spec("psutil") is None:
         return {}
     import psutil
 
-    families = (socket.AF_INET, socket.AF_INET6)
-    return {
-        name: [
-            a.address.partition("%")[0]
-            for family in families
-            for a in addresses
-            if a.family == family
-        ]
-        for name, addresses in psutil.net_if_addrs().items()
-    }
+    addresses = {}
+    for name, entries in psutil.net_if_addrs().items():
+        ipv4 = [entry.address for entry in entries if entry.family == socket.AF_INET]
+        ipv6 = [entry.address for entry in entries if entry.family == socket.AF_INET6]
+        # A link-local IPv6 address ends with "%" and the name of the interface.
+        addresses[name] = [address.partition("%")[0] for address in ipv4 + ipv6]
+    return addresses
 
 
 def is_loopback(address: str) -> bool:

@@ -1,4 +1,4 @@
-"""The server side of the key-value store that ranks share, with the operations of `torch.distributed.Store`."""
+"""The server side of the key-value store, with the operations of `torch.distributed.Store`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ MAX_TOTAL_BYTES = 2**28
 MAX_WAITERS = 2**16
 """Maximum number of requests that are blocked on missing keys."""
 MAX_WAITER_BYTES = 2**28
+"""Maximum memory for the keys of those requests."""
 KEY_OVERHEAD_BYTES = 2**8
-"""Maximum memory for the keys of those requests, and the memory that one key needs besides its
-bytes."""
+"""The memory that one such key needs besides its bytes."""
 
 MAX_WAIT_S = 86_400.0
 
@@ -84,9 +84,10 @@ class KeyValueService:
 
         Their clients have already timed out.
         """
-        for waiter_id in [
+        expired = [
             waiter_id for waiter_id, waiter in self._waiters.items() if waiter.deadline_s < now_s
-        ]:
+        ]
+        for waiter_id in expired:
             self._remove_waiter(waiter_id)
 
     def _set(self, reply: ReplyCallback, *keys_and_values: bytes) -> None:
@@ -109,7 +110,8 @@ class KeyValueService:
         self._reply_when_present(keys, timeout_ms, lambda: reply([]))
 
     def _check(self, reply: ReplyCallback, *keys: bytes) -> None:
-        reply([b"1" if all(key in self._values for key in keys) else b"0"])
+        has_all = all(key in self._values for key in keys)
+        reply([b"%d" % has_all])
 
     def _add(self, reply: ReplyCallback, key: bytes, amount: bytes) -> None:
         """Increments a counter and replies with the new value.
@@ -129,18 +131,25 @@ class KeyValueService:
     def _compare_set(
         self, reply: ReplyCallback, key: bytes, expected: bytes, desired: bytes
     ) -> None:
-        """Sets `key` to `desired` if it holds `expected` (empty for a missing key), and replies with its value."""
+        """Sets `key` to `desired` if it holds `expected`, and replies with its value.
+
+        An empty `expected` matches a missing key.
+        """
         current = self._values.get(key)
         if current == expected or (current is None and not expected):
             self._put(key, desired)
             current = desired
-        reply([expected if current is None else current])
+        if current is None:
+            current = expected  # as in torch's stores
+        reply([current])
 
     def _delete(self, reply: ReplyCallback, key: bytes) -> None:
         value = self._values.pop(key, None)
-        if value is not None:
-            self._total_bytes -= len(key) + len(value)
-        reply([b"0" if value is None else b"1"])
+        if value is None:
+            reply([b"0"])
+            return
+        self._total_bytes -= len(key) + len(value)
+        reply([b"1"])
 
     def _delete_all(self, reply: ReplyCallback, prefix: bytes) -> None:
         """Deletes all keys that start with `prefix`."""
@@ -153,12 +162,13 @@ class KeyValueService:
 
     def _put(self, key: bytes, value: bytes) -> None:
         old = self._values.get(key)
-        growth = len(value) - len(old) if old is not None else len(key) + len(value)
+        growth = len(key) + len(value)
+        if old is not None:
+            growth -= len(key) + len(old)
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise RequestRejected(f"a key has {len(key)} bytes; 1 to {MAX_KEY_BYTES} are allowed")
-        if (
-            old is None and len(self._values) >= MAX_KEYS
-        ) or self._total_bytes + growth > MAX_TOTAL_BYTES:
+        has_too_many_keys = old is None and len(self._values) >= MAX_KEYS
+        if has_too_many_keys or self._total_bytes + growth > MAX_TOTAL_BYTES:
             raise RequestRejected(
                 f"the store is full: {len(self._values):,} keys, {self._total_bytes:,} bytes"
             )

@@ -1,4 +1,4 @@
-"""Identifies the processes that share a loopback interface, and whose traffic therefore needs no encryption."""
+"""Identifies the processes that share a loopback interface, and so need no encryption."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 
 
 def machine_id(ip_address: str) -> str:
-    """Returns an ID that is equal for processes that listen on `ip_address` of the same machine and network namespace.
+    """Returns an ID that is equal for processes with one machine, network namespace and address.
 
     Its basis is a random value, because host names and addresses behind NAT repeat. A cloned disk
     or a restored snapshot can repeat that value too, so the address is part of the ID. Ranks with
@@ -31,14 +31,14 @@ def _random_value() -> str:
     with contextlib.suppress(OSError):
         return BOOT_ID.read_text() + os.readlink(NETWORK_NAMESPACE)
     with contextlib.suppress(OSError, ValueError):
-        # home folders are often shared
+        # Not in the home folder, which machines often share.
         return _stored_value(Path(tempfile.gettempdir(), "lasgd-machine-id"))
     # this process counts as a machine of its own, so its traffic is encrypted
     return os.urandom(16).hex()
 
 
 def _stored_value(folder: Path) -> str:
-    """Returns the name of the only entry of `folder`, which the first caller on a machine chooses at random."""
+    """Returns the name of the only entry of `folder`, which the first caller chooses at random."""
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
             draft = Path(scratch, "draft")

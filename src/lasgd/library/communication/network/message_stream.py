@@ -59,11 +59,15 @@ class _Header(NamedTuple):
 
 
 _HEADER = struct.Struct("<qHIiie3B")
-# the second: data has recently arrived from any peer
-_HAS_ONE_WAY = 1
-_IS_RECEIVING = 2
-_WANTS_REPLY = 4
-# priority; length of the text "SIZE CHANNEL KEY", which only a first chunk has
+_MAX_OFFSET = 2**16 - 1
+
+# The flags of a header.
+_HAS_ONE_WAY = 1  # `one_way` has been measured
+_IS_RECEIVING = 2  # data has recently arrived from any peer
+_WANTS_REPLY = 4  # the sender is waiting for an acknowledgement
+
+# A chunk begins with its priority and the length of its description. Only the first chunk of a
+# message has a description, which consists of the message's size, channel and key.
 _CHUNK = struct.Struct("<BH")
 _DESCRIPTION = re.compile(rb"([0-9a-f]{1,12})\0([^\0]{0,1024})\0([^\0]{0,1024})")
 _TICK_S = 1e-5
@@ -71,6 +75,7 @@ _MAX_RATE_ROOT = 6e4
 
 
 def _wrap(ticks: int) -> int:
+    """Wraps a time or a difference of times around to a signed 32-bit integer."""
     return (ticks + 2**31) % 2**32 - 2**31
 
 
@@ -112,6 +117,15 @@ class OutgoingMessage:
     is_copied: threading.Event = field(default_factory=threading.Event)
     offset: int = 0
 
+    def take_chunk(self, size: int) -> tuple[bytes, bytes]:
+        """Returns the description, which only the first chunk has, and the next `size` bytes."""
+        description = b""
+        if self.offset == 0:
+            description = f"{len(self.data):x}\0{self.channel}\0{self.key}".encode()
+        content = bytes(self.data[self.offset : self.offset + size])
+        self.offset += size
+        return description, content
+
 
 class MessageStream:
     """Turns messages for one peer into packets, and that peer's packets into messages.
@@ -131,20 +145,23 @@ class MessageStream:
         self.bytes_per_s = 0.0
         """The recent rate of sending to the peer, as the peer has measured it. It is 0 until it is
         known."""
-        self.is_flushing = False
-        """Whether all data should be acknowledged at once."""
+        self.arrivals = RateMeter()
+
+        # The state of sending.
+        self._is_flushing = False
         self._oldest = time.time_ns()  # above the numbers of any earlier stream to the same peer
         self._in_flight: deque[tuple[bytes, bytes]] = deque()  # chunk header and content
         self._to_repeat: deque[tuple[bytes, bytes]] = deque()
         self._in_flight_bytes = 0
         self._attempt = 1
         self._last_priority = Priority.BACKGROUND
-        self._expected = 0
+        self._has_asked = True  # whether a reply has been requested since the latest chunk
+
+        # The state of receiving.
+        self._expected = 0  # the number of the next chunk
         self._gap = 0
         self._owes_reply = False
-        self._has_asked = True
         self._one_way: int | None = None
-        self.arrivals = RateMeter()
         self._incomplete: dict[int, tuple[Message, int]] = {}  # with its missing bytes, by priority
 
     @property
@@ -159,7 +176,12 @@ class MessageStream:
 
     @property
     def _is_limited(self) -> bool:
+        """Whether the window limits the sender, or soon will."""
         return any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
+
+    def flush(self) -> None:
+        """Asks the peer from now on to acknowledge all data at once, so that closing is quick."""
+        self._is_flushing = True
 
     def cancel(self, channel: str) -> None:
         """Removes the messages of `channel` from the send queues.
@@ -167,8 +189,9 @@ class MessageStream:
         The peer discards one that is partly sent.
         """
         for queue in self.queues:
-            for message in [message for message in queue if message.channel == channel]:
-                message.is_copied.set()
+            for message in queue:
+                if message.channel == channel:
+                    message.is_copied.set()
             remaining = [message for message in queue if message.channel != channel]
             queue.clear()
             queue.extend(remaining)
@@ -180,123 +203,160 @@ class MessageStream:
 
         `is_probe` forces a reply.
         """
+        wants_reply = is_probe
         while True:
             chunk = self._next_chunk(now_s)
-            index = len(self._in_flight)
+            offset = len(self._in_flight)
+            # A reply costs a packet, so it is requested only if sending depends on it.
             if chunk:
                 self._in_flight.append(chunk)
                 self._in_flight_bytes += len(chunk[1])
-                is_probe |= self.is_flushing or self._is_limited
-            elif self._in_flight and (self.is_flushing or self._to_repeat or any(self.queues)):
-                is_probe |= not self._has_asked
-            if not (chunk or is_probe or self._owes_reply):
+                wants_reply |= self._is_flushing or self._is_limited
+            elif self._in_flight and (self._is_flushing or self._to_repeat or any(self.queues)):
+                wants_reply |= not self._has_asked
+            if not (chunk or wants_reply or self._owes_reply):
                 return
-            self._has_asked = is_probe or (self._has_asked and not chunk)
-            flags = (
-                _HAS_ONE_WAY * (self._one_way is not None)
-                + _IS_RECEIVING * is_receiving
-                + _WANTS_REPLY * is_probe
-            )
-            numbers = (self._oldest, index, self._expected % 2**32)
-            times = (_wrap(round(now_s / _TICK_S)), self._one_way or 0)
-            header = _HEADER.pack(
-                *numbers,
-                *times,
-                min(_MAX_RATE_ROOT, self.arrivals.bytes_per_s**0.5),
-                self._attempt,
-                self._gap,
-                flags,
-            )
-            description, content = chunk or (b"", b"")
-            is_probe = self._owes_reply = False
-            yield header + description, content
+            if wants_reply:
+                self._has_asked = True
+            elif chunk:
+                self._has_asked = False
+            header = self._pack_header(offset, now_s, is_receiving, wants_reply)
+            chunk_header, content = chunk or (b"", b"")
+            wants_reply = False
+            self._owes_reply = False  # every packet acknowledges what has arrived
+            yield header + chunk_header, content
+
+    def _pack_header(
+        self, offset: int, now_s: float, is_receiving: bool, wants_reply: bool
+    ) -> bytes:
+        flags = 0
+        if self._one_way is not None:
+            flags |= _HAS_ONE_WAY
+        if is_receiving:
+            flags |= _IS_RECEIVING
+        if wants_reply:
+            flags |= _WANTS_REPLY
+        header = _Header(
+            oldest=self._oldest,
+            offset=offset,
+            expected=self._expected % 2**32,
+            sent=_wrap(round(now_s / _TICK_S)),
+            one_way=self._one_way or 0,
+            rate_root=min(_MAX_RATE_ROOT, self.arrivals.bytes_per_s**0.5),
+            attempt=self._attempt,
+            gap=self._gap,
+            flags=flags,
+        )
+        return _HEADER.pack(*header)
 
     def _next_chunk(self, now_s: float) -> tuple[bytes, bytes] | None:
+        """Returns the header and the content of the next chunk, or None if none may be sent."""
         has_room = self.window.allows(self._in_flight_bytes, now_s)
-        if len(self._in_flight) == 2**16 - 1:  # the largest offset
+        if len(self._in_flight) == _MAX_OFFSET:
             return None
         if self._to_repeat:
+            # These chunks have their numbers already, so not even a control message overtakes them.
             return self._to_repeat.popleft() if has_room else None
-        bulk = sorted(
-            (Priority.NORMAL, Priority.BACKGROUND),
-            key=lambda priority: priority == self._last_priority,
-        )
-        priority = next(
-            (priority for priority in (Priority.CONTROL, *bulk) if self.queues[priority]), None
-        )
+        priority = self._next_priority()
         if priority is None:
             return None
-        message = self.queues[priority][0]
-        if not (
-            has_room or (priority is Priority.CONTROL and len(message.data) <= MIN_CHUNK_BYTES)
-        ):
+        queue = self.queues[priority]
+        message = queue[0]
+        ignores_window = priority is Priority.CONTROL and len(message.data) <= MIN_CHUNK_BYTES
+        if not has_room and not ignores_window:
             return None
-        text = (
-            b""
-            if message.offset
-            else f"{len(message.data):x}\0{message.channel}\0{message.key}".encode()
-        )
+        # Chunks are a fraction of the window, so that a control message waits for little data.
         size = min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(self.window.size_bytes / 8)))
-        content = bytes(message.data[message.offset : message.offset + size])
-        message.offset, self._last_priority = message.offset + size, priority or self._last_priority
+        description, content = message.take_chunk(size)
+        if priority is not Priority.CONTROL:
+            self._last_priority = priority
         if message.offset >= len(message.data):
-            self.queues[priority].popleft().is_copied.set()
-        return _CHUNK.pack(priority, len(text)) + text, content
+            queue.popleft()
+            message.is_copied.set()
+        return _CHUNK.pack(priority, len(description)) + description, content
+
+    def _next_priority(self) -> Priority | None:
+        """Returns the queue to send from: CONTROL first, and the other two in turn."""
+        if self._last_priority is Priority.NORMAL:
+            order = (Priority.CONTROL, Priority.BACKGROUND, Priority.NORMAL)
+        else:
+            order = (Priority.CONTROL, Priority.NORMAL, Priority.BACKGROUND)
+        for priority in order:
+            if self.queues[priority]:
+                return priority
+        return None
 
     def receive(
         self, packet: bytes, parts: Sequence[Any], now_s: float, has_room: bool = True
     ) -> Message | None:
-        """Processes a packet, which continues in `parts`.
-
-        Returns the message that it completes, if any.
+        """Processes a packet that continues in `parts`, and returns the message that it completes.
 
         Malformed packets and messages are dropped. Unless the receiver `has_room`, it treats a
         chunk as lost.
         """
-        if len(packet) != _HEADER.size and len(packet) < _HEADER.size + _CHUNK.size:
+        has_chunk = len(packet) >= _HEADER.size + _CHUNK.size
+        if not has_chunk and len(packet) != _HEADER.size:
             return None
         header = _Header(*_HEADER.unpack_from(packet))
         if not 0 <= header.rate_root <= _MAX_RATE_ROOT:  # also if it is NaN
             return None
+        one_way_s = self._measure(header, now_s)
+        self._acknowledge(header, now_s)
+        is_next = self._check_sequence(header)
+        if not (has_chunk and is_next and has_room):
+            self.arrivals.add(0, one_way_s, now_s)
+            return None
+
+        self._expected += 1
+        self.progress_s = now_s
+        self.received_s = now_s
+        priority, length = _CHUNK.unpack_from(packet, _HEADER.size)
+        begin = _HEADER.size + _CHUNK.size
+        description = packet[begin : begin + length]
+        parts = [part for part in (packet[begin + length :], *parts) if len(part)]
+        n_bytes = sum(map(len, parts))
+        # Short chunks say little about the rate. Those of rounds count nevertheless, because on a
+        # thin uplink all data is short.
+        is_data = priority == Priority.NORMAL or n_bytes >= MIN_CHUNK_BYTES
+        data_bytes = n_bytes if is_data else 0
+        self.arrivals.add(data_bytes, one_way_s, now_s)
+        return self._assemble(priority, description, parts, n_bytes)
+
+    def _measure(self, header: _Header, now_s: float) -> float:
+        """Records the delays and the rate that a header reveals. Returns its own one-way delay."""
         self._one_way = _wrap(round(now_s / _TICK_S) - header.sent)
-        if header.flags & _HAS_ONE_WAY:  # the offsets between the clocks cancel
-            round_trip_s = min(
-                MAX_ROUND_TRIP_S, max(1, _wrap(self._one_way + header.one_way)) * _TICK_S
-            )
+        if header.flags & _HAS_ONE_WAY:
+            # In the sum of the two directions, the offset between the clocks cancels.
+            round_trip_ticks = max(1, _wrap(self._one_way + header.one_way))
+            round_trip_s = min(MAX_ROUND_TRIP_S, round_trip_ticks * _TICK_S)
             self.window.add_delays(round_trip_s, header.one_way * _TICK_S, now_s)
         if header.flags & _IS_RECEIVING:
+            # The peer may be waiting for a third rank's slow link, which must not cause a timeout.
             self.progress_s = now_s
-        self.bytes_per_s, number = header.rate_root**2, header.oldest + header.offset
-        self._acknowledge(header, now_s)
+        self.bytes_per_s = header.rate_root**2
+        return self._one_way * _TICK_S
+
+    def _check_sequence(self, header: _Header) -> bool:
+        """Returns whether the packet has the expected number, and records a gap before it."""
         if header.oldest > self._expected:  # the peer has begun a new stream
             self._expected = header.oldest
             self._incomplete = {}
-        self._gap = header.attempt if number > self._expected else self._gap
-        self._owes_reply |= number > self._expected or bool(header.flags & _WANTS_REPLY)
-        if len(packet) == _HEADER.size or number != self._expected or not has_room:
-            self.arrivals.add(0, self._one_way * _TICK_S, now_s)
-            return None
-        self._expected = self._expected + 1
-        self.progress_s = now_s
-        self.received_s = now_s
-        (priority, length), begin = (
-            _CHUNK.unpack_from(packet, _HEADER.size),
-            _HEADER.size + _CHUNK.size,
-        )
-        parts = [part for part in (packet[begin + length :], *parts) if len(part)]
-        n_bytes = sum(map(len, parts))
-        # on a thin uplink, all data is short
-        is_data = priority == Priority.NORMAL or n_bytes >= MIN_CHUNK_BYTES
-        self.arrivals.add(n_bytes * is_data, self._one_way * _TICK_S, now_s)
-        return self._assemble(priority, packet[begin : begin + length], parts, n_bytes)
+        number = header.oldest + header.offset
+        if number > self._expected:
+            self._gap = header.attempt
+            self._owes_reply = True
+        if header.flags & _WANTS_REPLY:
+            self._owes_reply = True
+        return number == self._expected
 
     def _assemble(
         self, priority: int, description: bytes, parts: list[Any], n_bytes: int
     ) -> Message | None:
-        """Adds a chunk to the message of its priority, or begins a new one if the chunk has a `description`."""
+        """Adds a chunk to the message of its priority. A chunk with a `description` begins one."""
         message, missing = self._incomplete.pop(priority, (None, 0))
         if description:
-            if (fields := _DESCRIPTION.fullmatch(description)) is None:
+            fields = _DESCRIPTION.fullmatch(description)
+            if fields is None:
                 return None
             channel = fields[2].decode(errors="replace")
             key = fields[3].decode(errors="replace")
@@ -312,22 +372,24 @@ class MessageStream:
         return None
 
     def _acknowledge(self, header: _Header, now_s: float) -> None:
+        """Releases the chunks that the peer has received, and goes back if it reports a gap."""
         count = (header.expected - self._oldest) % 2**32
+        if count > len(self._in_flight) + len(self._to_repeat):
+            count = 0  # the acknowledgement is outdated
         n_bytes = 0
-        # or it is outdated
-        for _ in range(count if count <= len(self._in_flight) + len(self._to_repeat) else 0):
-            self._oldest = self._oldest + 1
+        for _ in range(count):
+            self._oldest += 1
             self.progress_s = now_s
             if self._in_flight:
-                n_bytes += len(self._in_flight.popleft()[1])
+                _, content = self._in_flight.popleft()
+                n_bytes += len(content)
             else:
                 self._to_repeat.popleft()
         self.window.acknowledge(n_bytes, self._is_limited)
         self._in_flight_bytes -= n_bytes
+        # The peer reports a gap in every packet. Numbering the attempts makes each count once.
         if header.gap == self._attempt:
             self._to_repeat.extendleft(reversed(self._in_flight))
-            self._in_flight, self._in_flight_bytes, self._attempt = (
-                deque(),
-                0,
-                (self._attempt + 1) % 256,
-            )
+            self._in_flight = deque()
+            self._in_flight_bytes = 0
+            self._attempt = (self._attempt + 1) % 256

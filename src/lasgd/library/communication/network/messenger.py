@@ -46,16 +46,16 @@ from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import MAX_FRAME_BYTES
 
 KEEPALIVE_S = 1.0
-MAX_KEEPALIVE_S = 6.0
+"""A peer that is silent for this long is asked for a reply."""
 THIN_BYTES_PER_S = 100e3
-"""A peer that is silent for this long is asked for a reply. Below that rate, the time grows in
-inverse proportion."""
+MAX_KEEPALIVE_S = 6.0
+"""Below this rate, the keepalive interval grows in inverse proportion, up to the maximum."""
 STALE_S = 1.5
 """A direct connection is avoided if that reply takes this long, plus three round trips."""
 DIAL_ROUND_TRIPS = 6
 ASSUMED_ROUND_TRIP_S = 0.2
-"""A pair needs one connection, so the larger name gives the other this many round trips to make it.
-"""
+"""A pair needs only one connection. The process with the larger name therefore waits this many
+round trips for the other to connect, before it tries itself."""
 MAX_JOINED_BYTES = 2**14
 """Content up to this size is copied into the frame of its header, because each frame costs about 40
 bytes."""
@@ -66,6 +66,8 @@ MAX_RELAYED_WINDOW_BYTES = 2**23
 relay's memory."""
 TICK_MS = 50
 IDLE_TICK_MS = 250
+MAX_PACKETS_PER_POLL = 256
+"""Limits the reads from one socket, so that a fast sender cannot delay the acknowledgements."""
 MAX_CLOSED_CHANNELS = 256
 MAX_PEERS = 512
 """With this many peers, a messenger ignores names that it has not been given, because each may cost
@@ -75,7 +77,8 @@ DEFAULT_MEMORY_BYTES = 2**34
 DISCARDED_CHANNEL = "discard"
 """Its messages are acknowledged but never delivered, which allows measuring a link."""
 
-# any other route is ZeroMQ's ID of an accepted connection
+# A route is the relay, this process's connection to the peer, or ZeroMQ's ID of a connection that
+# this process has accepted.
 _RELAY = b"relay"
 _OUTGOING = b"outgoing"
 
@@ -112,12 +115,14 @@ class LinkStatus(NamedTuple):
 
 @dataclass
 class _Peer:
+    """A messenger's record of one other process."""
+
     stream: MessageStream
-    heard_s: float
-    dial_s: float = 0.0
+    heard_s: float  # when its latest packet arrived, over any route
+    dial_s: float = 0.0  # when the wait for it to connect began
     has_answered: bool = False
     connection: ClientConnection | None = None
-    route: bytes = b""
+    route: bytes = b""  # the one in use, if any
     heard_by_route: dict[bytes, float] = field(default_factory=dict)  # only routes that are open
     sent_by_route: dict[bytes, float] = field(default_factory=dict)  # the latest HELLO
 
@@ -125,10 +130,9 @@ class _Peer:
 class Messenger:
     """Sends reliable, congestion-controlled messages to other processes by name.
 
-    All methods are thread-safe.
-
-    A background thread owns the sockets. A message is addressed by a `channel`, which can be
-    closed, and a `key`.
+    A message is addressed by a `channel`, which can be closed, and a `key`. All methods are
+    thread-safe. ZeroMQ's sockets are not, so only a background thread uses them: other threads put
+    messages into queues and wake it.
     """
 
     def __init__(
@@ -141,10 +145,8 @@ class Messenger:
     ):
         """Listens on `host` and `port`, and connects to the store server at `relay`.
 
-        Raises ConfigurationError.
-
         `announced` is the `host:port` at which peers reach the listening socket, if a port mapping
-        changes it.
+        changes it. Raises ConfigurationError.
         """
         try:
             listener = sockets.listen(host, port)
@@ -163,9 +165,9 @@ class Messenger:
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
         self._authenticator.start()
-        self._relay = (
-            ClientConnection(self._context, relay, secret, MAX_FRAME_BYTES) if relay else None
-        )
+        self._relay: ClientConnection | None = None
+        if relay:
+            self._relay = ClientConnection(self._context, relay, secret, MAX_FRAME_BYTES)
         self._changed = threading.Condition()  # guards everything below
         self._peers: dict[str, _Peer] = {}
         self._addresses: dict[str, str] = {}
@@ -210,30 +212,35 @@ class Messenger:
     def wait_receive(
         self, channel: str, key: str, timeout_s: float, source: str | None = None
     ) -> Message | None:
-        """Returns the oldest such message from `source` (None: from anyone), or None after the timeout or `close`."""
+        """Returns the oldest message with this `channel` and `key` from `source` (None: any).
+
+        Returns None after the timeout or after `close`.
+        """
 
         def find() -> Message | None:
-            return next(
-                (
-                    each
-                    for each in self._inbox.get((channel, key), ())
-                    if source in (None, each.source)
-                ),
-                None,
-            )
+            for message in self._inbox.get((channel, key), ()):
+                if source in (None, message.source):
+                    return message
+            return None
 
         with self._changed:
             self._changed.wait_for(lambda: self._is_closed or find(), timeout_s)
-            if (message := find()) is not None:
-                queue = self._inbox[channel, key]
-                del queue[next(index for index, each in enumerate(queue) if each is message)]
-                self._inbox_bytes -= message.memory_bytes
-                if not queue:
-                    del self._inbox[channel, key]
+            message = find()
+            if message is not None:
+                self._remove_from_inbox(message)
             return message
 
+    def _remove_from_inbox(self, message: Message) -> None:
+        queue = self._inbox[message.channel, message.key]
+        # Not `queue.remove`, which would compare the contents of messages.
+        index = next(index for index, queued in enumerate(queue) if queued is message)
+        del queue[index]
+        self._inbox_bytes -= message.memory_bytes
+        if not queue:
+            del self._inbox[message.channel, message.key]
+
     def close_channel(self, channel: str) -> None:
-        """Discards the messages of `channel` that are not sent yet or not read yet, and those that arrive later."""
+        """Discards the unsent and unread messages of `channel`, and those that arrive later."""
         with self._changed:
             self._closed_channels.append(channel)
             self._inbox = {
@@ -246,34 +253,32 @@ class Messenger:
                 peer.stream.cancel(channel)
 
     def limit_queueing(self, name: str, max_s: float) -> None:
-        """Slows down the messages to `name` so that they delay other traffic on this link by about `max_s` at most."""
+        """Slows down the messages to `name`, so that they delay other traffic by about `max_s`."""
         with self._changed:
-            self._peer(name).stream.window.max_queueing_s = max_s
+            self._peer(name).stream.window.limit_queueing(max_s)
 
     def link(self, name: str) -> LinkStatus:
         """Returns the state of the link to the messenger `name`."""
         with self._changed:
-            if (peer := self._peers.get(name)) is None:
+            peer = self._peers.get(name)
+            if peer is None:
                 return LinkStatus()
-            window = peer.stream.window
             now_s = time.monotonic()
-            route = (
-                "none"
-                if peer.route not in peer.heard_by_route
-                else "relay"
-                if peer.route == _RELAY
-                else "direct"
-            )
-            is_closed = peer.has_answered and not peer.heard_by_route
-            stalled_s = now_s - peer.stream.progress_s
-            measured = window.round_trip_s, peer.stream.bytes_per_s, now_s - peer.heard_s
+            if peer.route not in peer.heard_by_route:
+                route = "none"
+            elif peer.route == _RELAY:
+                route = "relay"
+            else:
+                route = "direct"
             return LinkStatus(
-                route,
-                *measured,
-                is_closed,
-                stalled_s,
-                window.round_trips.max,
-                self._keepalive_s(peer),
+                route=route,
+                round_trip_s=peer.stream.window.round_trip_s,
+                bytes_per_s=peer.stream.bytes_per_s,
+                silent_s=now_s - peer.heard_s,
+                is_closed=peer.has_answered and not peer.heard_by_route,
+                stalled_s=now_s - peer.stream.progress_s,
+                max_round_trip_s=peer.stream.window.round_trips.max,
+                keepalive_s=self._keepalive_s(peer),
             )
 
     def close(self, flush: bool = True) -> None:
@@ -283,7 +288,7 @@ class Messenger:
         """
         with self._changed:
             for peer in self._peers.values():
-                peer.stream.is_flushing = True
+                peer.stream.flush()
             self._wake()
             while (
                 flush and not self._is_closed and any(map(self._is_flushing, self._peers.values()))
@@ -297,24 +302,27 @@ class Messenger:
     def _peer(self, name: str) -> _Peer:
         if name not in self._peers:
             now_s = time.monotonic()
-            dial_s = now_s if self._relay and self.contact.name > name else -math.inf
+            waits_for_peer = self._relay is not None and self.contact.name > name
+            dial_s = now_s if waits_for_peer else -math.inf
             self._peers[name] = _Peer(MessageStream(name), now_s, dial_s)
-            self._maintenance_s = 0.0
+            self._maintenance_s = 0.0  # choose its route at once
         return self._peers[name]
 
     def _keepalive_s(self, peer: _Peer) -> float:
         # Short messages may pass a rate limit in a burst, but rarely in both directions.
-        rate = min(
-            filter(None, (peer.stream.bytes_per_s, peer.stream.arrivals.bytes_per_s)), default=1.0
-        )
+        rates = (peer.stream.bytes_per_s, peer.stream.arrivals.bytes_per_s)
+        measured_rates = [rate for rate in rates if rate]
+        rate = min(measured_rates, default=1.0)  # a link counts as thin until it is measured
         return min(self.max_keepalive_s, KEEPALIVE_S * max(1.0, THIN_BYTES_PER_S / rate))
 
     def _is_flushing(self, peer: _Peer) -> bool:
+        """Returns whether `peer` has data to acknowledge, and is still likely to do so."""
         limit_s = self._keepalive_s(peer) + STALE_S + 5 * peer.stream.window.round_trips.max
         is_open = bool(peer.heard_by_route) or not peer.has_answered
         return is_open and not peer.stream.is_idle and time.monotonic() - peer.heard_s < limit_s
 
     def _wake(self) -> None:
+        # At most one byte is ever unread, so this cannot block while the lock is held.
         if not self._is_awake:
             self._is_awake = True
             self._wakeup_writer.send(b"w")
@@ -334,18 +342,18 @@ class Messenger:
     def _run(self) -> None:
         self._poller = zmq.Poller()
         has_logged = False
-        for source in (
-            self._wakeup_reader,
-            self._listener,
-            *([self._relay.socket] if self._relay else []),
-        ):
-            self._poller.register(source, zmq.POLLIN)
+        self._poller.register(self._wakeup_reader, zmq.POLLIN)
+        self._poller.register(self._listener, zmq.POLLIN)
+        if self._relay:
+            self._poller.register(self._relay.socket, zmq.POLLIN)
         while not self._is_closed:
+            # This reads a copy of the peers without the lock. It only chooses the poll interval.
             is_busy = any(
                 not peer.stream.is_idle or not peer.has_answered
                 for peer in list(self._peers.values())
             )
-            ready = dict(self._poller.poll(TICK_MS if is_busy else IDLE_TICK_MS))
+            timeout_ms = TICK_MS if is_busy else IDLE_TICK_MS
+            ready = dict(self._poller.poll(timeout_ms))
             try:
                 with self._changed:
                     if ready.pop(self._wakeup_reader.fileno(), None) and not self._is_closed:
@@ -367,46 +375,36 @@ class Messenger:
         self._context.term()
 
     def _receive_packets(self, source: zmq.Socket) -> None:
-        unread_bytes = self._inbox_bytes + sum(
-            peer.stream.incomplete_bytes for peer in self._peers.values()
-        )
-        for _ in range(256):  # so that one fast sender cannot delay the acknowledgements
+        incomplete_bytes = sum(peer.stream.incomplete_bytes for peer in self._peers.values())
+        has_room = self._inbox_bytes + incomplete_bytes < self._max_unread_bytes
+        for _ in range(MAX_PACKETS_PER_POLL):
             if not int(source.get(zmq.EVENTS)) & zmq.POLLIN:
                 return
             frames = [frame.buffer for frame in source.recv_multipart(zmq.NOBLOCK, copy=False)]
-            route = _RELAY if self._relay and source is self._relay.socket else _OUTGOING
-            route = bytes(frames.pop(0)) if source is self._listener else route
-            self._receive_packet(
-                source, route, frames, has_room=unread_bytes < self._max_unread_bytes
-            )
+            if source is self._listener:
+                route = bytes(frames.pop(0))  # a ROUTER socket prepends the connection's ID
+            elif self._relay and source is self._relay.socket:
+                route = _RELAY
+            else:
+                route = _OUTGOING
+            self._receive_packet(source, route, frames, has_room)
 
     def _receive_packet(
         self, source: zmq.Socket, route: bytes, frames: list[Any], has_room: bool
     ) -> None:
-        """Processes the `frames` of one packet, or drops it if it is malformed or not for this process."""
+        """Processes one packet, or drops it if it is malformed or not for this process."""
         packet = bytes(frames[0])
         now_s = time.monotonic()
-        if route != _RELAY and packet.startswith(DATA):
-            peer = self._find_peer(route, source)
-            kind = DATA
-            packet = packet[len(DATA) :]
-        else:
-            kind, name, destination = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
-            is_admitted = name.hex() in self._peers or len(self._peers) < MAX_PEERS
-            peer = (
-                self._peer(name.hex())
-                if is_admitted and destination.hex() == self.contact.name
-                else None
-            )
-            packet = packet[ENVELOPE.size :]
+        peer, kind, packet = self._open_envelope(source, route, packet)
         if peer is None:
             return  # a probe of the relay, a new connection, or a private address that exists twice
         if kind == UNREACHABLE:
             peer.heard_by_route.pop(_RELAY, None)
             return
         if route not in peer.heard_by_route and route != peer.route:
-            # a new route is confirmed at once
-            peer.sent_by_route[route] = self._maintenance_s = 0.0
+            # Confirm a new route at once, so that the peer can use it too.
+            peer.sent_by_route[route] = 0.0
+            self._maintenance_s = 0.0
         peer.heard_s = now_s
         peer.heard_by_route[route] = now_s
         peer.has_answered = True
@@ -414,29 +412,45 @@ class Messenger:
             address, _, packet = packet.partition(b"\0")
             if match := ADDRESS.fullmatch(address.decode(errors="replace")):
                 self._addresses[peer.stream.peer] = match[0]
-        if (
-            packet
-            and (message := peer.stream.receive(packet, frames[1:], now_s, has_room)) is not None
-        ):
-            self._deliver(message)
+        if packet:
+            message = peer.stream.receive(packet, frames[1:], now_s, has_room)
+            if message is not None:
+                self._deliver(message)
+
+    def _open_envelope(
+        self, source: zmq.Socket, route: bytes, packet: bytes
+    ) -> tuple[_Peer | None, bytes, bytes]:
+        """Returns a packet's sender, or None if it must be dropped, its kind, and its remainder."""
+        if route != _RELAY and packet.startswith(DATA):
+            # It carries no names, because an earlier HELLO has identified the connection.
+            return self._find_peer(route, source), DATA, packet[len(DATA) :]
+        kind, sender, destination = ENVELOPE.unpack_from(packet.ljust(ENVELOPE.size))
+        is_admitted = sender.hex() in self._peers or len(self._peers) < MAX_PEERS
+        peer = None
+        if is_admitted and destination.hex() == self.contact.name:
+            peer = self._peer(sender.hex())
+        return peer, kind, packet[ENVELOPE.size :]
 
     def _find_peer(self, route: bytes, source: zmq.Socket) -> _Peer | None:
-        peers = (peer for peer in self._peers.values() if route in peer.heard_by_route)
-        return next(
-            (
-                p
-                for p in peers
-                if route != _OUTGOING or (p.connection and p.connection.socket is source)
-            ),
-            None,
-        )
+        """Returns the peer at the other end of a direct connection, if it is known."""
+        for peer in self._peers.values():
+            if route not in peer.heard_by_route:
+                continue
+            # All outgoing connections have the same route, and differ in their sockets.
+            if route != _OUTGOING or (peer.connection and peer.connection.socket is source):
+                return peer
+        return None
 
     def _is_probe_due(self, peer: _Peer, route: bytes, now_s: float) -> bool:
-        interval_s = (
-            PROBE_AFTER_S if self._authenticator.has_disconnected else self._keepalive_s(peer)
-        )
+        """Returns whether to send a HELLO over `route`, because it is new or has been silent."""
+        if self._authenticator.has_disconnected:
+            # ZeroMQ does not report which connection has closed, but sending over it fails.
+            interval_s = PROBE_AFTER_S
+        else:
+            interval_s = self._keepalive_s(peer)
         sent_s = peer.sent_by_route.get(route, 0.0)
-        return not sent_s or now_s - max(sent_s, peer.heard_by_route.get(route, 0.0)) > interval_s
+        heard_s = peer.heard_by_route.get(route, 0.0)
+        return not sent_s or now_s - max(sent_s, heard_s) > interval_s
 
     def _send_packets(self, now_s: float) -> None:
         if now_s >= self._maintenance_s:
@@ -446,51 +460,61 @@ class Messenger:
             now_s - peer.stream.received_s < self._keepalive_s(peer)
             for peer in self._peers.values()
         )
-        for peer in (peer for peer in self._peers.values() if peer.route):
+        for peer in self._peers.values():
+            if not peer.route:
+                continue
             is_probe = self._is_probe_due(peer, peer.route, now_s)
+            kind = HELLO if is_probe else DATA
             for header, content in peer.stream.packets(now_s, is_receiving, is_probe):
-                self._transmit(
-                    peer, peer.route, HELLO if is_probe else DATA, header, content, now_s
-                )
+                self._transmit(peer, peer.route, kind, header, content, now_s)
 
     def _maintain_routes(self, now_s: float) -> None:
-        """Connects to the peers, chooses the route to each, and tests the other direct connections if necessary."""
+        """Connects to the peers, chooses the route to each, and tests the unused connections."""
         has_relay = self._relay is not None and self._relay.wait_connected()
         for name, peer in list(self._peers.items()):
             if now_s - peer.heard_s > FORGET_S:
                 self._forget(name, peer)
-                continue
-            dial_s = peer.dial_s + DIAL_ROUND_TRIPS * (
-                peer.stream.window.round_trips.max or ASSUMED_ROUND_TRIP_S
-            )
-            is_due = peer.route in (b"", _RELAY) and now_s > dial_s
-            if is_due and peer.connection is None and self._addresses.get(name):
-                peer.connection = ClientConnection(
-                    self._context, self._addresses[name], self._secret, MAX_CHUNK_BYTES
-                )
-                self._poller.register(peer.connection.socket, zmq.POLLIN)
-            if not has_relay:
-                peer.heard_by_route.pop(_RELAY, None)
-            if not (
-                is_connected := peer.connection is not None and peer.connection.wait_connected()
-            ):
-                peer.heard_by_route.pop(_OUTGOING, None)
-            is_settled = (
-                self._select_route(peer, has_relay, now_s)
-                and not self._authenticator.has_disconnected
-            )
-            for route in {*peer.heard_by_route, *[_OUTGOING] * is_connected} - {_RELAY, peer.route}:
-                if not (is_settled and peer.sent_by_route.get(route)) and self._is_probe_due(
-                    peer, route, now_s
-                ):
-                    self._transmit(peer, route, HELLO, b"", b"", now_s)
+            else:
+                self._dial_if_due(name, peer, now_s)
+                self._maintain_peer_routes(peer, has_relay, now_s)
         if not has_relay:
-            self._relay_sent_s = 0.0
+            self._relay_sent_s = 0.0  # register again as soon as the relay is back
         elif now_s - self._relay_sent_s > self.max_keepalive_s:
-            # registers the name, and is a sign of life
-            self._transmit(
-                _Peer(MessageStream(NO_NAME.hex()), now_s), _RELAY, HELLO, b"", b"", now_s
+            # A packet to nobody registers this name with the relay, and is a sign of life.
+            nobody = _Peer(MessageStream(NO_NAME.hex()), now_s)
+            self._transmit(nobody, _RELAY, HELLO, b"", b"", now_s)
+
+    def _dial_if_due(self, name: str, peer: _Peer, now_s: float) -> None:
+        """Opens a direct connection to a peer that has not opened one in time."""
+        address = self._addresses.get(name)
+        if not address or peer.connection is not None or peer.route not in (b"", _RELAY):
+            return
+        round_trip_s = peer.stream.window.round_trips.max or ASSUMED_ROUND_TRIP_S
+        if now_s > peer.dial_s + DIAL_ROUND_TRIPS * round_trip_s:
+            peer.connection = ClientConnection(
+                self._context, address, self._secret, MAX_CHUNK_BYTES
             )
+            self._poller.register(peer.connection.socket, zmq.POLLIN)
+
+    def _maintain_peer_routes(self, peer: _Peer, has_relay: bool, now_s: float) -> None:
+        """Forgets the closed routes to `peer`, chooses one of the others, and probes the rest."""
+        if not has_relay:
+            peer.heard_by_route.pop(_RELAY, None)
+        is_connected = peer.connection is not None and peer.connection.wait_connected()
+        if not is_connected:
+            peer.heard_by_route.pop(_OUTGOING, None)
+        is_direct = self._select_route(peer, has_relay, now_s)
+
+        open_routes = set(peer.heard_by_route)
+        if is_connected:
+            open_routes.add(_OUTGOING)
+        # While a direct connection works, the others get only one HELLO, which saves traffic.
+        is_settled = is_direct and not self._authenticator.has_disconnected
+        for route in open_routes - {_RELAY, peer.route}:
+            if is_settled and peer.sent_by_route.get(route):
+                continue
+            if self._is_probe_due(peer, route, now_s):
+                self._transmit(peer, route, HELLO, b"", b"", now_s)
 
     def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> bool:
         """Chooses a direct connection that works, or else the relay.
@@ -501,16 +525,19 @@ class Messenger:
             route: heard_s for route, heard_s in peer.heard_by_route.items() if route != _RELAY
         }
         since_s = now_s - self._keepalive_s(peer) - STALE_S - 3 * peer.stream.window.round_trips.max
-        # The larger name follows the other, so that TCP's acknowledgements can travel with data.
-        stays = direct.get(peer.route, 0.0) > since_s and self.contact.name < peer.stream.peer
-        route = peer.route if stays else max(direct, key=direct.__getitem__, default=b"")
+        # The process with the smaller name keeps a working connection, and the other follows it to
+        # where it was heard last. With both on one, TCP's acknowledgements can travel with data.
+        if direct.get(peer.route, 0.0) > since_s and self.contact.name < peer.stream.peer:
+            route = peer.route
+        else:
+            route = max(direct, key=direct.__getitem__, default=b"")
         is_working = direct.get(route, 0.0) > since_s
-        route = _RELAY if has_relay and not is_working else route
+        if has_relay and not is_working:
+            route = _RELAY
         if route != peer.route:
             peer.route = route
-            peer.stream.window.change_path(
-                MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES
-            )
+            max_bytes = MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES
+            peer.stream.window.change_path(max_bytes)
             peer.sent_by_route[route] = 0.0  # the next packet shows the peer what it has missed
         return is_working
 
@@ -521,28 +548,26 @@ class Messenger:
 
         If that drops it, the peer asks for it again.
         """
-        size = MAX_FRAME_BYTES if route == _RELAY else MAX_CHUNK_BYTES
-        view = memoryview(content)
         if kind == HELLO:
-            peer.sent_by_route[route], header = (
-                now_s,
-                self.contact.address.encode() + b"\0" + header,
-            )
-        if kind == HELLO or route == _RELAY:  # otherwise the connection identifies the sender
-            kind = ENVELOPE.pack(
-                kind, bytes.fromhex(self.contact.name), bytes.fromhex(peer.stream.peer)
-            )
-        joined = len(view) if len(view) <= MAX_JOINED_BYTES else 0
-        frames = [
-            kind + header + view[:joined],
-            *(view[at : at + size] for at in range(joined, len(view), size)),
-        ]
-        self._relay_sent_s = now_s if route == _RELAY else self._relay_sent_s
-        if connection := {_RELAY: self._relay, _OUTGOING: peer.connection}.get(route):
+            peer.sent_by_route[route] = now_s
+            header = self.contact.address.encode() + b"\0" + header
+        if kind == HELLO or route == _RELAY:
+            names = (bytes.fromhex(self.contact.name), bytes.fromhex(peer.stream.peer))
+            envelope = ENVELOPE.pack(kind, *names)
+        else:
+            envelope = kind  # the connection identifies the sender
+
+        if route == _RELAY:
+            self._relay_sent_s = now_s
+            frames = _frames(envelope + header, content, MAX_FRAME_BYTES)
+        else:
+            frames = _frames(envelope + header, content, MAX_CHUNK_BYTES)
+        connection = {_RELAY: self._relay, _OUTGOING: peer.connection}.get(route)
+        if connection is not None:
             with contextlib.suppress(zmq.Again):
                 connection.socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
         elif not send_routed(self._listener, [route, *frames]):
-            peer.heard_by_route.pop(route, None)
+            peer.heard_by_route.pop(route, None)  # the accepted connection has been closed
 
     def _forget(self, name: str, peer: _Peer) -> None:
         del self._peers[name]
@@ -552,10 +577,19 @@ class Messenger:
             peer.connection.socket.close()
 
 
-def _max_unread_bytes() -> int:
-    """Returns how much memory unread messages may take.
+def _frames(header: bytes, content: bytes, max_frame_bytes: int) -> list[Any]:
+    """Returns the ZeroMQ frames of a packet. Long content is not copied."""
+    if len(content) <= MAX_JOINED_BYTES:
+        return [header + content]
+    view = memoryview(content)
+    starts = range(0, len(view), max_frame_bytes)
+    return [header, *(view[start : start + max_frame_bytes] for start in starts)]
 
-    It is much, because one may hold a whole model.
+
+def _max_unread_bytes() -> int:
+    """Returns how much memory unread messages may take: half of the machine's.
+
+    The limit is high, because a single message may hold a whole model.
     """
     if not hasattr(os, "sysconf"):
         return DEFAULT_MEMORY_BYTES // 2

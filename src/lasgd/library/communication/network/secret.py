@@ -29,7 +29,7 @@ _GENERATE_HINT = "Generate one with: python3 -c 'import secrets; print(secrets.t
 
 
 class KeyPair(NamedTuple):
-    """A public and a private key for ZeroMQ's CURVE encryption, each encoded as 40 Z85 characters."""
+    """A public and a private key for ZeroMQ's CURVE encryption, each as 40 Z85 characters."""
 
     public: bytes
     private: bytes
@@ -60,13 +60,13 @@ class Secret:
     def from_environment(environment: Mapping[str, str] = os.environ) -> Secret | None:
         """Reads the secret from LASGD_SECRET or the file named by LASGD_SECRET_FILE.
 
-        Returns None if neither is set.
-
-        Raises ConfigurationError if the file is unreadable or the secret is invalid.
+        Returns None if neither is set. Raises ConfigurationError if the file is unreadable or the
+        secret is invalid.
         """
         if text := environment.get("LASGD_SECRET"):
             return Secret(text, "LASGD_SECRET")
-        if not (path := environment.get("LASGD_SECRET_FILE")):
+        path = environment.get("LASGD_SECRET_FILE")
+        if not path:
             return None
         try:
             with Path(path).open("rb") as file:
@@ -80,9 +80,9 @@ class Secret:
 
     @staticmethod
     def from_user_file() -> Secret:
-        """Returns this user's secret for single-host runs, from a private cache file that is created on first use.
+        """Returns this user's secret for single-host runs, from a private file in the cache.
 
-        Raises ConfigurationError if no private file can be created.
+        The file is created on first use. Raises ConfigurationError if that is not possible.
         """
         problems = []
         for folder in _user_folders():
@@ -100,10 +100,7 @@ class Secret:
         return {"LASGD_SECRET": self._text}
 
     def shell_prefix(self) -> str:
-        """Returns `LASGD_SECRET=...
-
-        `, the prefix of a shell command that the user runs on another host.
-        """
+        """Returns the assignment of LASGD_SECRET that precedes a shell command on another host."""
         return "".join(f"{name}={value} " for name, value in self.environment().items())
 
     def derive_key(self, purpose: str) -> bytes:
@@ -187,6 +184,7 @@ def _read_or_create(path: Path) -> Secret:
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not path.exists():
+        # Linking a complete file is atomic, so ranks that start together read the same secret.
         with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # mode 0600
             file.write(secrets.token_hex(32))
             file.flush()

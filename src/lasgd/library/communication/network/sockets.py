@@ -1,4 +1,4 @@
-"""Helpers for listening TCP sockets: parsing addresses, finding listeners, and blocking new connections.
+"""Parses addresses, finds listening TCP sockets, and blocks new connections to them.
 
 Blocking makes the listening socket require a TCP signature (RFC 2385) with a key that nobody has.
 Unlike a socket filter, that needs no privileges. It does not affect established connections, and is
@@ -45,17 +45,23 @@ def listen(host: str, port: int) -> socket.socket:
 def block_connections(
     listener: socket.socket, source: str | None = None, is_blocked: bool = True
 ) -> None:
-    """Makes `listener` drop new connections from the IP address `source`, or from all addresses if it is None.
+    """Makes `listener` drop new connections from the IP address `source` (None: from all).
 
     `is_blocked=False` undoes such a call. Has no effect outside Linux. Raises OSError if the kernel
     rejects it.
     """
     if sys.platform != "linux":
         return
-    is_ipv6 = listener.family == socket.AF_INET6
-    address = socket.inet_pton(listener.family, source) if source else b""
-    peer = struct.pack("H6x16s" if is_ipv6 else "H2x4s", listener.family, address)
-    key = struct.pack("BBHi80s", _FLAG_PREFIX, 8 * len(address), 16 * is_blocked, 0, os.urandom(16))
+    address = b""
+    if source:
+        address = socket.inet_pton(listener.family, source)
+    # The option is a `struct tcp_md5sig`: a socket address padded to 128 bytes, then the flags, the
+    # prefix length, the key length, the interface and the key. A prefix of 0 bits matches all
+    # sources, and a key of 0 bytes removes the entry.
+    layout = "H6x16s" if listener.family == socket.AF_INET6 else "H2x4s"
+    peer = struct.pack(layout, listener.family, address)
+    key_bytes = 16 if is_blocked else 0
+    key = struct.pack("BBHi80s", _FLAG_PREFIX, 8 * len(address), key_bytes, 0, os.urandom(16))
     listener.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG_EXT, peer.ljust(128, b"\0") + key)
 
 

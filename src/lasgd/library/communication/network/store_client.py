@@ -33,8 +33,9 @@ from lasgd.library.communication.network.store_server import (
 )
 
 RESEND_INTERVAL_S = 1.0
+MAX_RESEND_INTERVAL_S = 8.0
 """The time after which a request without a reply is sent again, in case its connection was lost. It
-then doubles."""
+then doubles, up to the maximum."""
 
 HANDSHAKE_S = 1.5
 """A new connection gets this long before a second one tests whether the server is listening."""
@@ -82,7 +83,8 @@ class StoreClient:
         Raises TimeoutError if there is no reply in time, ConnectionError if the server is down and
         `waits_for_restart` is False, and StoreRequestError if the server rejects the request.
         """
-        if (longest := max(map(len, arguments), default=0)) > MAX_VALUE_BYTES:
+        longest = max(map(len, arguments), default=0)
+        if longest > MAX_VALUE_BYTES:
             raise StoreRequestError(
                 f"{operation}: a value has {longest:,} bytes; the store's limit is "
                 f"{MAX_VALUE_BYTES:,}"
@@ -131,38 +133,57 @@ class StoreClient:
         timeout_s: float,
     ) -> list[bytes]:
         deadline_s = time.monotonic() + timeout_s
+        # Every resend has the same ID, so that the server executes the request only once.
         request_id = self._name + os.urandom(8)
         resend_s = RESEND_INTERVAL_S
         was_connected = False
-        probe_at_s = math.inf if self._waits_for_restart else connection.created_s + HANDSHAKE_S
-        while (remaining_s := deadline_s - time.monotonic()) > 0 and not self._is_closed:
+        probe_at_s = math.inf
+        if not self._waits_for_restart:
+            probe_at_s = connection.created_s + HANDSHAKE_S
+        while True:
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0 or self._is_closed:
+                break
             if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
-                # not too often, because a handshake takes several round trips
+                # Probe rarely, because even a healthy handshake takes several round trips.
                 if time.monotonic() > probe_at_s:
-                    if "timed out" not in (problem := self._probe_server()) and problem:
-                        raise ConnectionError(f"{operation}: {problem}")
+                    self._check_listening(operation)
                     probe_at_s = time.monotonic() + RESEND_INTERVAL_S
                 continue
             was_connected = True
             header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
+            frames = split_frames([header, operation.encode(), *arguments])
             with contextlib.suppress(zmq.Again):
-                connection.socket.send_multipart(
-                    split_frames([header, operation.encode(), *arguments]), zmq.NOBLOCK
-                )
+                connection.socket.send_multipart(frames, zmq.NOBLOCK)
             resend_at_s = time.monotonic() + resend_s
-            resend_s = min(2 * resend_s, 8 * RESEND_INTERVAL_S)
-            while (
-                remaining_s := min(deadline_s, resend_at_s) - time.monotonic()
-            ) > 0 and not self._is_closed:
-                if connection.socket.poll(_poll_timeout_ms(remaining_s)):
-                    reply_id, *frames = connection.socket.recv_multipart()
-                    if reply_id == request_id and frames:  # skips late replies to earlier requests
-                        return join_frames(frames)
-                elif not connection.wait_connected():
-                    break  # the connection is lost
+            resend_s = min(2 * resend_s, MAX_RESEND_INTERVAL_S)
+            reply = self._wait_receive(connection, request_id, min(deadline_s, resend_at_s))
+            if reply is not None:
+                return reply
         raise TimeoutError(
             f"{operation}: {self._explain_timeout(was_connected)} within {timeout_s:g} s"
         )
+
+    def _wait_receive(
+        self, connection: ClientConnection, request_id: bytes, deadline_s: float
+    ) -> list[bytes] | None:
+        """Returns the reply to a request, or None at the deadline or if the connection is lost."""
+        while True:
+            remaining_s = deadline_s - time.monotonic()
+            if remaining_s <= 0 or self._is_closed:
+                return None
+            if connection.socket.poll(_poll_timeout_ms(remaining_s)):
+                reply_id, *frames = connection.socket.recv_multipart()
+                if reply_id == request_id and frames:  # skips late replies to earlier requests
+                    return join_frames(frames)
+            elif not connection.wait_connected():
+                return None
+
+    def _check_listening(self, operation: str) -> None:
+        """Raises ConnectionError if the server is down. A timeout may just mean a slow link."""
+        problem = self._probe_server()
+        if problem and "timed out" not in problem:
+            raise ConnectionError(f"{operation}: {problem}")
 
     def _explain_timeout(self, was_connected: bool) -> str:
         if self._is_closed:
@@ -194,7 +215,11 @@ class StoreClient:
             return ClientConnection(self._context, self.address, self._secret, MAX_FRAME_BYTES)
 
     def _release_connection(self, connection: ClientConnection) -> None:
-        """Keeps the connection even after a timeout: its handshake may be slow, or the server may block new ones."""
+        """Returns a connection to the pool.
+
+        It is kept even after a timeout, because its handshake may be slow or the server may block
+        new connections.
+        """
         with self._lock:
             self._idle.append(connection)
             if self._is_closed:
@@ -202,7 +227,7 @@ class StoreClient:
 
 
 class SharedStore(dist.Store):
-    """A `torch.distributed.Store` whose connections are encrypted and authenticated with the run's secret.
+    """A `torch.distributed.Store` that is encrypted and authenticated with the run's secret.
 
     Keep a Python reference to the store for as long as C++ code may use it. Otherwise torch raises
     "Not implemented".
@@ -227,23 +252,23 @@ class SharedStore(dist.Store):
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Waits until all `keys` exist and returns their values."""
-        unique = list(dict.fromkeys(keys))
+        unique = list(dict.fromkeys(keys))  # the server rejects repeated keys
         values = self._wait_for_keys("get", unique, self.timeout.total_seconds(), count=len(unique))
         by_key = dict(zip(unique, values, strict=True))
         return [by_key[key] for key in keys]
 
     def multi_set(self, keys: list[str], values: Sequence[str | bytes]) -> None:
         """Sets the values of several keys in one request."""
-        pairs = zip(keys, values, strict=True)
-        self._request(
-            "set", *(field for key, value in pairs for field in (key.encode(), _to_bytes(value)))
-        )
+        fields = []
+        for key, value in zip(keys, values, strict=True):
+            fields += [key.encode(), _to_bytes(value)]
+        self._request("set", *fields)
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Returns as soon as all keys exist. Raises TimeoutError."""
-        self._wait_for_keys(
-            "wait", keys, (self.timeout if timeout is None else timeout).total_seconds(), count=0
-        )
+        if timeout is None:
+            timeout = self.timeout
+        self._wait_for_keys("wait", keys, timeout.total_seconds(), count=0)
 
     def check(self, keys: list[str]) -> bool:
         """Returns whether all `keys` exist, without waiting for them."""
@@ -260,9 +285,9 @@ class SharedStore(dist.Store):
     def compare_set(
         self, key: str, expected_value: str | bytes, desired_value: str | bytes
     ) -> bytes:
-        """Atomically sets `key` to `desired_value` if it holds `expected_value`, and returns the resulting value.
+        """Atomically sets `key` to `desired_value` if it holds `expected_value`.
 
-        An empty `expected_value` also matches a missing key.
+        Returns the resulting value. An empty `expected_value` also matches a missing key.
         """
         arguments = key.encode(), _to_bytes(expected_value), _to_bytes(desired_value)
         return self.client.request_values(

@@ -1,4 +1,4 @@
-"""The authenticated ZeroMQ server that hosts the ranks' key-value store, the relay, and services such as membership.
+"""The authenticated server that hosts the key-value store, the relay, and other services.
 
 A request consists of a header, an operation name and arguments. A reply consists of the request ID,
 a status, and the results or an error message. It may be sent long after the request. A client that
@@ -55,8 +55,10 @@ MAX_CACHED_REPLY_BYTES = 2**10
 reply."""
 
 TICK_MS = 50
+"""Interval between calls of `StoreService.tick`."""
 SLOW_TICK_MS = 1000
-"""Interval between calls of `StoreService.tick` when the server hosts only the key-value store."""
+"""The same when the server hosts only the key-value store."""
+MAX_PRINTED_ERRORS = 10
 
 
 def split_frames(fields: Sequence[bytes]) -> list[bytes]:
@@ -76,6 +78,14 @@ def join_frames(frames: Sequence[bytes]) -> list[bytes]:
     """Reassembles the fields of a message from the ZeroMQ frames that `split_frames` produced."""
     ends = [end for end, frame in enumerate(frames, start=1) if len(frame) < MAX_FRAME_BYTES]
     return [b"".join(frames[start:end]) for start, end in pairwise([0, *ends])]
+
+
+def _is_packet(first_frame: bytes) -> bool:
+    """Returns whether a message is a packet for the relay, and not a request."""
+    # A request may begin with any byte, so only its length distinguishes it.
+    if len(first_frame) == REQUEST_HEADER.size:
+        return False
+    return len(first_frame) >= ENVELOPE.size and first_frame[:1] in (DATA, HELLO)
 
 
 class StoreService(Protocol):
@@ -132,17 +142,15 @@ class RequestDispatcher:
             for service in self._services
             for operation in service.operations
         }
-        self._send_frames, self._relay = send_frames, Relay(send_frames, self._report)
+        self._send_frames = send_frames
+        self._relay = Relay(send_frames, self._report)
         self._pending: dict[bytes, _PendingRequest] = {}
-        # route, small reply
+        # By request ID: the connection over which the reply was sent, and the reply if it is small.
         self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()
 
     def handle(self, route: bytes, *frames: bytes) -> None:
         """Processes the `frames` of one message, which has arrived over the connection `route`."""
-        if ENVELOPE.size <= len(frames[0]) != REQUEST_HEADER.size and frames[0][:1] in (
-            DATA,
-            HELLO,
-        ):
+        if _is_packet(frames[0]):
             self._relay.forward(route, frames, time.monotonic())
             return
         fields = join_frames(frames)
@@ -167,8 +175,10 @@ class RequestDispatcher:
             )
             return
         self._pending[request_id] = _PendingRequest(route, time.monotonic() + timeout_ms / 1000)
-        operation = fields[1]
-        arguments = fields[2:]
+        self._execute(request_id, operation=fields[1], arguments=fields[2:])
+
+    def _execute(self, request_id: bytes, operation: bytes, arguments: list[bytes]) -> None:
+        """Passes a new request to the service that handles its operation."""
         service = self._handlers.get(operation)
         if service is None:
             self._reply(
@@ -188,30 +198,28 @@ class RequestDispatcher:
 
     def tick(self, now_s: float, has_disconnected: bool) -> None:
         """Expires requests and does the periodic work of the relay and the services."""
-        for request_id in [
-            request_id
-            for request_id, request in self._pending.items()
-            if request.deadline_s < now_s
-        ]:
-            del self._pending[request_id]
+        for request_id, request in list(self._pending.items()):
+            if request.deadline_s < now_s:
+                del self._pending[request_id]
         self._relay.tick(now_s, has_disconnected)
         for service in self._services:
             service.tick(now_s)
 
     def _report(self, event: str, name: bytes) -> None:
-        """Passes an observation of the relay to the services that handle it, as if it were a request."""
+        """Passes an event of the relay to the services that handle it, as if it were a request."""
         for service in self._services:
             if event in service.operations:
                 service.handle_request(event, [name.hex().encode()], lambda _: None)
 
     def _reply(self, request_id: bytes, fields: list[bytes]) -> None:
-        """Sends and caches the reply to a request, unless the request has expired or already has a reply."""
+        """Sends and caches the reply to a request, unless it has expired or has a reply already."""
         request = self._pending.pop(request_id, None)
         if request is None:
             return
-        # large replies are reads, safe to repeat
+        # Only reads have large replies, and executing those again is harmless.
         is_small = sum(map(len, fields)) <= MAX_CACHED_REPLY_BYTES
-        self._reply_cache[request_id] = request.route, fields if is_small else None
+        cached_reply = fields if is_small else None
+        self._reply_cache[request_id] = (request.route, cached_reply)
         if len(self._reply_cache) > MAX_CACHED_REPLIES:
             self._reply_cache.popitem(last=False)
         self._send(request.route, request_id, fields)
@@ -225,7 +233,7 @@ class RequestDispatcher:
 
 
 class StoreServer:
-    """Serves the key-value store and additional services to authenticated clients, on a background thread."""
+    """Serves the store and additional services to authenticated clients, on a background thread."""
 
     def __init__(
         self,
@@ -265,7 +273,7 @@ class StoreServer:
     def close(self) -> None:
         """Stops the server and joins its thread. Calling it again has no effect."""
         with self._close_lock:
-            self._wakeup_writer.close()
+            self._wakeup_writer.close()  # makes the other end readable, which ends `_serve`
             self._thread.join()
 
     def __enter__(self) -> StoreServer:
@@ -288,6 +296,7 @@ class StoreServer:
                     lambda: self._dispatcher.handle(*self._router.recv_multipart(zmq.NOBLOCK))
                 )
             now_s = time.monotonic()
+            # Half an interval is enough, so that a poll that returns early does not skip a tick.
             if now_s - last_tick_s >= self._tick_ms / 2000:
                 last_tick_s = now_s
                 self._call_guarded(
@@ -308,7 +317,7 @@ class StoreServer:
             action()
         except Exception:
             self._error_count += 1
-            if self._error_count <= 10:
+            if self._error_count <= MAX_PRINTED_ERRORS:
                 print(
                     f"lasgd: the store server continues after an error:\n{traceback.format_exc()}",
                     file=sys.stderr,
