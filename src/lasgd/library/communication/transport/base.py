@@ -80,7 +80,7 @@ class TransportOptions:
 
 @runtime_checkable
 class Transport(Protocol):
-    """Collective operations on CPU tensors between a fixed set of ranks, similar to a process group."""
+    """Collectives on CPU tensors between a fixed set of ranks, similar to a process group."""
 
     rank: int
     world_size: int
@@ -110,8 +110,8 @@ class Transport(Protocol):
     ) -> tuple[float, float]:
         """Sends row k of `chunks` to rank k and fills row j of `received` from rank j.
 
-        Both are uint8. The status header is summed concurrently. Returns when it and `received`
-        were complete.
+        Both are uint8. The status header is summed concurrently. Returns the times at which it and
+        `received` were complete.
         """
         ...
 
@@ -131,7 +131,7 @@ class Transport(Protocol):
         ...
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
-        """Contributes `value` to the other ranks' `wait_exchange` on `topic`, without waiting for their values."""
+        """Contributes `value` to the other ranks' `wait_exchange` on `topic`, without waiting."""
         ...
 
     def wait_gradient_group(self, timeout_s: float) -> DDPProcessGroup:
@@ -170,7 +170,7 @@ PeerError."""
 
 
 class DDPProcessGroup(Protocol):
-    """A second process group over the same ranks, for the gradient all-reduces of DistributedDataParallel.
+    """A second process group over the same ranks, for the gradient all-reduces of DDP.
 
     The training thread starts the all-reduces in the same order on all ranks, and another thread
     waits for them.
@@ -202,11 +202,11 @@ class DDPProcessGroup(Protocol):
         ...
 
     def wait_emulated_broadcast(self, n_bytes: int) -> None:
-        """Sleeps for as long as DDP's buffer broadcast would take on the emulated link, if there is one."""
+        """Sleeps for as long as DDP's buffer broadcast would take on an emulated link, if any."""
         ...
 
     def failure(self, error: Exception, operation: str, elapsed_s: float, /) -> PeerError:
-        """Closes the group after `process_group` has raised `error`, and returns a PeerError that explains it."""
+        """Closes the group after `process_group` has raised `error`, and returns a PeerError."""
         ...
 
     def check_peers(self) -> None:
@@ -258,7 +258,10 @@ class P2PTransport(Protocol):
         ...
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Returns the next message on `channel` from `peer` (None: from any rank), or None after the timeout."""
+        """Returns the next message on `channel` from `peer`, or None after the timeout.
+
+        If `peer` is None, the message may come from any rank.
+        """
         ...
 
     def leave(self) -> None:

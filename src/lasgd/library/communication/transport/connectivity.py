@@ -34,11 +34,12 @@ def wait_unreachable_pairs(
         payloads = exchange("open", encode(format_address(address, listener.getsockname()[1])))
         ranks = range(len(payloads))
         endpoints = decode_all(payloads, ranks, "its address", schema=Address)
+        # This exchange also keeps the listener open until all ranks have probed it. Nothing needs
+        # to accept the connections, because the kernel completes them.
         payloads = exchange("unreached", encode(_probe_peers(endpoints, rank)))
+    reports = decode_all(payloads, ranks, "unreachable ranks", schema=list[Rank])
     pairs = set()
-    for source, peers in enumerate(
-        decode_all(payloads, ranks, "unreachable ranks", schema=list[Rank])
-    ):
+    for source, peers in enumerate(reports):
         require(
             all(peer in ranks for peer in peers),
             f"rank {source}",
@@ -50,7 +51,7 @@ def wait_unreachable_pairs(
 
 
 def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
-    """Connects to all other ranks concurrently and returns those for which the attempt fails or times out."""
+    """Connects to all other ranks concurrently, and returns those that fail or time out."""
     deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
     unreachable = set(range(len(endpoints))) - {rank}
     with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
@@ -60,14 +61,13 @@ def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
             probe.setblocking(False)
             # a peer without a valid IP address stays unreachable
             with contextlib.suppress(OSError, ValueError):
-                if probe.connect_ex((str(ipaddress.ip_address(host)), port)) in (
-                    0,
-                    errno.EINPROGRESS,
-                ):
+                status = probe.connect_ex((str(ipaddress.ip_address(host)), port))
+                if status in (0, errno.EINPROGRESS):
                     selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
-        while selector.get_map() and (
-            ready := selector.select(max(0.0, deadline_s - time.monotonic()))
-        ):
+        while selector.get_map():
+            ready = selector.select(max(0.0, deadline_s - time.monotonic()))
+            if not ready:
+                break
             for key, _ in ready:
                 peer, probe = key.data
                 selector.unregister(probe)

@@ -14,8 +14,10 @@ def ring_all_reduce_s(
 ) -> float:
     """Returns the duration of a ring all-reduce of `n_bytes` over `world_size` equal links.
 
-    2(n-1) messages of n_bytes/n each, one after another: 2(n-1) latency + 2 (n-1)/n
-    n_bytes/bandwidth.
+    It takes 2(n-1) messages of n_bytes/n each, one after another:
+
+        2(n-1) latency + 2 (n-1)/n n_bytes/bandwidth
+
     Source: Patarasuk & Yuan (2009), J. Parallel Distrib. Comput. 69(2).
     """
     _check(world_size, bandwidth_bytes_per_s)
@@ -26,11 +28,12 @@ def ring_all_reduce_s(
 def halving_doubling_all_reduce_s(
     n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
 ) -> float:
-    """Returns the duration of an all-reduce of `n_bytes` by recursive halving and doubling on equal links.
+    """Returns the duration of an all-reduce of `n_bytes` by recursive halving and doubling.
 
-    Reduce-scatter by recursive halving, all-gather by recursive doubling (Rabenseifner): for n =
-    2^k 2k exchanges, of 1/2, 1/4, ... 1/n of the bytes and back: 2 log2 n latency + 2 (n-1)/n
-    n_bytes/bandwidth.
+    This is Rabenseifner's algorithm: a reduce-scatter by recursive halving, and an all-gather by
+    recursive doubling. For n = 2^k, it takes 2k exchanges of 1/2, 1/4, ... 1/n of the bytes:
+
+        2 log2 n latency + 2 (n-1)/n n_bytes/bandwidth
 
     For other n, let p be the largest power of two below n. First, n - p ranks send their whole
     vectors to neighbours, which add them to their own; p ranks proceed as above; the neighbours
@@ -49,10 +52,12 @@ def halving_doubling_all_reduce_s(
 def tree_all_reduce_s(
     n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
 ) -> float:
-    """Returns the duration of an all-reduce of `n_bytes` by a binomial-tree reduce and broadcast on equal links.
+    """Returns the duration of an all-reduce of `n_bytes` by a binomial-tree reduce and broadcast.
 
-    ceil(log2 n) messages of all the bytes each way, one after another: 2 ceil(log2 n) (latency +
-    n_bytes/bandwidth).
+    It takes ceil(log2 n) messages of all the bytes in each direction, one after another:
+
+        2 ceil(log2 n) (latency + n_bytes/bandwidth)
+
     Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1).
     """
     _check(world_size, bandwidth_bytes_per_s)
@@ -82,7 +87,7 @@ def _check(world_size: int, bandwidth_bytes_per_s: float) -> None:
 
 
 def ring_bytes_sent(n_bytes: int, world_size: int) -> int:
-    """Returns the bytes that each rank sends in a ring all-reduce of `n_bytes`: 2 (n-1)/n of them."""
+    """Returns the bytes that each rank sends in a ring all-reduce: 2 (n-1)/n of `n_bytes`."""
     return 2 * (world_size - 1) * n_bytes // world_size
 
 

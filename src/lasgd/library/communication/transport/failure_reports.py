@@ -47,19 +47,21 @@ class FailureReports:
         self._ranks = range(world_size)
         self._hosts_store = hosts_store
         self._diagnosis_s = 0.0 if fail_fast else DIAGNOSIS_S
-        self.is_aborted = False
-        """Whether a failure is known from another source, such as a missed heartbeat. Any thread
-        may set it."""
+        self._is_aborted = False
+
+    def abort(self) -> None:
+        """Records a failure that is known otherwise, as from a missed heartbeat. Thread-safe."""
+        self._is_aborted = True
 
     def has_failure(self) -> bool:
         """Returns whether any rank has reported a failure or the store's process has exited."""
         try:
-            return self.is_aborted or bool(self.has_keys("failure"))
+            return self._is_aborted or bool(self.has_keys("failure"))
         except STORE_ERRORS:
             return True
 
     def diagnose(self) -> str:
-        """Reports a failure and returns a sentence that says which ranks left and why, or which are silent."""
+        """Reports a failure, and returns a sentence on which ranks have left or are silent."""
         return _or_default(
             self._diagnose,
             "The host of the store, rank 0 or its launcher, does not answer; silent: 0.",
@@ -79,7 +81,7 @@ class FailureReports:
         )
 
     def missing_ranks(self, topic: str) -> list[int] | None:
-        """Returns the ranks that have not written a value for `topic`, or None if the store does not respond."""
+        """Returns the ranks without a value for `topic`, or None if the store does not respond."""
         return _or_default(lambda: self._missing_ranks(topic), None)
 
     def leave(self, reason: str | None) -> None:
@@ -95,9 +97,12 @@ class FailureReports:
             self._set("failure", "1")
         self._set(f"left/{self._rank}", "1")
         if self._hosts_store:
+            # The store exits with this process, and the other ranks may still have to read it.
             _wait_until(lambda: not self._missing_ranks("left"), LINGER_S)
 
     def _diagnose(self) -> str:
+        # Every live rank sees the "failure" key at its next poll, and then reports here too. The
+        # ranks that do not report are the cause.
         self._set(f"reported/{self._rank}", "1")
         self._set("failure", "1")
         silent: list[int] = []
@@ -118,7 +123,8 @@ class FailureReports:
         reasons = ""
         with contextlib.suppress(*STORE_ERRORS):
             for rank in self._ranks:
-                if self._has_key(key := f"reason/{rank}"):
+                key = f"reason/{rank}"
+                if self._has_key(key):
                     reasons += f" Rank {rank} left: {decode_text(self._store.get(key))}."
         return reasons
 
@@ -150,9 +156,10 @@ def _or_default(function: Callable[[], T], default: T, timeout_s: float = STORE_
 
 
 def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
-    """Calls `function` on a daemon thread and returns its result, or raises its exception or TimeoutError.
+    """Calls `function` on a daemon thread and returns its result.
 
-    TCPStore blocks indefinitely, regardless of its timeout, if the server's process is suspended.
+    Raises its exception, or TimeoutError. This is needed because TCPStore blocks indefinitely,
+    regardless of its timeout, if the server's process is suspended.
     """
     results: list[T] = []
     errors: list[Exception] = []

@@ -22,27 +22,24 @@ _creation_lock = threading.Lock()
 def listen(
     address: str | None, interfaces: list[str], count: int = 1, retries: int = 3
 ) -> tuple[list[Any], Callable[[], None]]:
-    """Creates `count` Gloo devices on `address` or, if it is None, on each of the network `interfaces`.
+    """Creates `count` Gloo devices on `address` or, if it is None, on each of the `interfaces`.
 
     Returns the devices and a function that blocks new connections to their ports, or logs a warning
     if it cannot.
     """
+    if address is None:
+        bindings = [{"interface": name} for name in interfaces]
+    else:
+        bindings = [{"hostname": address}]
     # Gloo does not expose its sockets, so they are identified as the listeners that appear during
     # this block.
     with _creation_lock:
         existing = sockets.find_listeners()
-        bindings = (
-            [{"interface": name} for name in interfaces]
-            if address is None
-            else [{"hostname": address}]
-        )
-        devices = [
-            dist.ProcessGroupGloo.create_device(**binding)
-            for binding in bindings
-            for _ in range(count)
-        ]
+        devices = []
+        for binding in bindings:
+            devices += [dist.ProcessGroupGloo.create_device(**binding) for _ in range(count)]
         listeners = sockets.find_listeners().items() - existing.items()
-    # another thread has opened a port at the same time
+    # Another thread has opened a port at the same time, and that one must not be blocked.
     if len(listeners) > len(devices) and retries:
         return listen(address, interfaces, count, retries - 1)
 

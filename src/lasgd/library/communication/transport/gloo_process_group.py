@@ -1,4 +1,4 @@
-"""Wraps a Gloo process group with peer authentication, interruptible waits and a shutdown that does not block."""
+"""Wraps a Gloo process group with authentication, interruptible waits and a prompt shutdown."""
 
 from __future__ import annotations
 
@@ -47,18 +47,16 @@ MIN_CHUNK_BYTES = 8 << 20
 
 
 def connections_per_peer(hosts: Sequence[str], cores: Sequence[int]) -> int:
-    """Returns how many parallel connections to open to each peer, given every rank's host and core count.
+    """Returns how many connections to open to each peer, given every rank's host and core count.
 
     One connection saturates one core at each end, at about 1 GB/s.
     """
-    return min(
-        max(1, min(MAX_CONNECTIONS, n // hosts.count(host)))
-        for host, n in zip(hosts, cores, strict=True)
-    )
+    cores_per_rank = [count // hosts.count(host) for host, count in zip(hosts, cores, strict=True)]
+    return max(1, min(MAX_CONNECTIONS, *cores_per_rank))
 
 
 class GlooProcessGroup:
-    """A ProcessGroupGloo that converts errors to PeerError and can be closed while a collective is pending."""
+    """A ProcessGroupGloo that raises PeerError, and can be closed while a collective is pending."""
 
     def __init__(
         self,
@@ -81,7 +79,9 @@ class GlooProcessGroup:
         options._timeout = timedelta(seconds=timeout_s)
         options._threads = 1 + num_connections  # one for the header and one per chunk
         interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
-        self._devices = num_connections * (len(interfaces) if address is None else 1)
+        self._devices = num_connections
+        if address is None:
+            self._devices *= len(interfaces)
 
         def connect() -> dist.ProcessGroupGloo:
             options._devices, close_ports = gloo_port.listen(address, interfaces, num_connections)
@@ -105,6 +105,7 @@ class GlooProcessGroup:
         )
         options = dist.AllToAllOptions()
         options.timeout = timedelta(seconds=timeout_s)
+        # Gloo uses its devices in turn, so one collective per device tests every connection.
         for _ in range(self._devices):
             received = torch.zeros_like(sent)
             try:
@@ -117,11 +118,11 @@ class GlooProcessGroup:
         return True
 
     def split(self, vector: Tensor) -> Sequence[Tensor]:
-        """Splits the vector into one view per connection, or into fewer if the views would be small."""
+        """Splits the vector into one view per connection, or into fewer if they would be small."""
         return vector.chunk(max(1, min(self._devices, vector.nbytes // MIN_CHUNK_BYTES)))
 
     def start(self, collective: Callable[[Any], T], operation: str, timeout_s: float) -> T:
-        """Starts a collective by calling `collective(gloo)`, which must not keep a reference to `gloo`.
+        """Starts a collective by calling `collective(gloo)`, which must not keep `gloo` alive.
 
         If Gloo raises an error, closes the connections and raises PeerError.
         """
@@ -152,7 +153,7 @@ class GlooProcessGroup:
     def failure(
         self, error: Exception, operation: str, elapsed_s: float, timeout_s: float
     ) -> PeerError:
-        """Closes the connections, which are out of sync after a Gloo error, and returns a PeerError to raise."""
+        """Closes the connections, which are out of sync after an error, and returns a PeerError."""
         if self._has_left:  # the training thread caused the error by closing the group
             return PeerError(f"{operation}: this rank has left the group")
         self._abort()
@@ -167,6 +168,8 @@ class GlooProcessGroup:
 
         Raises RuntimeError if it times out or another rank reports a failure.
         """
+        # Gloo does not interrupt a collective when a third rank fails, so wait in short intervals
+        # and look for failure reports in between.
         while True:
             try:
                 work.wait(timedelta(seconds=POLL_INTERVAL_S))
@@ -240,7 +243,9 @@ def megabytes(tensor: Tensor) -> str:
 def first_line(error: Exception) -> str:
     """Returns the first line of a Gloo error, without source locations, addresses and advice."""
     text = str(error).strip().splitlines()[0].split(" This is typically")[0]
-    return re.sub(r"\[[^\]]*\](:\d+)?:?\s*", "", text).strip(" .")[:160] or type(error).__name__
+    # Source locations and addresses are in square brackets, the latter followed by a port.
+    text = re.sub(r"\[[^\]]*\](:\d+)?:?\s*", "", text)
+    return text.strip(" .")[:160] or type(error).__name__
 
 
 @dataclass(frozen=True)
@@ -255,7 +260,7 @@ class PendingAllReduce:
 
 
 class GlooDDPProcessGroup:
-    """Exposes a Gloo process group to DistributedDataParallel and converts its errors to PeerError."""
+    """Exposes a Gloo process group to DDP, and converts its errors to PeerError."""
 
     def __init__(
         self,
@@ -275,7 +280,10 @@ class GlooDDPProcessGroup:
         self._backend = connections.gloo
         self._group: dist.ProcessGroup | None = dist.ProcessGroup(store, rank, world_size)
         kind = dist.ProcessGroup.BackendType.GLOO
-        for device in ("cpu", "cuda") if torch.cuda.is_available() else ("cpu",):
+        devices = ["cpu"]
+        if torch.cuda.is_available():
+            devices.append("cuda")
+        for device in devices:
             self._group._register_backend(torch.device(device), kind, self._backend)
         self._group._set_default_backend(kind)
 
@@ -296,7 +304,8 @@ class GlooDDPProcessGroup:
     def set_timeout(self, timeout_s: float) -> None:
         """Sets the timeout of later collectives on `process_group`."""
         self._timeout_s = timeout_s
-        if (gloo := self._connections.gloo) is not None:
+        gloo = self._connections.gloo
+        if gloo is not None:
             gloo.set_timeout(timedelta(seconds=timeout_s))
 
     def start_all_reduce(
@@ -323,7 +332,7 @@ class GlooDDPProcessGroup:
         """Does nothing, because this group does not emulate a slow link."""
 
     def failure(self, error: Exception, operation: str, elapsed_s: float) -> PeerError:
-        """Closes the group after `process_group` has raised `error`, and returns a PeerError that explains it."""
+        """Closes the group after `process_group` has raised `error`, and returns a PeerError."""
         return self._connections.failure(error, operation, elapsed_s, self._timeout_s)
 
     def check_peers(self) -> None:

@@ -1,4 +1,4 @@
-"""The transport within a host or cluster, which runs torch.distributed's Gloo backend on CPU memory.
+"""The transport within a host or cluster, which runs PyTorch's Gloo backend on CPU memory.
 
 Each transport has its own Gloo process group and key prefix in the store. Gloo matches collectives
 by their order, so the background thread must never share a process group with the user's code.
@@ -64,9 +64,8 @@ class GlooTransport:
     ):
         """Connects to all other ranks.
 
-        Raises PeerError, or ConfigurationError if rank or world size conflict.
-
-        Pass `registered` if this rank has already registered in the store.
+        Pass `registered` if this rank has already registered in the store. Raises PeerError, or
+        ConfigurationError if the ranks or their world sizes conflict.
         """
         options = options or TransportOptions()
         self.rank = rank
@@ -95,7 +94,7 @@ class GlooTransport:
             self._process_group = self._wait_process_group("gloo", timeout_s)
 
     def _wait_addresses(self, options: TransportOptions, timeout_s: float) -> None:
-        """Exchanges IP addresses, authentication keys and core counts, and chooses the address to listen on."""
+        """Exchanges addresses, keys and core counts, and chooses the address to listen on."""
         interface = interfaces.configured_interface()
         local = interfaces.local_address(
             options.route_to or os.environ.get("MASTER_ADDR", ""), interface
@@ -109,36 +108,48 @@ class GlooTransport:
             schema=tuple[Label, _Key, PositiveCount],
         )
         hosts, keys, cores = zip(*rows, strict=True)
-        self._keys, self.is_local = (
-            list(map(bytes.fromhex, keys)),
-            all(map(interfaces.is_loopback, hosts)),
-        )
+        self._keys = [bytes.fromhex(key) for key in keys]
+        self.is_local = all(map(interfaces.is_loopback, hosts))
         self._num_connections = connections_per_peer(hosts, list(cores))
-        self.address = local if interface else interfaces.advertised_address(local, hosts)
+        if interface:
+            self.address = local
+        else:
+            self.address = interfaces.advertised_address(local, hosts)
         if len(set(hosts)) > 1:
-            label = (
-                f"{self.address} ({interfaces.interface_of(self.address) or 'unknown interface'})"
-            )
-            labels = [
-                decode_text(value)
-                for value in self.wait_exchange("address", label.encode(), timeout_s)
-            ]
+            summary = self._wait_address_summary(timeout_s)
             if self.rank == 0 and not interface:
-                summary = interfaces.format_rank_addresses(labels)
                 logging.getLogger("lasgd").warning(f"the ranks run on several hosts: {summary}")
 
+    def _wait_address_summary(self, timeout_s: float) -> str:
+        """Returns the address and the interface of every rank, for a log line. Collective."""
+        interface = interfaces.interface_of(self.address) or "unknown interface"
+        label = f"{self.address} ({interface})"
+        payloads = self.wait_exchange("address", label.encode(), timeout_s)
+        return interfaces.format_rank_addresses([decode_text(payload) for payload in payloads])
+
     def _wait_connectivity(self, timeout_s: float) -> None:
+        """Raises PeerError on all ranks if any two of them cannot connect. Collective."""
         exchange = functools.partial(self.wait_exchange, timeout_s=timeout_s)
-        if pairs := wait_unreachable_pairs(exchange, self.rank, self.address):
-            summary = ", ".join(f"{a} and {b}" for a, b in pairs)
-            error = PeerError(f"{self._context}: ranks cannot connect to each other: {summary}")
-            error.unreachable_ranks = tuple(
-                b if a == self.rank else a for a, b in pairs if self.rank in (a, b)
-            )
-            raise error
+        pairs = wait_unreachable_pairs(exchange, self.rank, self.address)
+        if not pairs:
+            return
+        peers = []
+        for first, second in pairs:
+            if first == self.rank:
+                peers.append(second)
+            elif second == self.rank:
+                peers.append(first)
+        summary = ", ".join(f"{first} and {second}" for first, second in pairs)
+        error = PeerError(f"{self._context}: ranks cannot connect to each other: {summary}")
+        error.unreachable_ranks = tuple(peers)
+        raise error
 
     def _wait_process_group(self, name: str, timeout_s: float) -> GlooProcessGroup:
-        """Creates a Gloo process group, and retries if a connection turns out to belong to an unknown client."""
+        """Creates a Gloo process group, and retries if a connection belongs to an unknown client.
+
+        Gloo does not authenticate, so any client that reaches its port first can take a rank's
+        place.
+        """
         address = None if interfaces.configured_interface() else self.address
         for attempt in range(MAX_CONNECT_ATTEMPTS):
             store = dist.PrefixStore(f"{name}/{attempt}", self._store)
@@ -163,11 +174,10 @@ class GlooTransport:
             is_authentic = group.authenticate_peers(
                 self._keys, self.rank, min(timeout_s, AUTHENTICATION_TIMEOUT_S)
             )
-            if all(
-                self.wait_exchange(
-                    f"authenticated/{name}/{attempt}", b"1" if is_authentic else b"", timeout_s
-                )
-            ):
+            # All ranks must try again together, so they share their verdicts through the store.
+            verdict = b"1" if is_authentic else b""
+            verdicts = self.wait_exchange(f"authenticated/{name}/{attempt}", verdict, timeout_s)
+            if all(verdicts):
                 return group
             group.leave()
         raise PeerError(
@@ -182,25 +192,28 @@ class GlooTransport:
 
         Returns the completion time of each.
         """
-        chunks = self._process_group.split(vector) if vector.numel() else ()
+        if vector.numel():
+            chunks = self._process_group.split(vector)
+            operation = f"all-reduce of {megabytes(vector)}"
+        else:
+            chunks = ()
+            operation = "all-reduce of a header"
         options = with_timeout(dist.AllreduceOptions(), timeout_s)
 
         def start(gloo: Any) -> list[dist.Work]:
-            return [
-                self._start_header(gloo, header, timeout_s),
-                *[gloo.allreduce([c], options) for c in chunks],
-            ]
+            works = [self._start_header(gloo, header, timeout_s)]
+            for chunk in chunks:
+                works.append(gloo.allreduce([chunk], options))
+            return works
 
-        times_s = self._wait_collectives(
-            start, f"all-reduce of {megabytes(vector) if chunks else 'a header'}", timeout_s
-        )
+        times_s = self._wait_collectives(start, operation, timeout_s)
         self._bytes_sent += ring_bytes_sent(vector.nbytes + header.nbytes, self.world_size)
         return times_s[0], times_s[-1]
 
     def wait_all_to_all(
         self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one chunk to each rank, receives one from each, and sums the per-rank status header."""
+        """Sends one chunk to each rank, receives one from each, and sums the status header."""
         header_s, arrived_s = self._wait_rows(header, chunks, received, timeout_s)
         self._bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
         return header_s, arrived_s
@@ -210,25 +223,24 @@ class GlooTransport:
     ) -> list[float]:
         """Runs an all-to-all. Gloo needs contiguous buffers, so lists of rows are copied."""
         options = with_timeout(dist.AllToAllOptions(), timeout_s)
-        output, sent = (
-            r.view(-1) if isinstance(r, Tensor) else torch.cat(list(r)) for r in (received, chunks)
-        )
-        sizes = [
-            [] if isinstance(r, Tensor) else [len(row) for row in r] for r in (received, chunks)
-        ]
+        output, output_sizes = _flatten(received)
+        sent, sent_sizes = _flatten(chunks)
 
         def start(gloo: Any) -> list[dist.Work]:
-            works = [] if header is None else [self._start_header(gloo, header, timeout_s)]
-            return [*works, gloo.alltoall_base(output, sent, *sizes, options)]
+            works = []
+            if header is not None:
+                works.append(self._start_header(gloo, header, timeout_s))
+            works.append(gloo.alltoall_base(output, sent, output_sizes, sent_sizes, options))
+            return works
 
         times_s = self._wait_collectives(start, f"all-to-all of {megabytes(sent)}", timeout_s)
-        if sizes[0]:
-            torch._foreach_copy_(list(received), output.split(sizes[0]))
+        if output_sizes:  # `output` is a copy
+            torch._foreach_copy_(list(received), output.split(output_sizes))
         self._bytes_sent += sent.nbytes - chunks[self.rank].nbytes
         return times_s
 
     def _start_header(self, gloo: Any, header: Tensor, timeout_s: float) -> dist.Work:
-        """Starts summing the header, a table with one row of status values per rank, over all ranks.
+        """Starts summing the header, which has one row of status values per rank, over all ranks.
 
         If each rank fills only its own row, an all-to-all computes the sum in one step instead of
         2(n-1).
@@ -243,6 +255,7 @@ class GlooTransport:
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every rank's chunk into `received` on all ranks. Returns the completion time."""
         if not isinstance(received, Tensor):
+            # The rows may differ in size, which Gloo supports only in an all-to-all.
             return self._wait_rows(None, [chunk] * self.world_size, received, timeout_s)[0]
         options = with_timeout(dist.distributed_c10d.AllgatherOptions(), timeout_s)
         [arrived_s] = self._wait_collectives(
@@ -266,10 +279,10 @@ class GlooTransport:
     def _wait_collectives(
         self, start: Callable[[Any], list[dist.Work]], name: str, timeout_s: float
     ) -> list[float]:
+        """Starts collectives with `start(gloo)`, and returns the completion time of each."""
         begin_s = time.monotonic()
-        return self._process_group.wait_all(
-            self._process_group.start(start, name, timeout_s), name, begin_s, timeout_s
-        )
+        works = self._process_group.start(start, name, timeout_s)
+        return self._process_group.wait_all(works, name, begin_s, timeout_s)
 
     def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
         """Opens a second process group for DDP's gradient all-reduces."""
@@ -286,6 +299,7 @@ class GlooTransport:
         Raises ConfigurationError without the extra `gossip`.
         """
         require("gossip", "an algorithm with point-to-point messages")
+        # The store is authenticated and encrypted, so rank 0 can distribute a secret through it.
         payloads = self.wait_exchange("p2p secret", secrets.token_hex(32).encode(), timeout_s)
         secret = Secret(decode_text(payloads[0]), "the secret of rank 0")
         messenger = Messenger(secret, self.address)
@@ -304,13 +318,13 @@ class GlooTransport:
     @property
     def bytes_sent(self) -> int:
         """The payload bytes that this rank has sent for averaging, including DDP's gradients."""
-        return self._bytes_sent + (
-            self._gradient_group.bytes_sent if self._gradient_group is not None else 0
-        )
+        if self._gradient_group is None:
+            return self._bytes_sent
+        return self._bytes_sent + self._gradient_group.bytes_sent
 
     def abort(self) -> None:
         """Makes a blocked collective raise PeerError at its next poll. Thread-safe."""
-        self.failure_reports.is_aborted = True
+        self.failure_reports.abort()
 
     def leave(self, reason: str | None = None) -> None:
         """Closes the connections.
@@ -324,3 +338,13 @@ class GlooTransport:
             self._gradient_group.leave()
         self._process_group.leave()
         self.failure_reports.leave(reason)
+
+
+def _flatten(rows: Rows) -> tuple[Tensor, list[int]]:
+    """Returns the rows as one flat tensor, and their sizes.
+
+    A matrix yields a view and no sizes, which Gloo takes to mean equal rows. A list is copied.
+    """
+    if isinstance(rows, Tensor):
+        return rows.view(-1), []
+    return torch.cat(list(rows)), [len(row) for row in rows]

@@ -1,10 +1,10 @@
-"""An in-process fake transport for tests, in which the test controls when and how each collective completes.
+"""An in-process fake transport for tests, which control when and how each collective ends.
 
     network = ScriptedNetwork(world_size=3)
-    groups = [network.group(rank) for rank in range(3)]      one for each thread
-    network.wait_joined()                                    returns when all ranks are in the same collective
-    network.deliver()                                        lets the collective succeed, on all ranks
-    network.fail(PeerError("..."))                           lets the collective fail, on all ranks
+    groups = [network.group(rank) for rank in range(3)]  # one for each thread
+    network.wait_joined()           # returns when all ranks are in the same collective
+    network.deliver()               # lets the collective succeed, on all ranks
+    network.fail(PeerError("..."))  # lets the collective fail, on all ranks
 
 With `deliver_at_once=True` every collective succeeds as soon as all ranks have joined it.
 """
@@ -24,7 +24,7 @@ from lasgd.library.communication.transport.cost import ring_bytes_sent, total_by
 
 
 class ScriptedNetwork:
-    """A fake network between `world_size` threads, whose collectives a test completes or fails explicitly."""
+    """A fake network between `world_size` threads, whose collectives a test completes or fails."""
 
     def __init__(self, world_size: int, deliver_at_once: bool = False):
         self.world_size = world_size
@@ -120,7 +120,7 @@ class ScriptedNetwork:
 
 
 class ScriptedP2PTransport:
-    """A fake point-to-point transport for tests, which delivers messages immediately within one process."""
+    """A fake point-to-point transport, which delivers messages immediately within one process."""
 
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.bytes_sent = 0
@@ -148,7 +148,7 @@ class ScriptedP2PTransport:
             self._changed.notify_all()
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Returns the next message on `channel` from rank `peer` (any rank if None), or None after the timeout."""
+        """Returns the next message on `channel` from `peer` (None: any), or None on timeout."""
 
         def pop_message() -> P2PMessage | None:
             queue = self._queues.get((self._rank, channel), [])
@@ -180,7 +180,7 @@ class ScriptedTransport:
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
     ) -> tuple[float, float]:
-        """Sums the status header and the vector over all ranks, in place and in the order of ranks."""
+        """Sums the status header and the vector over all ranks, in place and in rank order."""
 
         def sum_tensors(values: dict[int, tuple[Tensor, Tensor]]) -> list:
             return [sum(tensors) for tensors in zip(*values.values(), strict=True)]
@@ -196,16 +196,14 @@ class ScriptedTransport:
     def wait_all_to_all(
         self, header: Tensor, pieces: Rows, received: Rows, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one piece to each rank, receives one from each, and sums the per-rank status header."""
+        """Sends one piece to each rank, receives one from each, and sums the status header."""
 
         def combine(values: dict[int, tuple[Tensor, Rows]]) -> tuple:
-            return sum(header for header, _ in values.values()), [
-                rows for _, rows in values.values()
-            ]
+            headers, rows = zip(*values.values(), strict=True)
+            return sum(headers), rows
 
-        total, rows = self._wait(
-            "all-to-all", combine, (header.clone(), [row.clone() for row in pieces]), timeout_s
-        )
+        contribution = (header.clone(), [row.clone() for row in pieces])
+        total, rows = self._wait("all-to-all", combine, contribution, timeout_s)
         header.copy_(total)
         for rank, row in enumerate(received):
             row.copy_(check_row(rank, rows[rank][self.rank], row).view_as(row))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import ipaddress
 import logging
 import os
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import torch.distributed as dist
@@ -29,6 +31,9 @@ MAX_CLUSTER_ROUND_TRIP_S = 0.005
 """
 FAR_ROUND_TRIP_S = 0.15
 """After a request that takes this long, no more are timed, because they would delay the start."""
+TIMED_REQUESTS = 3
+DISTANT_WAIT_S = 3.0
+"""How long each request of a distant rank waits in the store for the other ranks."""
 MAX_PEER_PORTS = 64
 
 _logged: set[str] = set()
@@ -60,74 +65,106 @@ class TransportSelector:
         Raises PeerError, or ConfigurationError if the ranks' settings conflict.
         """
         if options.contacts:
-            is_local = len({contact.host for contact in options.contacts}) == 1
-            if self.name == "zeromq" or (self.name == "auto" and not is_local):
-                # each machine has its own log
-                _log_choice("zeromq", is_local, rank if is_local else 0, world_size)
-                return ZmqTransport(rank, options)
-            _log_choice("gloo", is_local, rank, world_size)
-            return GlooTransport(store, rank, world_size, timeout_s, options)
+            return self._connect_elastic(store, rank, world_size, timeout_s, options)
+        return self._connect_static(store, rank, world_size, timeout_s, options)
+
+    def _connect_elastic(
+        self,
+        store: dist.Store,
+        rank: int,
+        world_size: int,
+        timeout_s: float,
+        options: TransportOptions,
+    ) -> Transport:
+        """Chooses without communication, from the contacts that the lighthouse has sent to all."""
+        is_local = _share_host(options.contacts)
+        # Even inside a cluster, "auto" encrypts, because a member from anywhere may join later.
+        if self.name == "zeromq" or (self.name == "auto" and not is_local):
+            # On several machines every rank logs the choice, since each machine has its own log.
+            if world_size > 1 and (rank == 0 or not is_local):
+                _log_choice("zeromq", is_local)
+            return ZmqTransport(rank, options)
+        if world_size > 1 and rank == 0:
+            _log_choice("gloo", is_local)
+        return GlooTransport(store, rank, world_size, timeout_s, options)
+
+    def _connect_static(
+        self,
+        store: dist.Store,
+        rank: int,
+        world_size: int,
+        timeout_s: float,
+        options: TransportOptions,
+    ) -> Transport:
+        """Registers in the store, and chooses together with the other ranks."""
         exchange = StoreExchange(store, rank, world_size, options)
-        with exchange.reporting_errors(), contextlib.ExitStack() as unused:
-            # It connects to the relay during the registration and the choice, which saves five
-            # round trips.
-            if messenger := options.relay and create_messenger(*options.relay):
-                unused.callback(messenger.close, flush=False)
-            exchange.wait_registered(timeout_s)
-            relay = options.relay[0] if options.relay else ""
-            if messenger and (
-                contacts := self._wait_zeromq_contacts(
-                    exchange, messenger.contact, relay, timeout_s
-                )
-            ):
-                unused.pop_all()
-                return ZmqTransport(
-                    rank,
-                    replace(options, messenger=messenger, contacts=contacts),
-                    owns_messenger=True,
-                )
+        with exchange.reporting_errors(), contextlib.ExitStack() as cleanup:
+            if options.relay is None:
+                exchange.wait_registered(timeout_s)
+            else:
+                # The messenger is created before it is known to be needed. It then connects to the
+                # relay during the registration and the choice, which saves five round trips.
+                relay, secret = options.relay
+                messenger = create_messenger(relay, secret)
+                cleanup.callback(messenger.close, flush=False)
+                exchange.wait_registered(timeout_s)
+                contacts = self._wait_zeromq_contacts(exchange, messenger.contact, relay, timeout_s)
+                if contacts:
+                    cleanup.pop_all()
+                    options = replace(options, messenger=messenger, contacts=contacts)
+                    return ZmqTransport(rank, options, owns_messenger=True)
         return GlooTransport(store, rank, world_size, timeout_s, options, exchange)
 
     def _wait_zeromq_contacts(
         self, exchange: StoreExchange, own: Contact, relay: str, timeout_s: float
     ) -> list[Contact]:
-        """Returns the contacts of all ranks if they choose ZeroMQ, and an empty list if they choose Gloo."""
-        address = interfaces.local_address(
-            parse_address(relay)[0], interfaces.configured_interface()
-        )
-        is_near = self.name == "auto" and ipaddress.ip_address(address).is_private
-        is_near = (
-            is_near
-            and exchange.round_trip_s < FAR_ROUND_TRIP_S
-            and any(_is_fast(exchange) for _ in range(3))
-        )
-        blocks_s = 3.0 * (
-            exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address)
-        )
-        row = encode([self.name, is_near, own])
-        rows = exchange.wait_exchange("joining the run", row, timeout_s, blocks_s)
-        rows = decode_all(
-            rows, range(exchange.world_size), "its contact", schema=tuple[Label, bool, Contact]
-        )
+        """Returns the contacts of all ranks if they choose ZeroMQ, or an empty list for Gloo."""
+        relay_host, _ = parse_address(relay)
+        address = interfaces.local_address(relay_host, interfaces.configured_interface())
+        is_near = self.name == "auto" and _is_near_store(exchange, address)
+        # Polling costs traffic, so a distant rank lets its requests wait in the store instead.
+        blocks_s = 0.0
+        if exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address):
+            blocks_s = DISTANT_WAIT_S
+        payload = encode([self.name, is_near, own])
+        payloads = exchange.wait_exchange("joining the run", payload, timeout_s, blocks_s)
+        ranks = range(exchange.world_size)
+        rows = decode_all(payloads, ranks, "its contact", schema=tuple[Label, bool, Contact])
         names, are_near, contacts = map(list, zip(*rows, strict=True))
         if len(set(names)) > 1:
             raise ConfigurationError(
                 f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all"
             )
-        is_local = len({contact.host for contact in contacts}) == 1
-        name = self.name
-        if name == "auto":
-            is_cluster = is_local or (
-                all(are_near)
-                and not wait_unreachable_pairs(
-                    lambda topic, value: exchange.wait_exchange(topic, value, timeout_s),
-                    exchange.rank,
-                    address,
-                )
-            )
-            name = "gloo" if is_cluster else "zeromq"
-        _log_choice(name, is_local, exchange.rank, exchange.world_size)
+
+        # The choice depends only on values that all ranks have received, so it is equal on all.
+        is_local = _share_host(contacts)
+        if self.name != "auto":
+            name = self.name
+        elif is_local or (all(are_near) and _wait_fully_connected(exchange, address, timeout_s)):
+            name = "gloo"
+        else:
+            name = "zeromq"
+        if exchange.world_size > 1 and exchange.rank == 0:
+            _log_choice(name, is_local)
         return contacts if name == "zeromq" else []
+
+
+def _share_host(contacts: Sequence[Contact]) -> bool:
+    return len({contact.host for contact in contacts}) == 1
+
+
+def _wait_fully_connected(exchange: StoreExchange, address: str, timeout_s: float) -> bool:
+    """Returns whether all pairs of ranks can connect, as Gloo requires. Collective."""
+    all_gather = functools.partial(exchange.wait_exchange, timeout_s=timeout_s)
+    return not wait_unreachable_pairs(all_gather, exchange.rank, address)
+
+
+def _is_near_store(exchange: StoreExchange, address: str) -> bool:
+    """Returns whether this rank, which has the IP `address`, is in the cluster of the store."""
+    if not ipaddress.ip_address(address).is_private or exchange.round_trip_s >= FAR_ROUND_TRIP_S:
+        return False
+    # Load can delay a request but never speed it up, so a single fast one is enough.
+    return any(_is_fast(exchange) for _ in range(TIMED_REQUESTS))
 
 
 def _is_fast(exchange: StoreExchange) -> bool:
@@ -136,44 +173,56 @@ def _is_fast(exchange: StoreExchange) -> bool:
     return time.monotonic() - begin_s < MAX_CLUSTER_ROUND_TRIP_S
 
 
-def _log_choice(name: str, is_local: bool, rank: int, world_size: int) -> None:
-    text = "ZeroMQ, encrypted and authenticated" if name == "zeromq" else "Gloo, not encrypted"
-    if name == "gloo":
-        text += (
-            ", on loopback"
-            if is_local
-            else ". Outside a trusted network, set LASGD_TRANSPORT=zeromq"
-        )
-    if world_size > 1 and rank == 0 and text not in _logged:
+def _log_choice(name: str, is_local: bool) -> None:
+    if name == "zeromq":
+        text = "ZeroMQ, encrypted and authenticated"
+    elif is_local:
+        text = "Gloo, not encrypted, on loopback"
+    else:
+        text = "Gloo, not encrypted. Outside a trusted network, set LASGD_TRANSPORT=zeromq"
+    if text not in _logged:  # an elastic run chooses again in every generation
         _logged.add(text)
         logging.getLogger("lasgd.transport").warning(f"transport: {text}")
 
 
 def create_messenger(relay: str, secret: Secret) -> Messenger:
-    """Returns a messenger that uses the store server at `relay`, and listens on the address of the route to it.
+    """Returns a messenger that uses the store server at `relay`, and listens on the route to it.
 
     It listens on the first free port from LASGD_PEER_PORT on, if that is set. LASGD_PEER_ADDRESS is
     the HOST:PORT that is mapped to LASGD_PEER_PORT, and likewise for the following ports. Raises
     ConfigurationError.
     """
-    port = os.environ.get("LASGD_PEER_PORT", "")
-    address = os.environ.get("LASGD_PEER_ADDRESS", "")
-    try:
-        first = int(port) if port or address else 0
-        public = parse_address(address) if address else None
-    except ValueError:
-        raise ConfigurationError(
-            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} "
-            f"and {address!r}"
-        ) from None
+    first_port, public = _configured_peer_address()
     try:
         host = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
     except PeerError:
         if interfaces.configured_interface():
             raise
         host = interfaces.LOOPBACK  # the caller's requests report that the server is unreachable
-    for offset in range(MAX_PEER_PORTS if first else 0):
+    if not first_port:
+        return Messenger(secret, host, relay)
+    # The ranks of one machine have the same variables, so each takes the next free port.
+    for offset in range(MAX_PEER_PORTS):
+        announced = ""
+        if public is not None:
+            public_host, public_port = public
+            announced = format_address(public_host, public_port + offset)
         with contextlib.suppress(ConfigurationError):
-            announced = format_address(public[0], public[1] + offset) if public else ""
-            return Messenger(secret, host, relay, first + offset, announced)
-    return Messenger(secret, host, relay, first)
+            return Messenger(secret, host, relay, first_port + offset, announced)
+    # No port was free. This attempt raises an error that names the configured one.
+    return Messenger(secret, host, relay, first_port)
+
+
+def _configured_peer_address() -> tuple[int, tuple[str, int] | None]:
+    """Returns LASGD_PEER_PORT or 0, and the host and the port in LASGD_PEER_ADDRESS or None."""
+    port = os.environ.get("LASGD_PEER_PORT", "")
+    address = os.environ.get("LASGD_PEER_ADDRESS", "")
+    try:
+        if address:
+            return int(port), parse_address(address)
+        return int(port or 0), None
+    except ValueError:
+        raise ConfigurationError(
+            f"LASGD_PEER_PORT should be a number and LASGD_PEER_ADDRESS HOST:PORT, got {port!r} "
+            f"and {address!r}"
+        ) from None

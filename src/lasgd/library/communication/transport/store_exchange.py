@@ -1,4 +1,4 @@
-"""Registers ranks in the store and all-gathers short values through it, before and beside a Gloo process group."""
+"""Registers ranks in the store, and all-gathers short values through it without Gloo."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ KEYS_PER_REQUEST = 16
 MIN_POLL_INTERVAL_S = 0.002
 MAX_STORE_OUTAGE_S = 10.0
 """An exchange fails early if the store does not respond for this long."""
+
+_EMPTY = b"-"  # stands for an empty value in the store
 
 
 class StoreExchange:
@@ -73,6 +75,7 @@ class StoreExchange:
         begin_s = time.monotonic()
 
         def register() -> tuple[bytes, bytes]:
+            # Only the first writer of a key succeeds, and all others read what it has written.
             holder = self._store.compare_set(f"joining/{self.rank}", "", identity)
             sent_s = time.monotonic()
             first = self._store.compare_set(
@@ -120,21 +123,18 @@ class StoreExchange:
         self.publish(topic, value, timeout_s)
         try:
             while True:
-                with contextlib.suppress(TimeoutError):
-                    if blocks_s:
-                        self._store.wait(keys, timedelta(seconds=min(blocks_s, timeout_s)))
-                        break
-                if is_complete := self.failure_reports.has_keys(
-                    *keys, timeout_s=deadline_s - time.monotonic()
-                ):
+                if blocks_s and self._wait_keys(keys, min(blocks_s, timeout_s)):
+                    break
+                remaining_s = deadline_s - time.monotonic()
+                is_complete = self.failure_reports.has_keys(*keys, timeout_s=remaining_s)
+                if is_complete:
                     break
                 now_s = time.monotonic()
                 if is_complete is not None:
                     responded_s = now_s
-                has_failed = (
-                    interval_s + blocks_s > MIN_POLL_INTERVAL_S
-                    and self.failure_reports.has_failure()
-                )
+                # Looking for failures takes another request, which the first quick poll skips.
+                has_waited = interval_s + blocks_s > MIN_POLL_INTERVAL_S
+                has_failed = has_waited and self.failure_reports.has_failure()
                 if has_failed or now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S):
                     raise self._exchange_error(topic, begin_s)
                 time.sleep(interval_s)
@@ -143,16 +143,19 @@ class StoreExchange:
         except STORE_ERRORS as error:
             raise self._exchange_error(topic, begin_s) from error
 
+    def _wait_keys(self, keys: list[str], timeout_s: float) -> bool:
+        """Waits in the store until all `keys` exist. Returns False after the timeout."""
+        try:
+            self._store.wait(keys, timedelta(seconds=timeout_s))
+        except TimeoutError:
+            return False
+        return True
+
     def _read_values(self, keys: list[str]) -> list[bytes]:
-        batches = (
-            keys[begin : begin + KEYS_PER_REQUEST]
-            for begin in range(0, len(keys), KEYS_PER_REQUEST)
-        )
-        return [
-            b"" if value == b"-" else value
-            for batch in batches
-            for value in self._store.multi_get(batch)
-        ]
+        values = []
+        for begin in range(0, len(keys), KEYS_PER_REQUEST):
+            values += self._store.multi_get(keys[begin : begin + KEYS_PER_REQUEST])
+        return [b"" if value == _EMPTY else value for value in values]
 
     def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
         """Writes this rank's value for `topic` to the store, without waiting for other ranks.
@@ -160,7 +163,7 @@ class StoreExchange:
         Raises PeerError.
         """
         begin_s = time.monotonic()
-        stored: Any = value or b"-"
+        stored: Any = value or _EMPTY
         try:
             call_with_timeout(lambda: self._store.set(f"{topic}/{self.rank}", stored), timeout_s)
         except STORE_ERRORS as error:

@@ -1,4 +1,4 @@
-"""Point-to-point tensor messages between ranks, for gossip and parameter servers, over a `Messenger`.
+"""Point-to-point tensor messages over a `Messenger`, for gossip and parameter servers.
 
 A message consists of a fixed header and the raw tensor bytes, so nothing is unpickled. This module
 does not detect failed ranks.
@@ -39,7 +39,7 @@ class ZmqP2PTransport:
         channel: str,
         owns_messenger: bool = False,
     ):
-        """`contacts` lists all ranks.
+        """Creates the transport between the ranks that `contacts` lists.
 
         `channel` must be equal on all of them, and otherwise unused.
         """
@@ -70,10 +70,7 @@ class ZmqP2PTransport:
 
         Raises PeerError if the send queue is full.
         """
-        header = _HEADER.pack(
-            0 if values is None else _DTYPES.index(values.dtype), weight, tag, due_s
-        )
-        content = header if values is None else b"".join([header, as_bytes(values.contiguous())])
+        content = _encode(values, weight, tag, due_s)
         with self._send_lock:
             queued = self._queued[peer]
             if len(queued) == queued.maxlen and not queued[0].is_set():
@@ -81,24 +78,30 @@ class ZmqP2PTransport:
                     f"rank {self._rank}: rank {peer} has not read the last {len(queued)} messages "
                     "sent to it"
                 )
-            if not self._has_left:
-                if not queued:  # connects only to the ranks that the topology uses
-                    self._messenger.add(self._contacts[peer])
-                self.bytes_sent += len(content) if peer != self._rank else 0
-                queued.append(
-                    self._messenger.send(self._names[peer], self._channel, str(channel), content)
-                )
+            if self._has_left:
+                return
+            if not queued:
+                # Connecting on first use avoids connections that the topology never needs.
+                self._messenger.add(self._contacts[peer])
+            if peer != self._rank:
+                self.bytes_sent += len(content)
+            is_copied = self._messenger.send(
+                self._names[peer], self._channel, str(channel), content
+            )
+            queued.append(is_copied)
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
-        """Returns the next message on `channel` from rank `peer` (any rank if None), or None after the timeout."""
+        """Returns the next message on `channel` from `peer` (None: any), or None on timeout."""
         deadline_s = time.monotonic() + timeout_s
         source = None if peer is None else self._names[peer]
-        while message := self._messenger.wait_receive(
-            self._channel, str(channel), deadline_s - time.monotonic(), source
-        ):
-            if (decoded := self._decode(message)) is not None:
+        while True:
+            remaining_s = deadline_s - time.monotonic()
+            message = self._messenger.wait_receive(self._channel, str(channel), remaining_s, source)
+            if message is None:
+                return None
+            decoded = self._decode(message)
+            if decoded is not None:
                 return decoded
-        return None
 
     def _decode(self, message: Message) -> P2PMessage | None:
         """Returns the tensor message, or None if it is malformed."""
@@ -106,18 +109,18 @@ class ZmqP2PTransport:
             return None
         content = torch.empty(message.size, dtype=torch.uint8)
         message.copy_to(as_bytes(content))
-        (dtype_index, weight, tag, due_s), content = (
-            _HEADER.unpack_from(as_bytes(content)),
-            content[_HEADER.size :],
-        )
+        dtype_index, weight, tag, due_s = _HEADER.unpack_from(as_bytes(content))
+        payload = content[_HEADER.size :]
         if not (0 <= dtype_index < len(_DTYPES) and math.isfinite(weight) and math.isfinite(due_s)):
             return None
         dtype = _DTYPES[dtype_index]
-        if len(content) % dtype.itemsize if dtype else len(content):
+        if dtype is None and len(payload) == 0:
+            values = None
+        elif dtype is not None and len(payload) % dtype.itemsize == 0:
+            values = payload.view(dtype)
+        else:
             return None
-        return P2PMessage(
-            self._names.index(message.source), dtype and content.view(dtype), weight, tag, due_s
-        )
+        return P2PMessage(self._names.index(message.source), values, weight, tag, due_s)
 
     def leave(self) -> None:
         """Drops the queued messages. Idempotent."""
@@ -128,10 +131,15 @@ class ZmqP2PTransport:
             self._messenger.close(flush=False)
 
 
+def _encode(values: Tensor | None, weight: float, tag: int, due_s: float) -> bytes:
+    if values is None:
+        return _HEADER.pack(_DTYPES.index(None), weight, tag, due_s)
+    header = _HEADER.pack(_DTYPES.index(values.dtype), weight, tag, due_s)
+    return b"".join([header, as_bytes(values.contiguous())])
+
+
 def as_bytes(tensor: Tensor) -> memoryview:
     """Returns a writable view of the bytes of a contiguous CPU tensor."""
-    return (
-        tensor.detach().view(-1).view(torch.uint8).numpy().data
-        if tensor.numel()
-        else memoryview(bytearray())
-    )
+    if not tensor.numel():
+        return memoryview(bytearray())
+    return tensor.detach().view(-1).view(torch.uint8).numpy().data

@@ -1,8 +1,14 @@
-"""The encrypted transport between sites, which builds collectives from the messages of a `Messenger`.
+"""The encrypted transport between sites, which builds collectives from a `Messenger`'s messages.
 
 An all-to-all and an all-gather take one hop each, and an all-reduce is one after the other. A round
 therefore pays the one-way latency twice, whatever the number of ranks. Timeouts count the time in
 which no data has moved.
+
+The key of a message consists of the number of its collective and its kind. Ranks call collectives
+in the same order, so they agree on the numbers, and a message that arrives early stays in the
+messenger's inbox until its collective begins.
+
+A rank that fails or leaves sends a notice to all others, so that they need not wait for a timeout.
 """
 
 from __future__ import annotations
@@ -55,11 +61,19 @@ INLINE_BYTES = 2**13
 """This many bytes of the first row share a message with the status header, which saves a packet on
 thin links."""
 
-_HEADER, _SCATTER, _GATHER, _BROADCAST = "hsgb"
+MAX_NOTICE_LENGTH = 500
+
+# The kinds of messages.
+_HEADER = "h"
+_SCATTER = "s"
+_GATHER = "g"
+_BROADCAST = "b"
+
+_RAW_DEFLATE = -9  # zlib's `wbits` for the smallest window, without a header and a checksum
 
 
 class ZmqTransport:
-    """Implements `Transport` with encrypted ZeroMQ messages, which are sent directly or through the relay."""
+    """Implements `Transport` with encrypted ZeroMQ messages, sent directly or through the relay."""
 
     def __init__(self, rank: int, options: TransportOptions, owns_messenger: bool = False):
         """Uses the `messenger`, `contacts` and `channel` of `options`.
@@ -76,11 +90,12 @@ class ZmqTransport:
         self._options = options
         self._names = [contact.name for contact in options.contacts]
         self._owns_messenger = owns_messenger
+        # Each rank starts with its successor, so that not all send to the same rank first.
         self._peers = [(rank + offset) % self.world_size for offset in range(1, self.world_size)]
-        # the ranks that have left, with the sentence that explains a failure
+        # The ranks that have left, each with a sentence that explains its failure, or "".
         self._departed: dict[int, str] = {}
         self._sending: list[tuple[int, threading.Event]] = []
-        self._number = 0
+        self._number = 0  # of the current collective
         self._operation = ""
         self._timeout_s = 0.0
         self._header = np.zeros(0, np.uint8)  # the rows of the previous status header
@@ -104,27 +119,33 @@ class ZmqTransport:
         Returns the completion time of each.
         """
         self._begin(f"all-reduce of {megabytes(vector)}", timeout_s)
-        if not vector.numel():
-            return self._wait_header(
-                header, [[vector] * self.world_size], [vector] * self.world_size
-            ), self._wait_sent()
+        if vector.numel():
+            return self._wait_segments(header, self._all_reduce_segments(vector))
+        empty_rows = [vector] * self.world_size
+        header_s = self._wait_header(header, [empty_rows], empty_rows)
+        return header_s, self._wait_sent()
+
+    def _all_reduce_segments(self, vector: Tensor) -> list[Segment]:
+        """Splits an all-reduce into segments, in each of which every rank sums one part.
+
+        Only one rank sums each element, so the result is bit-identical on all ranks.
+        """
         count = min(SEGMENTS, max(1, vector.nbytes // (self.world_size * MIN_SEGMENT_BYTES)))
         shards = vector.view(-1).tensor_split(count * self.world_size)
-        # one segment uses it at a time
+        # The segments can share this buffer, because each is reduced before the next is received.
         scratch = vector.new_empty(self.world_size, len(shards[0]))
         segments = []
-        # each has one part per owning rank
-        for parts in (shards[index::count] for index in range(count)):
+        for index in range(count):
+            parts = shards[index::count]  # one for each rank
             own = parts[self.rank]
-            rows = [
-                own if rank == self.rank else row[: len(own)] for rank, row in enumerate(scratch)
-            ]
-            reduce = functools.partial(
-                functools.reduce, Tensor.add_, [rows[peer] for peer in self._peers], own
-            )
-            # an owner's sum proves that its part has been sent
-            segments.append(Segment(parts, rows, reduce, parts))
-        return self._wait_segments(header, segments)
+            incoming = [row[: len(own)] for row in scratch]
+            incoming[self.rank] = own
+            addends = [incoming[peer] for peer in self._peers]
+            reduce = functools.partial(_add_in_place, own, addends)
+            # The sums overwrite the outgoing parts. That is safe, because a rank can send its sum
+            # only after it has received the part.
+            segments.append(Segment(parts, incoming, reduce, gathered=parts))
+        return segments
 
     def wait_scatter_gather(
         self, header: Tensor, segments: Sequence[Segment], timeout_s: float
@@ -139,9 +160,10 @@ class ZmqTransport:
     def wait_all_to_all(
         self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one chunk to each rank, receives one from each, and sums the per-rank status header."""
+        """Sends one chunk to each rank, receives one from each, and sums the status header."""
         self._begin("all-to-all", timeout_s)
-        return self._wait_header(header, [chunks], received), self._wait_sent()
+        header_s = self._wait_header(header, [chunks], received)
+        return header_s, self._wait_sent()
 
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every rank's chunk into `received` on all ranks. Returns the completion time."""
@@ -165,10 +187,12 @@ class ZmqTransport:
         self._timeout_s = timeout_s
         self.publish(topic, value, timeout_s)
         key = f"topic {topic}"
-        ranks = range(self.world_size)
-        values = [
-            value if rank == self.rank else bytes(self._wait_message(rank, key)) for rank in ranks
-        ]
+        values = []
+        for rank in range(self.world_size):
+            if rank == self.rank:
+                values.append(value)
+            else:
+                values.append(bytes(self._wait_message(rank, key)))
         self._wait_sent()
         return values
 
@@ -180,7 +204,7 @@ class ZmqTransport:
         self._send(self._peers, f"topic {topic}", [value], Priority.CONTROL)
 
     def wait_gradient_group(self, timeout_s: float) -> NoReturn:
-        """Raises ConfigurationError, because DistributedDataParallel needs a torch process group."""
+        """Raises ConfigurationError, because DDP needs a torch process group."""
         raise ConfigurationError(
             'ddp=True needs Gloo, which does not encrypt. Pass transport="gloo", or remove ddp'
         )
@@ -201,7 +225,9 @@ class ZmqTransport:
         if self._has_left:
             return
         self._has_left = True
-        self._announce_departure(f"left: {reason}." if reason else "")
+        sentence = f"left: {reason}." if reason else ""
+        self._announce_departure(sentence)
+        # The relay exits with this process, and the other ranks may still need it.
         deadline_s = time.monotonic() + LINGER_S
         while (
             self._options.hosts_store
@@ -209,12 +235,12 @@ class ZmqTransport:
             and time.monotonic() < deadline_s
         ):
             self._read_departures(POLL_INTERVAL_S)
-        self._messenger.close_channel(f"{self._channel} notices for {self.rank}")
+        self._messenger.close_channel(self._notice_channel(self.rank))
         if self._owns_messenger:
             self._messenger.close()
 
     def _begin(self, operation: str, timeout_s: float) -> None:
-        self._number = self._number + 1
+        self._number += 1
         self._operation = operation
         self._timeout_s = timeout_s
 
@@ -231,19 +257,18 @@ class ZmqTransport:
         if self._has_left or self._has_failed:
             raise PeerError(f"{self._operation}: this rank has left the group")
         for content, peer in itertools.product(messages, peers):
-            self._sending.append(
-                (
-                    peer,
-                    self._messenger.send(self._names[peer], self._channel, key, content, priority),
-                )
+            is_copied = self._messenger.send(
+                self._names[peer], self._channel, key, content, priority
             )
+            self._sending.append((peer, is_copied))
 
     def _wait_segments(self, header: Tensor, segments: Sequence[Segment]) -> tuple[float, float]:
-        header_s = self._wait_header(
-            header, [segment.outgoing for segment in segments], segments[0].incoming
-        )
+        """Scatters, reduces and gathers. Returns the completion times of the header and of all."""
+        # All segments are queued at once, so that the link stays busy while one is reduced.
+        outgoing = [segment.outgoing for segment in segments]
+        header_s = self._wait_header(header, outgoing, segments[0].incoming)
         for index, segment in enumerate(segments):
-            if index:
+            if index > 0:  # the first segment has arrived with the header
                 self._wait_rows(_SCATTER, segment.incoming)
                 segment.incoming[self.rank].copy_(segment.outgoing[self.rank])
             self._send_reduced(segment.reduce, segment.gathered)
@@ -252,51 +277,65 @@ class ZmqTransport:
         return header_s, self._wait_sent()
 
     def _wait_header(self, header: Tensor, outgoing: Sequence[Rows], incoming: Rows) -> float:
-        """Queues all `outgoing` rows, sums the header, and receives the first rows.
+        """Queues the `outgoing` rows of all segments, sums the header, and receives `incoming`.
 
-        Returns when the header was summed.
-
-        A row of the header travels as its compressed XOR with the previous one, because few of its
-        bytes change.
+        `incoming` belongs to the first segment. Returns the time at which the header was summed.
         """
+        # Each rank sends one row. A header that has no row per rank is sent whole and summed here.
         has_rows = header.dim() == 2 and len(header) == self.world_size
-        rows = header if has_rows else header.expand(self.world_size, *header.shape).clone()
-        table = np.asarray(as_bytes(rows)).reshape(self.world_size, -1)
-        previous = self._header if self._header.shape == table.shape else np.zeros_like(table)
-        packed = zlib.compress(table[self.rank] ^ previous[self.rank], wbits=-9)
-        for peer in self._peers:
-            view = as_bytes(outgoing[0][peer])
-            priority = Priority.NORMAL if view else Priority.CONTROL
-            self._send([peer], self._key(_HEADER), [packed + view[:INLINE_BYTES]], priority)
-        for index, peer in itertools.product(range(len(outgoing)), self._peers):
-            view = as_bytes(outgoing[index][peer])
-            self._send([peer], self._key(_SCATTER), _split(view, 0 if index else INLINE_BYTES))
-        self.bytes_sent += sum(total_bytes(each) - each[self.rank].nbytes for each in outgoing)
+        rows = header
+        if not has_rows:
+            rows = header.expand(self.world_size, *header.shape).clone()
+        table = np.asarray(as_bytes(rows)).reshape(self.world_size, -1)  # a view of `rows`
+
+        # A row travels as its compressed XOR with the previous one, since few of its bytes change.
+        previous = self._header
+        if previous.shape != table.shape:
+            previous = np.zeros_like(table)
+        packed = zlib.compress(table[self.rank] ^ previous[self.rank], wbits=_RAW_DEFLATE)
+        self._send_header_and_rows(packed, outgoing)
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
         for peer in self._peers:
-            inflater = zlib.decompressobj(wbits=-9)
-            view = as_bytes(incoming[peer])[:INLINE_BYTES]
-            try:
-                # One more byte than expected is enough to notice a row that would inflate to
-                # gigabytes.
-                row = inflater.decompress(
-                    bytes(self._wait_message(peer, self._key(_HEADER))), table.shape[1] + 1
-                )
-            except zlib.error:
-                self._fail(f": rank {peer} has sent a malformed status header")
-            self._check_size(peer, len(row), table.shape[1])
-            self._check_size(peer, len(inflater.unused_data), len(view))
-            table[peer], view[:] = (
-                np.frombuffer(row, np.uint8) ^ previous[peer],
-                inflater.unused_data,
-            )
-        self._header, header_s = table.copy(), time.monotonic()
+            difference = self._wait_header_row(peer, table.shape[1], incoming[peer])
+            table[peer] = difference ^ previous[peer]
+        self._header = table.copy()
+        header_s = time.monotonic()
+
         if not has_rows:
-            # in rank order, so that all ranks round alike
+            # The sum is in rank order, so that the rounding errors are equal on all ranks.
             header.copy_(sum(rows, torch.zeros_like(header)))
         self._wait_rows(_SCATTER, incoming, INLINE_BYTES)
         incoming[self.rank].copy_(outgoing[0][self.rank])
         return header_s
+
+    def _send_header_and_rows(self, packed_header: bytes, outgoing: Sequence[Rows]) -> None:
+        """Queues the header with the start of the first row, and then the rest, for each peer."""
+        for peer in self._peers:
+            inline = as_bytes(outgoing[0][peer])[:INLINE_BYTES]
+            # A header without data may overtake bulk transfers.
+            priority = Priority.NORMAL if inline else Priority.CONTROL
+            self._send([peer], self._key(_HEADER), [packed_header + inline], priority)
+        offset = INLINE_BYTES
+        for rows in outgoing:
+            for peer in self._peers:
+                self._send([peer], self._key(_SCATTER), _split(as_bytes(rows[peer]), offset))
+            offset = 0
+        self.bytes_sent += sum(total_bytes(rows) - rows[self.rank].nbytes for rows in outgoing)
+
+    def _wait_header_row(self, peer: int, row_bytes: int, incoming: Tensor) -> np.ndarray:
+        """Returns the decompressed header row of `peer`, and fills the start of `incoming`."""
+        inline = as_bytes(incoming)[:INLINE_BYTES]
+        message = bytes(self._wait_message(peer, self._key(_HEADER)))
+        decompressor = zlib.decompressobj(wbits=_RAW_DEFLATE)
+        try:
+            # One more byte than expected is enough to notice a row that would inflate to gigabytes.
+            row = decompressor.decompress(message, row_bytes + 1)
+        except zlib.error:
+            self._fail(f": rank {peer} has sent a malformed status header")
+        self._check_size(peer, len(row), row_bytes)
+        self._check_size(peer, len(decompressor.unused_data), len(inline))
+        inline[:] = decompressor.unused_data
+        return np.frombuffer(row, np.uint8)
 
     def _send_reduced(self, reduce: Callable[[], Tensor], gathered: Rows) -> None:
         try:
@@ -322,12 +361,10 @@ class ZmqTransport:
             self._fail(f": rank {peer} has sent {size:,} bytes, and {expected:,} were expected")
 
     def _wait_message(self, peer: int, key: str) -> Message:
-        return self._wait(
-            peer,
-            lambda wait_s: self._messenger.wait_receive(
-                self._channel, key, wait_s, self._names[peer]
-            ),
-        )
+        def receive(timeout_s: float) -> Message | None:
+            return self._messenger.wait_receive(self._channel, key, timeout_s, self._names[peer])
+
+        return self._wait(peer, receive)
 
     def _wait_sent(self) -> float:
         """Waits until the messenger has copied all outgoing tensors. Returns the time."""
@@ -351,44 +388,50 @@ class ZmqTransport:
             links = self.links()
             elapsed_s = time.monotonic() - begin_s
             link = links[peer]
-            extension_s = TIMEOUT_ROUND_TRIPS * max(
-                each.max_round_trip_s for each in links.values()
-            )
-            is_late = (
-                min(elapsed_s, link.stalled_s)
-                > self._timeout_s + extension_s + link.keepalive_s - KEEPALIVE_S
-            )
-            is_closed = (
-                link.is_closed
-                and min(link.silent_s, time.monotonic() - self._created_s)
-                > RECONNECT_S + extension_s
-            )
+            longest_round_trip_s = max(other.max_round_trip_s for other in links.values())
+            extension_s = TIMEOUT_ROUND_TRIPS * longest_round_trip_s
+            is_late = self._is_late(link, elapsed_s, extension_s)
+            is_closed = self._is_closed(link, extension_s)
+            # The failure of any rank ends the collective. An orderly departure ends it only if
+            # that rank is the awaited one, because it may just have finished first.
             has_failed = self._is_aborted or peer in self._departed or any(self._departed.values())
-            # the result may have arrived just before a departure
             if is_late or is_closed or has_failed:
-                details = (
-                    f" not finished after {elapsed_s:.1f} s. {self._diagnose(peer, links, is_late)}"
-                )
-                return poll(0.0) or self._fail(details)
+                diagnosis = self._diagnose(peer, links, is_late)
+                # The result may have arrived just before a departure.
+                if result := poll(0.0):
+                    return result
+                self._fail(f" not finished after {elapsed_s:.1f} s. {diagnosis}")
         return result
 
+    def _is_late(self, link: LinkStatus, elapsed_s: float, extension_s: float) -> bool:
+        """Returns whether no data has moved for too long. A slow transfer never times out."""
+        # On a thin link, the peer reports its progress less often.
+        limit_s = self._timeout_s + extension_s + link.keepalive_s - KEEPALIVE_S
+        return min(elapsed_s, link.stalled_s) > limit_s
+
+    def _is_closed(self, link: LinkStatus, extension_s: float) -> bool:
+        """Returns whether the peer's connections are closed, and it has had time to reconnect."""
+        if not link.is_closed:
+            return False
+        # The messenger outlives transports, so silence from before this one does not count.
+        closed_s = min(link.silent_s, time.monotonic() - self._created_s)
+        return closed_s > RECONNECT_S + extension_s
+
     def _diagnose(self, awaited: int, links: dict[int, LinkStatus], is_late: bool) -> str:
-        if failures := [
-            f"Rank {rank} {sentence}" for rank, sentence in self._departed.items() if sentence
-        ]:
+        """Returns the sentences of an error message that say which ranks are the likely cause."""
+        failures = [f"Rank {rank} {notice}" for rank, notice in self._departed.items() if notice]
+        if failures:
             return " ".join(failures)
         if awaited in self._departed:
             return f"Rank {awaited} has left the group."
-        lost = [
-            rank
-            for rank, link in links.items()
-            if link.is_closed or link.silent_s > 2 * link.keepalive_s
-        ]
-        advice = (
-            f"Raise timeout_s (now {self._timeout_s:g}) if it is only slow; see"
-            if is_late
-            else "See"
-        )
+        # The awaited rank may itself be waiting for one that is lost.
+        lost = []
+        for rank, link in links.items():
+            if link.is_closed or link.silent_s > 2 * link.keepalive_s:
+                lost.append(rank)
+        advice = "See"
+        if is_late:
+            advice = f"Raise timeout_s (now {self._timeout_s:g}) if it is only slow; see"
         return (
             f"Silent: {format_ranks(lost or [awaited])}. {advice} "
             "docs/how-to/troubleshooting.md#silent-rank"
@@ -401,26 +444,42 @@ class ZmqTransport:
     def _announce_departure(self, sentence: str) -> None:
         if not self._has_failed:
             self._has_failed = True
+            # Notices have their own channels, since closing this one discards its queued messages.
             self._messenger.close_channel(self._channel)
             for peer in self._peers:
-                channel = f"{self._channel} notices for {peer}"
+                channel = self._notice_channel(peer)
                 self._messenger.send(
-                    self._names[peer], channel, "", sentence[:500].encode(), Priority.CONTROL
+                    self._names[peer],
+                    channel,
+                    "",
+                    sentence[:MAX_NOTICE_LENGTH].encode(),
+                    Priority.CONTROL,
                 )
 
     def _read_departures(self, timeout_s: float) -> None:
-        while message := self._messenger.wait_receive(
-            f"{self._channel} notices for {self.rank}", "", timeout_s
-        ):
+        channel = self._notice_channel(self.rank)
+        while message := self._messenger.wait_receive(channel, "", timeout_s):
             timeout_s = 0.0
             if message.source in self._names:
-                self._departed[self._names.index(message.source)] = decode_text(bytes(message))
+                rank = self._names.index(message.source)
+                self._departed[rank] = decode_text(bytes(message))
+
+    def _notice_channel(self, receiver: int) -> str:
+        # One channel per receiver lets a rank close its own without cancelling its last notices.
+        return f"{self._channel} notices for {receiver}"
+
+
+def _add_in_place(total: Tensor, addends: Sequence[Tensor]) -> Tensor:
+    for addend in addends:
+        total.add_(addend)
+    return total
 
 
 def _split(view: memoryview, offset: int = 0) -> list[memoryview]:
-    """Cuts `view` from `offset` on into messages.
+    """Splits `view[offset:]` into messages.
 
-    The last is short, even empty, so a receiver notices other sizes.
+    The last one is always below the maximum size, and may be empty. A receiver that expects another
+    total size therefore always finds a message of the wrong size.
     """
     return [
         view[begin : begin + MAX_MESSAGE_BYTES]
