@@ -1,1 +1,10 @@
-"""How ranks reach each other: messages (network), collectives (transport), members (rendezvous)."""
+"""How the ranks of a run find and reach each other.
+
+Each subpackage builds on the one before it:
+
+    network       encrypted messages between processes, the relay, and the key-value store
+    transport     collectives between a fixed set of ranks, over Gloo or over those messages
+    rendezvous    which ranks take part, and a new transport whenever that changes
+
+The rest of the library uses them mostly through `rendezvous.group.RankGroup`.
+"""

@@ -40,5 +40,5 @@ def test_a_heartbeat_that_is_still_stuck_after_an_outage_raises_the_timeout():
 
 def test_a_rank_that_sends_fewer_heartbeats_may_be_silent_for_two_of_them():
     timeout = measured(0.0003)
-    timeout.pause_s = 2.5
+    timeout.set_pause(2.5)
     assert 2 * 2.7 < timeout.timeout_s() <= 7

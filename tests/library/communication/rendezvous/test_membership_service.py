@@ -12,8 +12,8 @@ from lasgd.library.communication.network.key_value_service import RequestRejecte
 from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
+    MIN_PARTITION_BACKOFF_S,
     MODEL_LOST_TIMEOUT_S,
-    PARTITION_BACKOFF_S,
     REJOIN_TIMEOUT_S,
     RESUME_GRACE_S,
     STARTUP_HEARTBEAT_TIMEOUT_S,
@@ -411,13 +411,13 @@ def test_the_largest_group_that_can_connect_goes_on_and_the_others_are_tried_aga
         rank.ask("next_generation", failed=SAME)
     assert first.members == second.members == third.members == (0, 1, 2)
     assert last.told == {"is_partitioned": True}
-    server.pass_s(PARTITION_BACKOFF_S[0] / 2)
+    server.pass_s(MIN_PARTITION_BACKOFF_S / 2)
     last.ask("next_generation", failed=SAME)
     assert last.told == {"is_partitioned": True}
     assert first.beat() == {"is_change_requested": False, "has_failed": False}, (
         "the others' generation goes on"
     )
-    server.pass_s(PARTITION_BACKOFF_S[0] / 2 + 0.2)
+    server.pass_s(MIN_PARTITION_BACKOFF_S / 2 + 0.2)
     last.ask("next_generation")
     assert first.beat()["is_change_requested"]
     for rank in (first, second, third):

@@ -1,4 +1,4 @@
-"""The rendezvous interface, which decides which ranks take part in a run at any time, and its static implementation."""
+"""The interface that decides which ranks take part in a run, and its static implementation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from lasgd.library.communication.transport.base import Transport
 
 
 class Rendezvous(ABC):
-    """Determines which ranks form each generation, a period with fixed members, and connects this rank to them."""
+    """Determines the members of each generation, and connects this rank to them.
+
+    A generation is a period in which the members do not change. The defaults are those of a run
+    with a single generation.
+    """
 
     def __init__(self, rank: int, members: Sequence[int]):
         self.rank = rank
@@ -37,11 +41,14 @@ class Rendezvous(ABC):
         self.contacts: dict[int, Contact] = {}
         """The messengers of the members by rank. Until a joining rank is admitted, those that have
         the model."""
-        self.is_leaving: Callable[[], bool] = bool
+        self.is_leaving: Callable[[], bool] = lambda: False
         """Returns whether this rank wants to leave, and so should not wait for a server that is
         down."""
-        self.on_peer_lost: Callable[[], None] = lambda: None
-        """Called from a background thread when the current generation has lost a member."""
+        self._on_peer_lost: Callable[[], None] = lambda: None
+
+    def call_on_peer_lost(self, callback: Callable[[], None]) -> None:
+        """Has a background thread call `callback` when the current generation loses a member."""
+        self._on_peer_lost = callback
 
     @abstractmethod
     def wait_initial(self, deadline_s: float) -> Transport | None:
@@ -51,10 +58,7 @@ class Rendezvous(ABC):
         """
 
     def wait_next(self, has_failed: bool) -> Transport:
-        """Connects to the next generation (the ranks after a membership change).
-
-        Raises PeerError if there is none.
-        """
+        """Connects to the next generation. Raises PeerError if there is none."""
         raise PeerError("the members of this run cannot change")
 
     def is_member(self, is_connected: bool) -> bool:
@@ -69,7 +73,10 @@ class Rendezvous(ABC):
         return None
 
     def reserve_rank(self, requested: int) -> int:
-        """Returns a rank that is unique in the run for a follower of this rank, which is no member itself."""
+        """Returns a rank that is unique in the run, for a follower on this rank's node.
+
+        A follower is not a member itself.
+        """
         return requested
 
     def announce_end(self) -> None:

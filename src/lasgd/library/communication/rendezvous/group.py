@@ -18,6 +18,9 @@ from lasgd.library.communication.transport.base import Rows, Segment, Transport,
 
 T = TypeVar("T")
 
+MIN_TIMEOUT_S = 0.001
+"""The timeout of a collective whose deadline has passed already."""
+
 
 class RankGroup:
     """The ranks that average together. `lasgd.connect` returns one.
@@ -43,7 +46,7 @@ class RankGroup:
         self._earlier_bytes_sent = 0
         self._has_left = False
         self._topics: Counter[str] = Counter()  # how often each has been used in this generation
-        rendezvous.on_peer_lost = self.abort
+        rendezvous.call_on_peer_lost(self.abort)
         try:
             self._transport = rendezvous.wait_initial(time.monotonic() + timeout_s)
         except BaseException:
@@ -83,7 +86,7 @@ class RankGroup:
 
     @property
     def is_joining(self) -> bool:
-        """Whether this rank was started after training had begun, and so gets its model from the other ranks."""
+        """Whether this rank was started after training had begun, and so must receive the model."""
         return self.rendezvous.is_joining
 
     @property
@@ -93,7 +96,7 @@ class RankGroup:
 
     @property
     def is_connected(self) -> bool:
-        """Whether this rank is connected to the current members, and no collective among them has failed."""
+        """Whether this rank is connected to the current members, and no collective has failed."""
         return self._transport is not None and self._failure is None
 
     @property
@@ -103,14 +106,13 @@ class RankGroup:
         Raises PeerError if their connection has ended.
         """
         transport = self._transport
-        if transport is None or self._failure is not None:
-            state = (
-                "this rank has left the group"
-                if self._has_left
-                else "the group's members are changing"
-            )
-            raise PeerError(self._failure or state)
-        return transport
+        if transport is not None and self._failure is None:
+            return transport
+        if self._failure:
+            raise PeerError(self._failure)
+        if self._has_left:
+            raise PeerError("this rank has left the group")
+        raise PeerError("the group's members are changing")
 
     @property
     def is_local(self) -> bool:
@@ -119,9 +121,11 @@ class RankGroup:
 
     @property
     def bytes_sent(self) -> int:
-        """The payload bytes that this rank has sent for averaging, across all membership changes."""
-        transport = self._transport
-        return self._earlier_bytes_sent + (0 if transport is None else transport.bytes_sent)
+        """The payload bytes that this rank has sent for averaging, in all generations."""
+        transport = self._transport  # read once, because another thread may disconnect
+        if transport is None:
+            return self._earlier_bytes_sent
+        return self._earlier_bytes_sent + transport.bytes_sent
 
     def links(self) -> dict[int, LinkStatus]:
         """Returns the route, round trip and rate of the link to each other member.
@@ -130,12 +134,10 @@ class RankGroup:
         """
         transport = self._transport
         members = self.members
-        links = (
-            transport.links()
-            if transport is not None and transport.world_size == len(members)
-            else {}
-        )
-        return {members[index]: link for index, link in links.items()}
+        # During a membership change, the two may belong to different generations.
+        if transport is None or transport.world_size != len(members):
+            return {}
+        return {members[index]: link for index, link in transport.links().items()}
 
     def wait_next_generation(self) -> None:
         """Reconnects to the ranks that are available now.
@@ -146,7 +148,7 @@ class RankGroup:
         if has_failed:
             self.policy.on_lost_rank(PeerError(self._failure))
         self._disconnect()
-        self._failure, self._transport = None, self.rendezvous.wait_next(has_failed)
+        self._begin_generation(self.rendezvous.wait_next(has_failed))
 
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls the collective function `step`.
@@ -164,15 +166,15 @@ class RankGroup:
             except PeerError as error:
                 self.policy.on_lost_rank(error)
                 deadline_s = self.progress_s + timeout_s
-                if self._has_left or (
-                    not self.rendezvous.has_model and time.monotonic() > deadline_s
-                ):
+                if self._has_left:
+                    raise
+                if not self.rendezvous.has_model and time.monotonic() > deadline_s:
                     raise
             if self.rendezvous.has_model:
                 self.wait_next_generation()
             else:
                 self._disconnect()
-                self._failure, self._transport = None, self.rendezvous.wait_initial(deadline_s)
+                self._begin_generation(self.rendezvous.wait_initial(deadline_s))
 
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
@@ -183,7 +185,7 @@ class RankGroup:
     def wait_all_to_all(
         self, header: Tensor, chunks: Rows, received: Rows, timeout_s: float
     ) -> tuple[float, float]:
-        """Sends one row of `chunks` to each member, receives one from each, and sums the per-rank status header."""
+        """Sends one row of `chunks` to each member, receives one from each, and sums the header."""
         return self._run(self.transport.wait_all_to_all, header, chunks, received, timeout_s)
 
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
@@ -195,10 +197,8 @@ class RankGroup:
     ) -> float:
         """Sums the status header, and scatters, reduces and gathers one or more segments.
 
-        Returns the completion time.
-
         A transport with a method of this name overlaps the segments. On any other they run one
-        after the other.
+        after the other. Returns the completion time.
         """
         collective = getattr(self.transport, "wait_scatter_gather", self._wait_segments)
         return self._run(collective, header, segments, timeout_s)
@@ -216,9 +216,9 @@ class RankGroup:
             except PeerError as error:
                 transport.leave(str(error))  # the other members are waiting for this row
                 raise
-            arrived_s = transport.wait_all_gather(
-                row, gathered, max(0.001, deadline_s - time.monotonic())
-            )
+            remaining_s = max(MIN_TIMEOUT_S, deadline_s - time.monotonic())
+            arrived_s = transport.wait_all_gather(row, gathered, remaining_s)
+            # The first segment has summed the header. The others send a minimal placeholder.
             header = header.new_zeros(self.world_size, 1)
         return arrived_s
 
@@ -234,7 +234,8 @@ class RankGroup:
         A joining rank that is not admitted yet gets the value that the initial members had,
         followed by its own.
         """
-        if (initial_value := self.rendezvous.share_startup_value(topic, value)) is not None:
+        initial_value = self.rendezvous.share_startup_value(topic, value)
+        if initial_value is not None:
             return [initial_value, value]
         return self._run(self.transport.wait_exchange, topic, value, timeout_s)
 
@@ -266,6 +267,7 @@ class RankGroup:
             self.rendezvous.close()
 
     def _run(self, collective: Callable[..., T], *arguments: object) -> T:
+        """Runs a collective. If it fails, the generation ends, since the ranks are out of sync."""
         try:
             return collective(*arguments)
         except PeerError as error:
@@ -277,12 +279,21 @@ class RankGroup:
 
         Thread-safe.
         """
-        if (transport := self._transport) is not None:
+        transport = self._transport
+        if transport is not None:
             self._failure = "a member has been lost"
             transport.abort()
 
+    def _begin_generation(self, transport: Transport | None) -> None:
+        # The failure is cleared first. `abort` does nothing until there is a transport, so a
+        # failure of the new generation cannot be overwritten.
+        self._failure = None
+        self._transport = transport
+
     def _disconnect(self, reason: str | None = None) -> None:
-        transport, self._transport, self._topics = self._transport, None, Counter()
+        transport, self._transport = self._transport, None
+        # A rank that joins the next generation has used no topics, so all ranks count from zero.
+        self._topics = Counter()
         if transport is not None:
             self._earlier_bytes_sent += transport.bytes_sent
             transport.leave(reason)

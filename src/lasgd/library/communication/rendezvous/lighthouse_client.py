@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.library.common.protocol import PROTOCOL_VERSION, check_protocol, encode, require
-from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact
+from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact, LinkStatus
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
 from lasgd.library.communication.network.store_client import SharedStore, StoreClient
@@ -53,6 +53,8 @@ WARN_AFTER_FAILURES = 10
 RETAINED_GENERATIONS = 4
 """The number of generations whose keys stay in the store, because a stalled member may still read
 them."""
+MAX_TRACKED_GENERATIONS = 1000
+"""Limits the list of generations to delete, which grows on the ranks that never delete any."""
 STARTUP_TOPICS = ("data", "settings", "plan", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
 MODEL_LOST_MESSAGE = (
@@ -92,8 +94,19 @@ def _contacts(reply: MembershipReply) -> dict[int, Contact]:
     return dict(zip(reply.members, reply.contacts, strict=True))
 
 
+def _ranks_heard_directly(links: dict[int, LinkStatus], within_s: float) -> list[int]:
+    """Returns the ranks whose recent traffic has bypassed the relay, and so the lighthouse."""
+    return [
+        rank for rank, link in links.items() if link.route == "direct" and link.silent_s < within_s
+    ]
+
+
 class LighthouseRendezvous(Rendezvous):
-    """Sends heartbeats to the lighthouse (the membership server) and reconnects whenever ranks join or leave."""
+    """Sends heartbeats to the lighthouse, and reconnects whenever ranks join or leave.
+
+    Heartbeats have a thread of their own, so that they continue while the thread that uses the
+    group is blocked in a collective.
+    """
 
     def __init__(
         self,
@@ -118,13 +131,13 @@ class LighthouseRendezvous(Rendezvous):
         self._factory = factory
         self._resumes = resumes
         self._eviction = EvictionTimeout()
-        self.messenger = self._messenger = create_messenger(address, secret)
-        name = self._name = self._messenger.contact.name
+        self._messenger = create_messenger(address, secret)
+        self.messenger = self._messenger
+        self._name = self._messenger.contact.name
+        self._client = StoreClient(address, secret, name=self._name)
         # Heartbeats keep their own connection, so they need no handshake while the server is
-        # flooded with them.
-        self._client, self._heartbeat_client = (
-            StoreClient(address, secret, name=name) for _ in range(2)
-        )
+        # flooded with handshakes.
+        self._heartbeat_client = StoreClient(address, secret, name=self._name)
         self._store = SharedStore(self._client, timeout_s=VALUE_TIMEOUT_S)
         self._startup_values: dict[str, bytes] = {}
         # the generation and the startup values that the store is known to have
@@ -133,10 +146,11 @@ class LighthouseRendezvous(Rendezvous):
         self._max_rank = rank
         # the latest generation that this rank was assigned to, even if connecting failed
         self._assigned = ""
-        self._stored_generations: deque[str] = deque(maxlen=1000)
+        self._stored_generations: deque[str] = deque(maxlen=MAX_TRACKED_GENERATIONS)
         self._is_ending = False
         self._lease = MembershipLease()
         self._heartbeat_sent_s = self._answered_s = time.monotonic()
+        self._reported_state: object = None  # as of the latest heartbeat
         self._closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
 
@@ -151,7 +165,10 @@ class LighthouseRendezvous(Rendezvous):
             reply = self._wait_assignment(deadline_s, is_starting=True, failed=self._assigned)
             self.rank = reply.rank
             if reply.is_running:
-                self.is_joining, self.members = True, (reply.members[0], self.rank)
+                # This rank is no member yet. It compares its settings with the leader's, and then
+                # asks to be admitted with `wait_next`.
+                self.is_joining = True
+                self.members = (reply.members[0], self.rank)
                 self.contacts = _contacts(reply)
                 return None
             try:
@@ -161,19 +178,21 @@ class LighthouseRendezvous(Rendezvous):
                     raise
 
     def wait_next(self, has_failed: bool) -> Transport:
-        """Connects to the next generation (the ranks after a membership change), retrying until that succeeds.
+        """Connects to the next generation, retrying until that succeeds.
 
         Raises PeerError if the run has ended, this rank has left, or the membership server is
         unreachable for 10 minutes.
         """
         failures = 0
         while True:
+            # Reporting the failure makes the lighthouse interrupt the other members.
             failed = self._assigned if has_failed or failures else ""
             reply = self._wait_assignment(time.monotonic() + MAX_OUTAGE_S, failed=failed)
             try:
                 return self._connect(reply)
             except PeerError as error:
-                if (failures := failures + 1) == WARN_AFTER_FAILURES:
+                failures += 1
+                if failures == WARN_AFTER_FAILURES:
                     logger.warning(
                         f"rank {self.rank} trains alone: {failures} attempts to reconnect failed. "
                         f"{error}"
@@ -202,8 +221,11 @@ class LighthouseRendezvous(Rendezvous):
         return None
 
     def reserve_rank(self, requested: int) -> int:
-        """Returns `requested` if a launcher has reserved it after this rank, and otherwise a new rank."""
-        rank = requested if requested > self.rank else allocate_rank(self._client)
+        """Returns `requested` if a launcher has reserved it after this rank, or else a new rank."""
+        rank = requested
+        if requested <= self.rank:
+            rank = allocate_rank(self._client)
+        # A restarted lighthouse learns only from `max_rank` that the ranks of followers are taken.
         self._max_rank = max(self._max_rank, rank)
         return rank
 
@@ -239,7 +261,7 @@ class LighthouseRendezvous(Rendezvous):
         self._client.close()
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> MembershipReply:
-        """Polls the membership server until it assigns this rank to a set of members, and returns that reply."""
+        """Polls the lighthouse until it replies with a list of members, and returns that reply."""
         has_warned = False
         fields = fields | {"contact": self._messenger.contact, "assigned": self._assigned}
         while not self._closed.is_set():
@@ -248,27 +270,26 @@ class LighthouseRendezvous(Rendezvous):
                     self._client, "next_generation", protocol=PROTOCOL_VERSION, **fields
                 )
             except (TimeoutError, PeerError) as error:
-                is_down = (
-                    time.monotonic() - self._answered_s > OUTAGE_S + self._eviction.extension_s
-                )
+                # A timeout alone means little, because the lighthouse leaves the request open until
+                # all members have sent theirs. Only unanswered heartbeats show that it is down.
+                silent_s = time.monotonic() - self._answered_s
+                is_down = silent_s > OUTAGE_S + self._eviction.extension_s
                 if is_down and self.generation and not has_warned:
                     has_warned = True
-                    logger.warning(
-                        f"rank {self.rank} cannot reach the lighthouse at {self.address}, so "
-                        "averaging has paused. Training continues with this rank's share of the "
-                        "samples. If the first machine was lost, repeat its command within "
-                        f"{MAX_OUTAGE_S / 60:g} minutes"
-                    )
+                    self._warn_of_outage()
                 if time.monotonic() > deadline_s or (is_down and self.is_leaving()):
                     raise PeerError(
                         f"{error}. Is the run's lighthouse at {self.address} running?"
                     ) from error
-                self._closed.wait(RETRY_INTERVAL_S if isinstance(error, PeerError) else 0.0)
+                # A rejection returns at once, so repeating it needs a pause. A timeout does not.
+                pause_s = RETRY_INTERVAL_S if isinstance(error, PeerError) else 0.0
+                self._closed.wait(pause_s)
                 continue
             check_protocol(reply.protocol, f"the lighthouse at {self.address}")
             if reply.is_complete:
-                self.is_complete = True
+                self.is_complete = True  # the next request confirms it
             elif reply.is_partitioned or reply.is_early:
+                # The lighthouse is alive and will admit this rank later, so the wait has no limit.
                 deadline_s = max(deadline_s, time.monotonic() + MAX_OUTAGE_S)
                 self._closed.wait(PARTITION_POLL_INTERVAL_S)
             elif reply.is_lost:
@@ -281,11 +302,22 @@ class LighthouseRendezvous(Rendezvous):
                 return reply
         raise PeerError("this rank has left the run")
 
+    def _warn_of_outage(self) -> None:
+        logger.warning(
+            f"rank {self.rank} cannot reach the lighthouse at {self.address}, so averaging has "
+            "paused. Training continues with this rank's share of the samples. If the first "
+            f"machine was lost, repeat its command within {MAX_OUTAGE_S / 60:g} minutes"
+        )
+
     def _connect(self, assignment: MembershipReply) -> Transport:
+        """Creates the transport of a new generation, and makes that generation the current one."""
         members = tuple(assignment.members)
         generation = assignment.generation
-        self._assigned, self._max_rank = generation, max(self._max_rank, *members)
+        self._assigned = generation
+        self._max_rank = max(self._max_rank, *members)
         self._stored_generations.append(generation)
+        # Each generation has its own keys and its own channel, so that nothing that a stalled
+        # member of an earlier one writes or sends can be mistaken for current data.
         store = dist.PrefixStore(f"generation/{generation}", self._store)
         contacts = _contacts(assignment)
         host = parse_address(self.address)[0]
@@ -293,7 +325,7 @@ class LighthouseRendezvous(Rendezvous):
             fail_fast=True,
             route_to=host,
             messenger=self._messenger,
-            contacts=[*contacts.values()],
+            contacts=list(contacts.values()),
             channel=generation,
         )
         timeout_s = CONNECT_TIMEOUT_S + self._eviction.extension_s
@@ -311,7 +343,8 @@ class LighthouseRendezvous(Rendezvous):
         self.contacts = contacts
         self._lease.record_reply(time.monotonic(), is_member=True)
         if not self.has_model and not self.is_joining:
-            # other ranks may have to repeat these exchanges
+            # A rank was lost during startup. Others may have to repeat exchanges that this rank has
+            # completed already, and would wait for its values.
             for topic, value in self._startup_values.items():
                 transport.publish(topic, value, REQUEST_TIMEOUT_S)
         return transport
@@ -327,111 +360,130 @@ class LighthouseRendezvous(Rendezvous):
             )
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> MembershipReply:
-        """Sends a request with this rank's full status, from which a restarted membership server rebuilds its state."""
-        status = {"resumes": self._resumes}
-        status |= {
+        """Sends a request with this rank's full status, and returns the reply."""
+        payload = encode(self._status() | fields)
+        if client is self._heartbeat_client:
+            # Even a very late reply is useful, because its round trip extends the eviction timeout.
+            timeout_s = MAX_EVICTION_S
+        else:
+            timeout_s = REQUEST_TIMEOUT_S + self._eviction.extension_s
+        return client.request_json(command, payload, timeout_s=timeout_s, schema=MembershipReply)
+
+    def _status(self) -> dict[str, Any]:
+        """Returns the fields of `RankStatus` that every request has.
+
+        They are all that a restarted lighthouse needs to rebuild its state.
+        """
+        optional = {
+            "resumes": self._resumes,
             "has_model": self.has_model,
             "is_ending": self._is_ending,
             "is_complete": self.is_complete,
-        }
-        status |= {
             "machine": os.environ.get("LASGD_MACHINE", ""),
             "usual_timeout_s": round(self._eviction.timeout_s(), 2),
         }
         # After an outage, the heartbeats' connection may recover seconds later than the one that
-        # carries this request.
+        # carries this request. The timeout must cover that.
         is_unanswered = self._heartbeat_sent_s > self._answered_s
-        eviction_s = self._eviction.timeout_s(
-            (time.monotonic() - self._heartbeat_sent_s) * is_unanswered
-        )
-        # the server assumes these defaults
-        status = {key: value for key, value in status.items() if value}
-        status |= {
+        since_heartbeat_s = time.monotonic() - self._heartbeat_sent_s
+        unanswered_s = since_heartbeat_s if is_unanswered else 0.0
+        required = {
             "name": self._name,
             "rank": self.rank,
             "max_rank": self._max_rank,
             "generation": self.generation,
+            "timeout_s": round(self._eviction.timeout_s(unanswered_s), 2),
         }
-        payload = encode(status | {"timeout_s": round(eviction_s, 2)} | fields)
-        timeout_s = (
-            MAX_EVICTION_S
-            if client is self._heartbeat_client
-            else REQUEST_TIMEOUT_S + self._eviction.extension_s
-        )
-        return client.request_json(command, payload, timeout_s=timeout_s, schema=MembershipReply)
+        # The lighthouse assumes the defaults, and omitting them saves bytes on thin links.
+        return {key: value for key, value in optional.items() if value} | required
 
     def _notify(self, command: str, **fields: Any) -> MembershipReply:
-        # heartbeats, or their absence, convey the same later
+        """Sends a request that may fail: heartbeats, or their absence, convey the same later."""
         with contextlib.suppress(TimeoutError, PeerError):
             return self._request(self._client, command, **fields)
         return MembershipReply()
 
     def _send_heartbeats(self) -> None:
+        """Runs on the heartbeat thread until `close`."""
         logged = ""
-        reported = None
         while not self._closed.wait(HEARTBEAT_INTERVAL_S):
             try:
-                generation = self.generation
-                since_s = time.monotonic() - self._heartbeat_sent_s
-                links = {
-                    rank: self._messenger.link(c.name)
-                    for rank, c in self.contacts.items()
-                    if c.name != self._name
-                }
-                state = generation, self.has_model, self.is_complete, len(self._startup_values)
-                is_usual = state == reported and not any(link.is_closed for link in links.values())
-                if is_usual and since_s < HEARTBEAT_INTERVAL_S + self._eviction.pause_s:
-                    continue
-                keepalive_s = min(
-                    (link.keepalive_s for link in links.values()),
-                    default=self._messenger.max_keepalive_s,
-                )
-                self._eviction.pause_s = (keepalive_s - KEEPALIVE_S) / 2
-                reported = state
-                self._heartbeat_sent_s, since_s = time.monotonic(), min(keepalive_s, since_s)
-                heard = [
-                    rank
-                    for rank, link in links.items()
-                    if link.route == "direct" and link.silent_s < since_s
-                ]
-                self._lease.record_heartbeat(self._heartbeat_sent_s)
-                reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
-                self._stored = None if reply.is_unknown else self._stored
-                self._answered_s = time.monotonic()
-                self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
-                if generation == self.generation:
-                    self._lease.record_reply(self._answered_s, is_member=not reply.is_excluded)
-                    self.is_change_requested = reply.is_change_requested
-                    if reply.has_failed:
-                        self.on_peer_lost()
-                # The lowest member may have been lost with the previous lighthouse, so that nobody
-                # has evicted it.
-                silent = {
-                    rank for rank, link in links.items() if link.silent_s > 2 * link.keepalive_s
-                }
-                if self.generation and silent.issuperset(
-                    rank for rank in self.members if rank < self.rank
-                ):
-                    self._maintain_store(
-                        SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S)
-                    )
+                self._send_heartbeat_if_due()
             except (TimeoutError, PeerError):
                 pass  # the next heartbeat retries
             except Exception as error:  # if this thread exited, the lighthouse would evict the rank
-                if (description := f"{type(error).__name__}: {error}") != logged:
+                description = f"{type(error).__name__}: {error}"
+                if description != logged:
                     logged = description
                     logger.warning(
                         f"rank {self.rank} could not send a heartbeat and will retry: {description}"
                     )
 
+    def _send_heartbeat_if_due(self) -> None:
+        generation = self.generation
+        since_s = time.monotonic() - self._heartbeat_sent_s
+        links = self._peer_links()
+
+        # On thin links, heartbeats are sent less often. A change of state or a closed link ends
+        # that pause, because other ranks may be waiting for its consequences.
+        state = (generation, self.has_model, self.is_complete, len(self._startup_values))
+        has_news = state != self._reported_state or any(link.is_closed for link in links.values())
+        if not has_news and since_s < HEARTBEAT_INTERVAL_S + self._eviction.pause_s:
+            return
+        keepalives_s = [link.keepalive_s for link in links.values()]
+        keepalive_s = min(keepalives_s, default=self._messenger.max_keepalive_s)
+        self._eviction.set_pause((keepalive_s - KEEPALIVE_S) / 2)
+        self._reported_state = state
+
+        self._heartbeat_sent_s = time.monotonic()
+        self._lease.record_heartbeat(self._heartbeat_sent_s)
+        heard = _ranks_heard_directly(links, within_s=min(keepalive_s, since_s))
+        reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
+        self._handle_heartbeat_reply(reply, generation)
+        if self._is_lowest_live_member(links):
+            self._maintain_store(SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S))
+
+    def _peer_links(self) -> dict[int, LinkStatus]:
+        links = {}
+        for rank, contact in self.contacts.items():
+            if contact.name != self._name:
+                links[rank] = self._messenger.link(contact.name)
+        return links
+
+    def _handle_heartbeat_reply(self, reply: MembershipReply, generation: str) -> None:
+        """Acts on the reply to a heartbeat that was sent during `generation`."""
+        if reply.is_unknown:
+            self._stored = None  # a restarted lighthouse has an empty store
+        self._answered_s = time.monotonic()
+        self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
+        # The group's thread may have connected to the next generation in the meantime. The failure
+        # of the previous one must not abort it.
+        if generation != self.generation:
+            return
+        self._lease.record_reply(self._answered_s, is_member=not reply.is_excluded)
+        self.is_change_requested = reply.is_change_requested
+        if reply.has_failed:
+            self._on_peer_lost()
+
+    def _is_lowest_live_member(self, links: dict[int, LinkStatus]) -> bool:
+        """Returns whether this rank is the one that maintains the store."""
+        if not self.generation:
+            return False
+        # The list of members is not enough. The lowest one may have been lost together with the
+        # previous lighthouse, so that nobody has evicted it.
+        silent = {rank for rank, link in links.items() if link.silent_s > 2 * link.keepalive_s}
+        return silent.issuperset(rank for rank in self.members if rank < self.rank)
+
     def _maintain_store(self, store: SharedStore) -> None:
-        """Writes the startup values for joining ranks if the store lacks them, and deletes old member sets' keys."""
+        """Writes the startup values if the store lacks them, and deletes old generations' keys."""
+        # A copy, because the training thread may still be adding values.
         values = {f"startup/{topic}": value for topic, value in self._startup_values.copy().items()}
-        # a lost run may have left other values
-        if (stored := (self.generation, values)) != self._stored:
+        # They are written again in each generation, because a lost run may have left other values.
+        stored = (self.generation, values)
+        if stored != self._stored:
             store.multi_set(list(values), list(values.values()))
             self._stored = stored
-        # one at a time, to keep heartbeats on schedule
+        # Delete one generation at a time, to keep the heartbeats on schedule.
         if len(self._stored_generations) > RETAINED_GENERATIONS:
             prefix = f"generation/{self._stored_generations[0]}/".encode()
             self._heartbeat_client.request("delete_all", prefix, timeout_s=REQUEST_TIMEOUT_S)

@@ -26,7 +26,10 @@ class MembershipLease:
         self._unanswered_s = math.inf
 
     def is_valid(self, now_s: float, timeout_s: float, is_connected: bool) -> bool:
-        """Returns whether the rank is still a member, given its eviction timeout and whether its rounds succeed."""
+        """Returns whether the rank is still a member.
+
+        `timeout_s` is its eviction timeout, and `is_connected` says whether its rounds succeed.
+        """
         expires_s = self._renewed_s + timeout_s
         if now_s <= expires_s:
             return True

@@ -1,6 +1,6 @@
 """The requests that ranks send to the lighthouse's membership service, and its replies.
 
-Defaults are not sent.
+A field that has its default value need not be sent.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class MembershipReply:
         names = [contact.name for contact in self.contacts]
         if self.rank < 0 or not self.members or self.members != sorted(set(self.members)):
             return "the ranks are missing or not ascending"
-        if not len(set(names)) == len(names) == len(self.members):
+        if len(names) != len(self.members) or len(set(names)) != len(names):
             return "not every member has a contact of its own"
         if not self.is_running and (self.rank, name) not in zip(self.members, names, strict=True):
             return "this process is not a member"

@@ -20,7 +20,9 @@ class MembershipPolicy(Enum):
     @classmethod
     def select(cls, elastic: bool) -> MembershipPolicy:
         """Returns the policy of an elastic or a static run."""
-        return cls.CONTINUE if elastic else cls.ABORT
+        if elastic:
+            return cls.CONTINUE
+        return cls.ABORT
 
     def on_lost_rank(self, error: PeerError) -> None:
         """Raises `error` if the run must abort.
@@ -33,7 +35,7 @@ class MembershipPolicy(Enum):
             raise error
 
     def require(self, policy: MembershipPolicy, message: str) -> None:
-        """Raises ConfigurationError with `message` if a feature needs another `policy` than this one."""
+        """Raises ConfigurationError with `message` if a feature needs another `policy`."""
         if self is not policy:
             raise ConfigurationError(message)
 
@@ -42,18 +44,22 @@ class MembershipPolicy(Enum):
 
         It is at least 2 if ranks can join later.
         """
-        return world_size if self is MembershipPolicy.ABORT else max(world_size, 2)
+        if self is MembershipPolicy.ABORT:
+            return world_size
+        return max(world_size, 2)
 
     def round_timeout_s(self, configured_s: float, estimated_s: float) -> float:
         """Returns the timeout of an all-reduce.
 
         The shorter estimate applies only if the run survives a timeout.
         """
-        return configured_s if self is MembershipPolicy.ABORT else min(configured_s, estimated_s)
+        if self is MembershipPolicy.ABORT:
+            return configured_s
+        return min(configured_s, estimated_s)
 
     @property
     def survives_lost_rank(self) -> bool:
-        """Whether the run continues after losing a rank, so that the other ranks must keep state for recovery."""
+        """Whether the run continues after losing a rank, so ranks must keep state for recovery."""
         return self is MembershipPolicy.CONTINUE
 
     @property
@@ -66,9 +72,12 @@ class MembershipPolicy(Enum):
 
     @property
     def display_rank(self) -> int | None:
-        """The rank that draws the progress display, or None if any rank can be lost and the launcher must draw it."""
+        """The rank that draws the progress display.
+
+        It is None if any rank can be lost. The launcher then draws the display.
+        """
         return 0 if self is MembershipPolicy.ABORT else None
 
     def lighthouse(self, address: str) -> str:
-        """Returns the address of the lighthouse (the membership server): `address`, or "" if the ranks are fixed."""
+        """Returns `address`, that of the membership server, or "" if the ranks are fixed."""
         return "" if self is MembershipPolicy.ABORT else address

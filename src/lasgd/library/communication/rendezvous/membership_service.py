@@ -1,4 +1,4 @@
-"""The lighthouse's membership service, which decides which ranks of an elastic run average together.
+"""The lighthouse's membership service, which decides which ranks average together.
 
 A generation is a fixed set of members. When a rank misses its heartbeats, leaves or wants to join,
 all ranks request the next generation, and the server sends them the same member list. The commands
@@ -6,14 +6,15 @@ are:
 
     allocate_rank     reserves a rank for a process that is about to start
     next_generation   waits for the next generation; the first one waits for all initial members
-    heartbeat         reports that the sender and the peers it hears are alive; the reply announces a change
+    heartbeat         reports that the sender and the peers that it hears are alive; the reply
+                      announces a change
     unreachable       reports ranks that the sender cannot connect to
-    leave             deregisters the sender; the reply says whether it was the last rank with the model
+    leave             deregisters the sender; the reply says whether it was the last with the model
     alive             reports, from the relay, that traffic has arrived from a process
     disconnected      reports, from the relay, that all connections of a process are closed
     contacts          lists the registered ranks and their messengers, and changes nothing
-    end               reports that training has finished, so that no more ranks are admitted; the first rank that
-                      sends it with the complete final average is the leader
+    end               reports that training has finished, so that no more ranks are admitted; the
+                      first rank that sends it with the complete final average is the leader
 
 In a network partition the largest connected set continues, and the other ranks are retried with
 exponential backoff. If all ranks that have the model are lost, ranks with a checkpoint restart the
@@ -66,9 +67,13 @@ MAX_ROUND_S = 300.0
 MODEL_LOST_TIMEOUT_S = 10.0
 """The model counts as lost if no rank that has it sends a heartbeat for this long."""
 
-PARTITION_BACKOFF_S = (15.0, 600.0)
+MIN_PARTITION_BACKOFF_S = 15.0
+MAX_PARTITION_BACKOFF_S = 600.0
 """The initial and the maximum delay before two ranks that could not connect are tried together
 again."""
+
+GENERATION_ID_BYTES = 5
+"""The ID of a generation is short, because every message of a collective carries it."""
 
 MAX_RECORDS = 10 * MAX_RANKS
 """The limit of each collection that requests can add to, such as the ranks that have left."""
@@ -92,6 +97,16 @@ class _RegisteredProcess:
     resumes: bool = False  # its script resumes from checkpoints
     machine: str = ""  # "ID/NUMBER OF RANKS" if a launcher has started it
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the process has requested the next generation and has no reply yet."""
+        return self.answer is not None
+
+    @property
+    def can_restart_run(self) -> bool:
+        """Whether the process is starting, and will load a checkpoint."""
+        return self.is_starting and self.resumes
+
 
 class MembershipService:
     """Tracks ranks by their heartbeats and decides which ones average together.
@@ -100,8 +115,15 @@ class MembershipService:
     """
 
     operations: Collection[str] = (
-        *("allocate_rank", "next_generation", "heartbeat", "unreachable", "leave", "end"),
-        *("alive", "disconnected", "contacts"),
+        "allocate_rank",
+        "next_generation",
+        "heartbeat",
+        "unreachable",
+        "leave",
+        "end",
+        "alive",
+        "disconnected",
+        "contacts",
     )
 
     def __init__(
@@ -112,7 +134,7 @@ class MembershipService:
         machines: int = 1,
         recovery_s: float = HEARTBEAT_TIMEOUT_S,
     ):
-        """The start waits for `initial_size` ranks and `machines` machines.
+        """Creates a service whose first generation waits for `initial_size` ranks and `machines`.
 
         Unless it `is_new`, the service first waits up to `recovery_s` for the members of a run in
         progress.
@@ -127,19 +149,21 @@ class MembershipService:
         self.exited: frozenset[int] = frozenset()
         """The ranks whose launchers have reported that their processes are gone. Any thread may
         read this attribute."""
-        self._ready_s = now_s() + (0.0 if is_new else recovery_s)
+        self._ready_s = now_s()  # nothing is decided before this time
+        if not is_new:
+            self._ready_s += recovery_s
         self._rank_requests: list[ReplyCallback] = []
         self._initial_size = initial_size
         self._processes: dict[str, _RegisteredProcess] = {}  # by name
         self._generation = ""
         self._next_rank = 0
-        # retry time and backoff
+        # For each pair of ranks: when to try them together again, and the latest backoff.
         self._unreachable_pairs: dict[frozenset[int], tuple[float, float]] = {}
         self._members: list[int] = []  # of the current generation
         self._contacts: list[Sequence[str]] = []  # of those members
         self._has_failed = False  # the current generation has lost a member
         self._is_complete = False  # all members have the final average
-        # the name of the process that has claimed the leadership first after that
+        # The name of the first process that has claimed the leadership of the complete run.
         self._leader = ""
         self._is_resumed = False  # ranks with checkpoints are about to restart the run
         self._model_seen_s: float | None = None  # the latest request from a rank with the model
@@ -156,163 +180,207 @@ class MembershipService:
         Its argument is the sender's status as a JSON object, or a name from the relay.
         """
         if operation == "allocate_rank":
-            if len(self._rank_requests) >= MAX_RECORDS:
-                raise RequestRejected(f"{MAX_RECORDS:,} processes are waiting for a rank already")
-            self._rank_requests.append(answer)
-            self._allocate_ranks()
-            return
-        if operation == "contacts":
-            answer(
-                [
-                    json.dumps(
-                        sorted([each.rank, list(each.contact)] for each in self._processes.values())
-                    ).encode()
-                ]
-            )
-            return
-        if len(arguments) != 1:
+            self._handle_allocate_rank(answer)
+        elif operation == "contacts":
+            self._handle_contacts(answer)
+        elif len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
-        if operation in ("alive", "disconnected"):
-            if process := self._processes.get(decode_text(arguments[0])):
-                process.last_seen_s = self._now_s() if operation == "alive" else -math.inf
-            answer([b"{}"])
-            return
-        try:
-            if (
-                decode(arguments[0], "a rank", operation, schema=Versioned).protocol
-                != PROTOCOL_VERSION
-            ):
-                answer([json.dumps({"protocol": PROTOCOL_VERSION}).encode()])
-                return
-            status = decode(arguments[0], "a rank", operation, schema=RankStatus)
-        except MalformedMessageError as error:
-            raise RequestRejected(str(error)) from error
-        if status.contact is not None and status.contact.name != status.name:
-            raise RequestRejected("the contact belongs to another process")
-        self._handle_status(operation, status, answer)
-
-    def _handle_status(self, operation: str, status: RankStatus, answer: ReplyCallback) -> None:
-        name = status.name
-        rank = status.rank
-        generation = status.generation
-        self._is_complete |= status.is_complete
-        if operation == "end":
-            self.has_ended = True
-            if name in self._processes:
-                self._processes[name].is_ending = True
-            if status.is_complete and not self._leader:
-                self._leader = name
-            answer([json.dumps({"is_excluded": self._leader not in ("", name)}).encode()])
-            self._decide()
-        elif operation == "unreachable":
-            for other in status.ranks:
-                self._back_off(frozenset({rank, other}))
-            answer([b"{}"])
-        elif operation == "leave":
-            self._evict(name)
-            if len(self.left) < MAX_RECORDS:
-                self.left |= {rank}
-            answer([json.dumps({"was_last": status.has_model and self._is_abandoned}).encode()])
-            self._decide()
+        elif operation in ("alive", "disconnected"):
+            self._handle_relay_event(operation, decode_text(arguments[0]))
+            _send(answer, {})
         else:
-            # the store may be new too
-            reply = {} if name in self._processes else {"is_unknown": True}
-            process = self._processes.get(name) or self._register(name, rank, generation)
-            process.last_seen_s = self._now_s()
-            process.timeout_s = status.timeout_s
-            process.contact = status.contact or process.contact or (name,)
-            # after a restart, distant members need longer to reconnect
-            if generation and not self._generation:
-                ready_s = min(self._ready_s, process.last_seen_s + HEARTBEAT_TIMEOUT_S)
-                self._ready_s = max(ready_s, process.last_seen_s + status.usual_timeout_s)
-            for other in self._processes.values() if (heard := set(status.heard)) else ():
-                if other.rank in heard and other.last_seen_s > -math.inf:
-                    other.last_seen_s = process.last_seen_s
-            process.has_model, process.is_complete = status.has_model, status.is_complete
-            process.is_ending, process.machine = status.is_ending, status.machine
-            self.has_ended |= process.is_ending
-            if process.has_model:
-                self._model_seen_s = process.last_seen_s
-            if not self._generation or not self._is_ready:
-                # A restarted server adopts the generation that most ranks report.
-                generations = Counter(
-                    other.generation for other in self._processes.values() if other.generation
-                )
-                self._generation = max(generations, key=generations.__getitem__, default="")
-            self._next_rank = max(self._next_rank, process.rank + 1, status.max_rank + 1)
-            if operation == "heartbeat":
-                is_due = self._is_ready and any(
-                    other.answer is not None for other in self._reachable()
-                )
-                has_failed = self._is_ready and (self._has_failed or generation != self._generation)
-                if self._is_ready and process.generation != self._generation:
-                    reply["is_excluded"] = True
-                answer(
-                    [
-                        json.dumps(
-                            reply | {"is_change_requested": is_due, "has_failed": has_failed}
-                        ).encode()
-                    ]
-                )
-            else:
-                self._enqueue(process, status, answer)
+            self._handle_status(operation, arguments[0], answer)
 
     def tick(self, now_s: float) -> None:
-        """Evicts ranks that have missed their heartbeats and starts the next generation (member set) if it is ready."""
-        reachable = self._reachable()
-        is_training = any(process.has_model for process in self._processes.values())
-        timeout_s = (
-            HEARTBEAT_TIMEOUT_S
-            if is_training or not self._generation
-            else STARTUP_HEARTBEAT_TIMEOUT_S
-        )
-        for name, process in list(self._processes.items()):
-            if now_s - process.last_seen_s > max(timeout_s, process.timeout_s):
-                self._evict(name)
-                self._has_failed |= (
-                    bool(process.generation)
-                    and process.generation == self._generation
-                    and process in reachable
-                )
+        """Evicts the ranks that have been silent, and forms the next generation if it is ready."""
+        self._evict_silent_processes(now_s)
         self._allocate_ranks()
         self._decide()
-        self.present = tuple(
-            sorted(process.rank for process in self._processes.values() if process.generation)
+        ranks = [process.rank for process in self._processes.values() if process.generation]
+        self.present = tuple(sorted(ranks))
+
+    def _handle_allocate_rank(self, answer: ReplyCallback) -> None:
+        if len(self._rank_requests) >= MAX_RECORDS:
+            raise RequestRejected(f"{MAX_RECORDS:,} processes are waiting for a rank already")
+        self._rank_requests.append(answer)
+        self._allocate_ranks()
+
+    def _handle_contacts(self, answer: ReplyCallback) -> None:
+        contacts = [[process.rank, list(process.contact)] for process in self._processes.values()]
+        _send(answer, sorted(contacts))
+
+    def _handle_relay_event(self, event: str, name: str) -> None:
+        process = self._processes.get(name)
+        if process is None:
+            return
+        if event == "alive":
+            process.last_seen_s = self._now_s()
+        else:
+            process.last_seen_s = -math.inf  # the next tick evicts it, whatever its timeout
+
+    def _handle_status(self, operation: str, payload: bytes, answer: ReplyCallback) -> None:
+        """Handles one of the commands whose argument is a `RankStatus`."""
+        status = _decode_status(operation, payload)
+        if status is None:
+            # The rank compares this with its own version, and reports the mismatch to its user.
+            _send(answer, {"protocol": PROTOCOL_VERSION})
+            return
+        self._is_complete |= status.is_complete
+        if operation == "heartbeat":
+            self._handle_heartbeat(status, answer)
+        elif operation == "next_generation":
+            self._handle_next_generation(status, answer)
+        elif operation == "unreachable":
+            for other in status.ranks:
+                self._back_off(frozenset({status.rank, other}))
+            _send(answer, {})
+        elif operation == "leave":
+            self._handle_leave(status, answer)
+        else:
+            self._handle_end(status, answer)
+
+    def _handle_heartbeat(self, status: RankStatus, answer: ReplyCallback) -> None:
+        reply = {}
+        if status.name not in self._processes:
+            # The server may have been restarted. Its store is then empty, and ranks must refill it.
+            reply["is_unknown"] = True
+        process = self._record_status(status)
+        # A restarted server announces nothing until it is ready. It may not know the current
+        # generation yet, and would interrupt members that are averaging.
+        is_change_requested = self._is_ready and any(
+            other.is_waiting for other in self._reachable()
         )
+        is_outdated = status.generation != self._generation
+        has_failed = self._is_ready and (self._has_failed or is_outdated)
+        if self._is_ready and process.generation != self._generation:
+            reply["is_excluded"] = True
+        reply["is_change_requested"] = is_change_requested
+        reply["has_failed"] = has_failed
+        _send(answer, reply)
+
+    def _handle_next_generation(self, status: RankStatus, answer: ReplyCallback) -> None:
+        """Keeps the request open until `_decide` has a reply for it."""
+        process = self._record_status(status)
+        # A rank repeats its request after each timeout. Its wait counts from the first one.
+        if not process.is_waiting:
+            process.requested_s = self._now_s()
+        process.answer = answer
+        process.is_starting = status.is_starting
+        process.resumes = status.resumes
+        if process.is_starting and self._first_request_s is None:
+            self._first_request_s = process.requested_s
+        if self._generation and status.failed == self._generation:
+            self._has_failed = True
+        if self._has_missed_assignment(process, status):
+            _reply(process, self._assignment(process))
+        self._decide()
+
+    def _has_missed_assignment(self, process: _RegisteredProcess, status: RankStatus) -> bool:
+        """Returns whether the reply that made `process` a member arrived after its timeout.
+
+        The other members are waiting for it to connect, so it needs the same reply again.
+        """
+        if self._has_failed or not self._is_in_current_generation(process):
+            return False
+        # A restarted server has adopted the generation's ID, but cannot repeat its members.
+        if process.rank not in self._members:
+            return False
+        return status.assigned not in (None, self._generation)
+
+    def _handle_leave(self, status: RankStatus, answer: ReplyCallback) -> None:
+        self._evict(status.name)
+        if len(self.left) < MAX_RECORDS:
+            self.left |= {status.rank}
+        _send(answer, {"was_last": status.has_model and self._is_abandoned})
+        self._decide()
+
+    def _handle_end(self, status: RankStatus, answer: ReplyCallback) -> None:
+        self.has_ended = True
+        if status.name in self._processes:
+            self._processes[status.name].is_ending = True
+        # Ranks that are cut off at the very end may finish in different generations, each with
+        # its own lowest member. The first to ask is the leader.
+        if status.is_complete and not self._leader:
+            self._leader = status.name
+        _send(answer, {"is_excluded": self._leader not in ("", status.name)})
+        self._decide()
+
+    def _record_status(self, status: RankStatus) -> _RegisteredProcess:
+        """Updates the record of the sender, registering it if necessary, and returns it."""
+        process = self._processes.get(status.name)
+        if process is None:
+            process = self._register(status.name, status.rank, status.generation)
+        process.last_seen_s = self._now_s()
+        process.timeout_s = status.timeout_s
+        # Only `next_generation` carries the contact. The name alone is enough to use the relay.
+        process.contact = status.contact or process.contact or (status.name,)
+        process.has_model = status.has_model
+        process.is_complete = status.is_complete
+        process.is_ending = status.is_ending
+        process.machine = status.machine
+
+        self._record_heard_ranks(set(status.heard), process.last_seen_s)
+        self.has_ended |= process.is_ending
+        if process.has_model:
+            self._model_seen_s = process.last_seen_s
+        self._recover_generation(status, process.last_seen_s)
+        self._next_rank = max(self._next_rank, process.rank + 1, status.max_rank + 1)
+        return process
+
+    def _record_heard_ranks(self, ranks: set[int], now_s: float) -> None:
+        """Counts the traffic that a peer has received from `ranks` as a sign of life."""
+        if not ranks:
+            return
+        for process in self._processes.values():
+            # Closed connections take precedence: the peer may have heard the rank just before.
+            is_disconnected = process.last_seen_s == -math.inf
+            if process.rank in ranks and not is_disconnected:
+                process.last_seen_s = now_s
+
+    def _recover_generation(self, status: RankStatus, now_s: float) -> None:
+        """Lets a restarted server adopt the generation that most ranks report."""
+        if status.generation and not self._generation:
+            # This is the first member of a run in progress. Its delays show how long the others
+            # may need to reconnect, which is longer for distant members.
+            ready_s = min(self._ready_s, now_s + HEARTBEAT_TIMEOUT_S)
+            self._ready_s = max(ready_s, now_s + status.usual_timeout_s)
+        if not self._generation or not self._is_ready:
+            counts = Counter(
+                process.generation for process in self._processes.values() if process.generation
+            )
+            self._generation = max(counts, key=counts.__getitem__, default="")
+
+    def _evict_silent_processes(self, now_s: float) -> None:
+        reachable = self._reachable()
+        if self._generation and not self._has_model:
+            min_timeout_s = STARTUP_HEARTBEAT_TIMEOUT_S
+        else:
+            min_timeout_s = HEARTBEAT_TIMEOUT_S
+        for name, process in list(self._processes.items()):
+            if now_s - process.last_seen_s > max(min_timeout_s, process.timeout_s):
+                self._evict(name)
+                # Losing a process that the members do not average with must not interrupt them.
+                if self._is_in_current_generation(process) and process in reachable:
+                    self._has_failed = True
 
     def _allocate_ranks(self) -> None:
-        while self._rank_requests and self._is_ready:  # or a rank could be allocated twice
+        # Until a restarted server has heard from all members, it could allocate a rank twice.
+        while self._rank_requests and self._is_ready:
             reply = {
                 "has_ended": self.has_ended,
                 "rank": self._next_rank,
                 "protocol": PROTOCOL_VERSION,
             }
-            self._rank_requests.pop(0)([json.dumps(reply).encode()])
+            _send(self._rank_requests.pop(0), reply)
             self._next_rank += 1
 
-    def _enqueue(
-        self, process: _RegisteredProcess, status: RankStatus, answer: ReplyCallback
-    ) -> None:
-        if process.answer is None:  # otherwise this is a retry
-            process.requested_s = self._now_s()
-        process.answer, process.is_starting, process.resumes = (
-            answer,
-            status.is_starting,
-            status.resumes,
-        )
-        if process.is_starting and self._first_request_s is None:
-            self._first_request_s = process.requested_s
-        self._has_failed |= bool(self._generation) and status.failed == self._generation
-        if (
-            self._generation
-            and process.generation == self._generation
-            # a restarted server has adopted the generation, but lacks its members
-            and process.rank in self._members
-            and status.assigned not in (None, self._generation)
-            and not self._has_failed
-        ):
-            _reply(process, self._assignment(process))  # the first reply arrived after its timeout
-        self._decide()
+    def _is_in_current_generation(self, process: _RegisteredProcess) -> bool:
+        return bool(process.generation) and process.generation == self._generation
+
+    @property
+    def _has_model(self) -> bool:
+        """Whether any registered process has the run's model, which means that training is on."""
+        return any(process.has_model for process in self._processes.values())
 
     def _assignment(self, process: _RegisteredProcess) -> dict[str, Any]:
         return {
@@ -325,72 +393,66 @@ class MembershipService:
     def _evict(self, name: str) -> None:
         if self._processes.pop(name, None) is None or len(self._lost) >= MAX_RECORDS:
             return
-        if not any(process.has_model for process in self._processes.values()):
+        if not self._has_model:
+            # The first generation stops waiting for this process.
             self._lost.add(name)
 
     def _is_too_late(self, process: _RegisteredProcess) -> bool:
-        """Returns whether training has finished and this process can no longer receive the final average."""
+        """Returns whether training has finished and `process` cannot get the final average."""
         if self._is_complete:
             return not process.is_complete and process.generation != self._generation
-        if (
-            not self.has_ended
-            or process.is_ending
-            or (process.generation and process.generation == self._generation)
-        ):
+        if not self.has_ended or process.is_ending or self._is_in_current_generation(process):
             return False
-        return not process.generation or not any(
-            other.is_ending for other in self._processes.values()
-        )
+        if not process.generation:
+            return True  # no new rank joins after the end
+        # A former member may return only while some rank can tell it how the run has ended.
+        return not any(other.is_ending for other in self._processes.values())
 
     def _back_off(self, pair: frozenset[int]) -> None:
+        """Keeps two ranks out of the same generation, for twice as long as the last time."""
         if len(self._unreachable_pairs) >= MAX_RECORDS:
-            del self._unreachable_pairs[next(iter(self._unreachable_pairs))]  # the oldest
+            oldest = next(iter(self._unreachable_pairs))
+            del self._unreachable_pairs[oldest]
         until_s, previous_s = self._unreachable_pairs.get(pair, (0.0, 0.0))
-        if until_s <= self._now_s():  # otherwise the peer has just reported this pair
-            backoff_s = min(max(PARTITION_BACKOFF_S[0], 2 * previous_s), PARTITION_BACKOFF_S[1])
-            self._unreachable_pairs[pair] = (self._now_s() + backoff_s, backoff_s)
+        if until_s > self._now_s():
+            return  # both ranks report the same failure, which must count once
+        backoff_s = min(max(MIN_PARTITION_BACKOFF_S, 2 * previous_s), MAX_PARTITION_BACKOFF_S)
+        self._unreachable_pairs[pair] = (self._now_s() + backoff_s, backoff_s)
 
     def _reachable(self) -> list[_RegisteredProcess]:
-        """Returns the processes that can all reach each other, after greedily excluding partitioned ones."""
+        """Returns processes that can all reach each other, by greedily excluding the others."""
         now_s = self._now_s()
-        process = list(self._processes.values())
+        processes = list(self._processes.values())
         pairs = [pair for pair, (until_s, _) in self._unreachable_pairs.items() if until_s > now_s]
         while pairs:
-            by_rank = {each.rank: each for each in process}
+            by_rank = {process.rank: process for process in processes}
             pairs = [pair for pair in pairs if pair <= by_rank.keys()]
             if pairs:
-                # Exclude joining ranks first, then those with the most unreachable peers.
-                failures = Counter(rank for pair in pairs for rank in pair)
-                process.remove(
-                    by_rank[
-                        max(
-                            failures,
-                            key=lambda rank: (not by_rank[rank].has_model, failures[rank], rank),
-                        )
-                    ]
-                )
-        return process
+                processes.remove(_first_to_exclude(by_rank, pairs))
+        return processes
 
     def _register(self, name: str, rank: int, generation: str) -> _RegisteredProcess:
         self._lost.discard(name)
         if len(self._processes) >= MAX_RANKS:
             raise RequestRejected(f"{MAX_RANKS:,} ranks are registered already")
         if any(other.rank == rank for other in self._processes.values()):
-            rank = -1
-        process = self._processes[name] = _RegisteredProcess(rank, self._now_s(), generation)
+            rank = -1  # `_decide` assigns a free one
+        process = _RegisteredProcess(rank, self._now_s(), generation)
+        self._processes[name] = process
         return process
 
     @property
     def _is_abandoned(self) -> bool:
         """Whether the run is unfinished, and no rank is left that could continue it."""
-        # A late heartbeat can register a rank again that has left, and a new member has not
-        # reported its model yet.
-        remaining = [
-            process for process in self._processes.values() if process.rank not in self.left
-        ]
-        return not self._is_complete and not any(
-            each.has_model or each.rank in self._members for each in remaining
-        )
+        if self._is_complete:
+            return False
+        for process in self._processes.values():
+            if process.rank in self.left:
+                continue  # a late heartbeat has registered it again
+            # A new member may not have reported its model yet.
+            if process.has_model or process.rank in self._members:
+                return False
+        return True
 
     @property
     def has_started(self) -> bool:
@@ -399,58 +461,84 @@ class MembershipService:
 
     @property
     def _is_ready(self) -> bool:
-        """Whether a restarted server has run long enough to have received a heartbeat from every member."""
+        """Whether a restarted server has run long enough to have heard from every member."""
         return self._now_s() >= self._ready_s
 
     def _decide(self) -> None:
-        """Forms the next set of members if all live ranks have requested it, and answers other pending requests."""
+        """Replies to the open `next_generation` requests, as far as that is possible now.
+
+        It runs on every tick and after every request that may change its result.
+        """
         if not self._is_ready:
             return
         self._count_machines()
-        with_model = dict(
-            sorted((each.rank, each.contact) for each in self._processes.values() if each.has_model)
-        )
-        reachable = self._reachable()
-        initial_size = (
-            self._initial_size - len(self._lost) - (len(self._processes) - len(reachable))
-        )
-        self._reject(reachable)
-        self._is_resumed &= not with_model
+        with_model = self._contacts_with_model()
+        candidates = self._reachable()
+        num_partitioned = len(self._processes) - len(candidates)
+        initial_size = self._initial_size - len(self._lost) - num_partitioned
+        self._reject(candidates)
+
+        if with_model:
+            self._is_resumed = False
         if self._is_resumed:
-            reachable = [
-                process for process in reachable if process.is_starting and process.resumes
-            ]  # the others join them later
-        for process in reachable:
-            if process.answer is not None and process.rank < 0:
-                process.rank, self._next_rank = self._next_rank, self._next_rank + 1
-            if process.is_starting and with_model:  # it checks its settings and then requests again
-                running = {"members": list(with_model), "contacts": list(with_model.values())}
-                _reply(process, {"is_running": True, "rank": process.rank, **running})
-        waiting = [process for process in reachable if process.answer is not None]
+            # Ranks without a checkpoint join later, when there is a model to receive.
+            candidates = [process for process in candidates if process.can_restart_run]
+        self._prepare_new_processes(candidates, with_model)
+
+        waiting = [process for process in candidates if process.is_waiting]
         if not waiting:
             return
-        if not with_model and self._model_seen_s is not None:
-            self._restart(waiting)
-        elif (with_model or self._can_start(waiting, initial_size)) and not self._must_wait(
-            waiting, reachable
-        ):
+        if not with_model:
+            if self._model_seen_s is not None:
+                # Training had begun. A new generation would silently start it from the beginning.
+                self._restart(waiting)
+                return
+            if not self._can_start(waiting, initial_size):
+                return
+        if not self._must_wait(waiting, candidates):
             self._begin_generation(waiting)
 
+    def _contacts_with_model(self) -> dict[int, Sequence[str]]:
+        """Returns the contacts of the processes that have the model, by ascending rank."""
+        processes = [process for process in self._processes.values() if process.has_model]
+        return dict(sorted((process.rank, process.contact) for process in processes))
+
+    def _prepare_new_processes(
+        self, candidates: list[_RegisteredProcess], with_model: dict[int, Sequence[str]]
+    ) -> None:
+        """Assigns the missing ranks, and tells starting processes if training has begun."""
+        for process in candidates:
+            if process.is_waiting and process.rank < 0:
+                process.rank = self._next_rank
+                self._next_rank += 1
+            if process.is_starting and with_model:
+                # It first checks its settings and then sends another request, so that a process
+                # with the wrong settings never interrupts the members.
+                reply = {
+                    "is_running": True,
+                    "rank": process.rank,
+                    "members": list(with_model),
+                    "contacts": list(with_model.values()),
+                }
+                _reply(process, reply)
+
     def _count_machines(self) -> None:
-        """Makes the first generation wait for all machines, and for all ranks that their launchers have started."""
+        """Makes the first generation wait for all machines, and for all of their ranks."""
         self.missing_machines = 0
-        if self._processes and not self._generation:
-            machines = {process.machine or f"{name}/0" for name, process in self._processes.items()}
-            self._initial_size = max(
-                self._initial_size, sum(int(each.rpartition("/")[2]) for each in machines)
-            )
-            self.missing_machines = max(0, self._machines - len(machines))
-            if self.missing_machines:
-                self._first_request_s = None
-                self._lost = set()
+        if not self._processes or self._generation:
+            return
+        # A process without a launcher counts as a machine that announces no ranks.
+        machines = {process.machine or f"{name}/0" for name, process in self._processes.items()}
+        announced_ranks = sum(int(machine.rpartition("/")[2]) for machine in machines)
+        self._initial_size = max(self._initial_size, announced_ranks)
+        self.missing_machines = max(0, self._machines - len(machines))
+        if self.missing_machines:
+            # Machines are awaited without a limit. The timeout for their ranks starts afterwards.
+            self._first_request_s = None
+            self._lost = set()
 
     def _reject(self, reachable: list[_RegisteredProcess]) -> None:
-        """Sends the reason to each waiting process that cannot be in the next generation (set of members)."""
+        """Sends the reason to each waiting process that cannot be in the next generation."""
         for process in self._processes.values():
             if self._is_too_late(process):
                 _reply(process, {"has_ended": True})
@@ -462,80 +550,111 @@ class MembershipService:
                 _reply(process, {"is_early": True})
 
     def _restart(self, waiting: list[_RegisteredProcess]) -> None:
-        """Lets ranks with a checkpoint restart a run whose model is lost, and rejects ranks without one."""
+        """Lets ranks with a checkpoint restart a run whose model is lost, and rejects the rest."""
         now_s = self._now_s()
-        may_return = not (self._members and self.exited.issuperset(self._members))
-        if self._model_seen_s is None or (
-            may_return and now_s - self._model_seen_s < MODEL_LOST_TIMEOUT_S
-        ):
+        if self._model_seen_s is None:
+            return
+        # A silent member may only be disconnected, and return with a newer model than any
+        # checkpoint. That is ruled out only if the launchers have seen all members exit.
+        have_all_exited = bool(self._members) and self.exited.issuperset(self._members)
+        if not have_all_exited and now_s - self._model_seen_s < MODEL_LOST_TIMEOUT_S:
             return
         for process in waiting:
-            if not (process.is_starting and process.resumes):
+            if not process.can_restart_run:
                 _reply(process, {"is_lost": True})
-        if any(process.answer is not None for process in waiting):
+        if any(process.is_waiting for process in waiting):
+            # From here on, `_decide` treats the remaining processes like initial members.
             self._model_seen_s = None
             self._first_request_s = now_s
             self._lost = set()
             self._is_resumed = True
-            # any may have the newest checkpoint
+            # Wait for as many ranks as the run had, because any may have the newest checkpoint.
             self._initial_size = max(self._initial_size, len(self._members))
 
     def _can_start(self, waiting: list[_RegisteredProcess], initial_size: int) -> bool:
         """Returns whether all initial members have arrived, or the wait for them has timed out."""
-        if (
-            self._initial_size == 1
-            and not self._generation
-            and any(process.resumes for process in waiting)
-        ):
-            return self._now_s() - max(process.requested_s for process in waiting) >= RESUME_GRACE_S
-        return len(waiting) >= initial_size or (
-            self._first_request_s is not None
-            and self._now_s() - self._first_request_s >= INITIAL_MEMBERS_TIMEOUT_S
-        )
+        is_size_unknown = self._initial_size == 1 and not self._generation
+        if is_size_unknown and any(process.resumes for process in waiting):
+            latest_request_s = max(process.requested_s for process in waiting)
+            return self._now_s() - latest_request_s >= RESUME_GRACE_S
+        if len(waiting) >= initial_size:
+            return True
+        if self._first_request_s is None:
+            return False
+        return self._now_s() - self._first_request_s >= INITIAL_MEMBERS_TIMEOUT_S
 
     def _must_wait(
         self, waiting: list[_RegisteredProcess], reachable: list[_RegisteredProcess]
     ) -> bool:
-        """Returns whether a membership change should wait for members that may still be in an averaging round."""
-        if not (
-            late := [
-                each
-                for each in reachable
-                if each.answer is None and each.generation == self._generation
-            ]
-        ):
-            return False
-        rejoin_s = REJOIN_TIMEOUT_S + 2 * max(
-            0.0, *(process.timeout_s - MIN_EVICTION_S for process in late)
-        )
-        now_s = self._now_s()
-        members = [
+        """Returns whether to wait for live members that have not requested the next generation."""
+        late = [
             process
-            for process in waiting
-            if process.generation and process.generation == self._generation
+            for process in reachable
+            if not process.is_waiting and process.generation == self._generation
         ]
-        # Once one member has left a round, the others follow soon. A joining rank waits for the
-        # whole round.
-        return now_s - min(process.requested_s for process in waiting) < MAX_ROUND_S and not any(
-            now_s - process.requested_s >= rejoin_s for process in members
-        )
+        if not late:
+            return False
+        now_s = self._now_s()
+        # Once one member has left its round, the others follow soon. One that does not is hung,
+        # and is left out. Members on slow links get more time.
+        extra_s = max(0.0, *(process.timeout_s - MIN_EVICTION_S for process in late))
+        rejoin_s = REJOIN_TIMEOUT_S + 2 * extra_s
+        for process in waiting:
+            if self._is_in_current_generation(process) and now_s - process.requested_s >= rejoin_s:
+                return False
+        # A joining or returning rank waits for the members to finish their whole round.
+        first_request_s = min(process.requested_s for process in waiting)
+        return now_s - first_request_s < MAX_ROUND_S
 
     def _begin_generation(self, members: list[_RegisteredProcess]) -> None:
-        # it is in every packet
-        self._generation = os.urandom(5).hex()
+        # A random ID, unlike a counter, does not repeat after a restart of the server.
+        self._generation = os.urandom(GENERATION_ID_BYTES).hex()
         self._has_failed = False
         members = sorted(members, key=lambda process: process.rank)
-        self._members, self._contacts = (
-            [each.rank for each in members],
-            [each.contact for each in members],
-        )
+        self._members = [process.rank for process in members]
+        self._contacts = [process.contact for process in members]
         for process in members:
             process.generation = self._generation
             _reply(process, self._assignment(process))
 
 
+def _decode_status(operation: str, payload: bytes) -> RankStatus | None:
+    """Returns the status, or None if it has another protocol version. Raises RequestRejected."""
+    try:
+        version = decode(payload, "a rank", operation, schema=Versioned).protocol
+        if version != PROTOCOL_VERSION:
+            return None
+        status = decode(payload, "a rank", operation, schema=RankStatus)
+    except MalformedMessageError as error:
+        raise RequestRejected(str(error)) from error
+    if status.contact is not None and status.contact.name != status.name:
+        raise RequestRejected("the contact belongs to another process")
+    return status
+
+
+def _first_to_exclude(
+    by_rank: dict[int, _RegisteredProcess], unreachable_pairs: list[frozenset[int]]
+) -> _RegisteredProcess:
+    """Returns the process to leave out of a partitioned run.
+
+    Joining ranks go first, so that they cannot push out a member. Then come those with the most
+    unreachable peers.
+    """
+    failures = Counter(rank for pair in unreachable_pairs for rank in pair)
+
+    def priority(rank: int) -> tuple[bool, int, int]:
+        return not by_rank[rank].has_model, failures[rank], rank
+
+    return by_rank[max(failures, key=priority)]
+
+
 def _reply(process: _RegisteredProcess, reply: dict[str, Any]) -> None:
-    if process.answer is not None:
-        answer = process.answer
+    """Replies to the open `next_generation` request of `process`, if it has one."""
+    answer = process.answer
+    if answer is not None:
         process.answer = None
-        answer([json.dumps(reply).encode()])
+        _send(answer, reply)
+
+
+def _send(answer: ReplyCallback, value: Any) -> None:
+    answer([json.dumps(value).encode()])

@@ -1,4 +1,4 @@
-"""Finds the rank, the world size and the authenticated store of a run from torchrun's environment variables.
+"""Finds the rank, the world size and the store of a static run from torchrun's variables.
 
 `lasgd train` hosts the store and passes its address and secret in LASGD_STORE and LASGD_SECRET.
 Otherwise rank 0 hosts it and publishes the address in a bootstrap store: torchrun's TCPStore, one
@@ -55,7 +55,7 @@ _clients: dict[tuple[str, Secret], SharedStore] = {}
 
 
 class RendezvousInfo(NamedTuple):
-    """The result of a rendezvous: this process's rank, the world size and the store that all ranks share."""
+    """The result of a rendezvous: this process's rank, the world size and the shared store."""
 
     rank: int
     world_size: int
@@ -72,9 +72,8 @@ def wait_transport(timeout_s: float, factory: TransportFactory | None = None) ->
     Raises ConfigurationError or PeerError.
     """
     rank, world_size, store, hosts_store, relay = wait_rendezvous(timeout_s)
-    return (factory or TransportSelector())(
-        store, rank, world_size, timeout_s, TransportOptions(hosts_store, relay=relay)
-    )
+    factory = factory or TransportSelector()
+    return factory(store, rank, world_size, timeout_s, TransportOptions(hosts_store, relay=relay))
 
 
 def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
@@ -86,11 +85,7 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
     inconsistent or a multi-host run has no secret, and PeerError if another rank does not respond.
     """
     prefix = f"lasgd/{next(_call_numbers)}"
-    rank, world_size = (
-        (dist.get_rank(), dist.get_world_size())
-        if dist.is_initialized()
-        else _rank_and_world_size()
-    )
+    rank, world_size = _rank_and_world_size()
     if world_size == 1:
         return RendezvousInfo(rank, world_size, dist.HashStore(), False)
     if address := os.environ.get("LASGD_STORE"):
@@ -102,26 +97,19 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
             )
     else:
         bootstrap = dist.PrefixStore(prefix, _connect_bootstrap_store(rank, world_size, timeout_s))
-        address, secret = _StoreDiscovery(
-            bootstrap, rank, world_size, timeout_s
-        ).wait_address_and_secret()
+        discovery = _StoreDiscovery(bootstrap, rank, world_size, timeout_s)
+        address, secret = discovery.wait_address_and_secret()
         hosts_store = rank == 0
     if (address, secret) not in _clients:
-        _clients[address, secret] = SharedStore(
-            StoreClient(address, secret, waits_for_restart=False)
-        )
-    return RendezvousInfo(
-        rank,
-        world_size,
-        dist.PrefixStore(prefix, _clients[address, secret]),
-        hosts_store,
-        (address, secret),
-    )
+        client = StoreClient(address, secret, waits_for_restart=False)
+        _clients[address, secret] = SharedStore(client)
+    store = dist.PrefixStore(prefix, _clients[address, secret])
+    return RendezvousInfo(rank, world_size, store, hosts_store, relay=(address, secret))
 
 
 @dataclass(frozen=True)
 class _StoreDiscovery:
-    """Starts the authenticated store on rank 0 and passes its address to the other ranks through torch's store."""
+    """Starts the authenticated store on rank 0, and publishes it in the bootstrap store."""
 
     bootstrap: dist.Store
     rank: int
@@ -130,29 +118,45 @@ class _StoreDiscovery:
 
     def wait_address_and_secret(self) -> tuple[str, Secret]:
         """Returns the address and the secret of the authenticated store. Collective."""
-        interface = configured_interface()
-        master = os.environ.get("MASTER_ADDR", "")
-        single_host = is_single_host(self.world_size)
-        last_rank = self.world_size - 1
-        if not single_host:
+        if not is_single_host(self.world_size):
             self._publish(f"hostname/{self.rank}", socket.gethostname())
-            if self.rank == last_rank:
-                self._publish("remote address", local_address(master, interface))
+            if self.rank == self.world_size - 1:
+                address = local_address(_master_host(), configured_interface())
+                self._publish("remote address", address)
         secret = Secret.from_environment() or self._wait_default_secret()
-        if self.rank:
-            address, _, published = self._wait_value("store", 0, _is_listening).partition(" ")
-            require(
-                ADDRESS.fullmatch(address),
-                "rank 0",
-                "the address of its store",
-                "it is not HOST:PORT",
-            )
-            return address, secret or Secret(
+        if self.rank == 0:
+            return self._start_store(secret)
+        return self._wait_store(secret)
+
+    def _wait_store(self, secret: Secret | None) -> tuple[str, Secret]:
+        """Returns the address that rank 0 has published, with `secret` or else that of rank 0."""
+        entry = self._wait_value("store", 0, _is_listening)
+        address, _, published = entry.partition(" ")
+        require(
+            ADDRESS.fullmatch(address), "rank 0", "the address of its store", "it is not HOST:PORT"
+        )
+        if secret is None:
+            secret = Secret(
                 published, "the secret that rank 0 published (set LASGD_SECRET here too)"
             )
-        host = LOOPBACK if single_host and not interface else local_address(master, interface)
+        return address, secret
+
+    def _wait_store_host(self) -> str:
+        """Returns the IP address on which rank 0 listens."""
+        interface = configured_interface()
+        single_host = is_single_host(self.world_size)
+        if single_host and not interface:
+            return LOOPBACK
+        host = local_address(_master_host(), interface)
         if is_loopback(host) and not single_host:
-            host = local_address(self._wait_value("remote address", last_rank))
+            # MASTER_ADDR resolves to loopback here, so use the route to a rank on another host.
+            return local_address(self._wait_value("remote address", self.world_size - 1))
+        return host
+
+    def _start_store(self, secret: Secret | None) -> tuple[str, Secret]:
+        """Starts the store and publishes its address. Without a `secret`, publishes a new one."""
+        host = self._wait_store_host()
+        master = _master_host()
         published = ""
         if secret is None:
             secret = Secret.generate()
@@ -168,17 +172,14 @@ class _StoreDiscovery:
         return _servers[secret].address, secret
 
     def _wait_default_secret(self) -> Secret | None:
-        """Returns the secret to use if none is set, or None if the user allows rank 0 to publish one."""
+        """Returns the secret to use if none is set, or None if rank 0 may publish one."""
         if is_single_host(self.world_size):
             return Secret.from_user_file()
         if os.environ.get("LASGD_INSECURE") == "1":
             return None
         # Launchers other than torchrun do not say how many ranks are local. A forged host name
         # reveals nothing.
-        hostnames = (self._wait_value(f"hostname/{rank}", rank) for rank in range(self.world_size))
-        if "LOCAL_WORLD_SIZE" not in os.environ and all(
-            name == socket.gethostname() for name in hostnames
-        ):
+        if "LOCAL_WORLD_SIZE" not in os.environ and self._wait_same_hostname():
             return Secret.from_user_file()
         raise ConfigurationError(
             f"rank {self.rank} of {self.world_size}: a run on several hosts needs a shared secret. "
@@ -186,6 +187,13 @@ class _StoreDiscovery:
             "on the others. To run without authentication on a trusted network, set "
             "LASGD_INSECURE=1 on all hosts"
         )
+
+    def _wait_same_hostname(self) -> bool:
+        """Returns whether all ranks have published this machine's host name."""
+        for rank in range(self.world_size):
+            if self._wait_value(f"hostname/{rank}", rank) != socket.gethostname():
+                return False
+        return True
 
     def _publish(self, key: str, value: str) -> None:
         # the rank that waits for the key reports the failure
@@ -209,6 +217,7 @@ class _StoreDiscovery:
                 value = decode_text(payload)
                 if value != "?" and is_valid(value):
                     return value
+                # Poll often at first, since the ranks usually start together.
                 time.sleep(min(0.1, 0.002 + elapsed_s / 10))
         except STORE_ERRORS as error:
             raise PeerError(
@@ -222,18 +231,22 @@ class _StoreDiscovery:
         )
 
 
+def _master_host() -> str:
+    return os.environ.get("MASTER_ADDR", "")
+
+
 def is_single_host(world_size: int) -> bool:
     """Returns whether the environment variables show that all ranks run on this host."""
     if local_world_size := os.environ.get("LOCAL_WORLD_SIZE"):
         return local_world_size == str(world_size)
-    host = os.environ.get("MASTER_ADDR", "")
+    host = _master_host()
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback
     return host == "localhost"
 
 
 def _is_listening(entry: str) -> bool:
-    """Returns False if the published store address refuses connections, as it does after a restart by torchrun."""
+    """Returns False if the published address refuses connections, as after a torchrun restart."""
     try:
         socket.create_connection(parse_address(entry.partition(" ")[0]), STORE_TIMEOUT_S).close()
     except (OSError, OverflowError, ValueError) as error:
@@ -243,10 +256,10 @@ def _is_listening(entry: str) -> bool:
 
 
 def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> dist.Store:
-    """Returns the store of the default process group, or else the TCPStore at MASTER_ADDR and MASTER_PORT."""
+    """Returns the default process group's store, or else the TCPStore at MASTER_ADDR."""
     if dist.is_initialized():
         return dist.distributed_c10d._get_default_store()
-    host = os.environ.get("MASTER_ADDR", "")
+    host = _master_host()
     port = _int_from_environment("MASTER_PORT", 0)
     if not host or not 0 < port < 2**16:
         raise ConfigurationError(
@@ -258,10 +271,11 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
     is_server = rank == 0 and not uses_agent_store
 
     def connect() -> dist.TCPStore:
-        listener = (
-            _listen(host, port) if is_server and (host, port) not in _bootstrap_servers else None
-        )
-        fd = listener and listener.detach()
+        fd = None
+        if is_server and (host, port) not in _bootstrap_servers:
+            listener = _listen(host, port)
+            if listener is not None:
+                fd = listener.detach()  # TCPStore takes ownership
         timeout = timedelta(seconds=timeout_s)
         return dist.TCPStore(
             host,
@@ -290,11 +304,12 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
                 f"rank 0 of {world_size}: cannot reach its own store at {host}:{port}; MASTER_ADDR "
                 "should be an address of rank 0's machine that all ranks can reach"
             ) from error
-        owner, process = (
-            ("the launcher's", "torchrun on rank 0's host")
-            if uses_agent_store
-            else ("rank 0's", "rank 0")
-        )
+        if uses_agent_store:
+            owner = "the launcher's"
+            process = "torchrun on rank 0's host"
+        else:
+            owner = "rank 0's"
+            process = "rank 0"
         raise PeerError(
             f"rank {rank} of {world_size}: no answer from {owner} store at {host}:{port} within "
             f"{timeout_s:g} s. Is {process} running, with the same WORLD_SIZE and MASTER_PORT, and "
@@ -312,8 +327,10 @@ def _listen(host: str, port: int) -> socket.socket | None:
     Returns None if `host` is not a local IP address, because a name may resolve differently on
     other machines.
     """
+    if host == "localhost":
+        host = LOOPBACK
     try:
-        address = ipaddress.ip_address(LOOPBACK if host == "localhost" else host)
+        address = ipaddress.ip_address(host)
         family = socket.AF_INET if address.version == 4 else socket.AF_INET6
         return socket.create_server((str(address), port), family=family, backlog=1024)
     except (ValueError, OSError) as error:
@@ -323,6 +340,8 @@ def _listen(host: str, port: int) -> socket.socket | None:
 
 
 def _rank_and_world_size() -> tuple[int, int]:
+    if dist.is_initialized():
+        return dist.get_rank(), dist.get_world_size()
     rank = _int_from_environment("RANK", 0)
     world_size = _int_from_environment("WORLD_SIZE", 1)
     if os.environ.get("RANK") and not os.environ.get("WORLD_SIZE"):
