@@ -23,7 +23,7 @@ from lasgd.library.core.upload_shares import RoundShares
 
 
 class InMemoryAllReduce:
-    """Computes the result of an all-reduce for all simulated ranks in one process, including compression errors.
+    """Computes the result of an all-reduce for all simulated ranks, including compression errors.
 
     Sparse rounds average the model's buffers exactly in every cycle, and charge them like
     parameters.
@@ -32,6 +32,7 @@ class InMemoryAllReduce:
     def __init__(self, ranks: Sequence[SimulatedRank], run_state: SharedRunState):
         self._run_state = run_state
         self._members = run_state.members
+        # Each rank's compression state. It is empty without compression or without gradients.
         self._by_rank: list[CompressedAllReduce] = []
         if run_state.may_compress and ranks[0].work is not None:
             initial = ranks[0].replica.parameters()  # all ranks start with rank 0's values
@@ -47,12 +48,15 @@ class InMemoryAllReduce:
             all_reduce.set_members(members)
 
     def wire_bytes(self, request: AllReduceMean) -> int:
-        """Returns the size of the request's tensor on the network, after compression if that applies."""
+        """Returns the size of the request's tensor on the network, after any compression."""
         values = request.sent.values
         codec = self._run_state.codec
         n = len(self._members)
+        if request.exact and self._run_state.flush_cycles:
+            # After a flush, the final average is the latest mean, which every rank already has.
+            return 0
         if request.exact or codec is None or request.sent.purpose is not RoundPurpose.ORDINARY:
-            return 0 if request.exact and self._run_state.flush_cycles else values.nbytes
+            return values.nbytes
         return n * chunk_blocks(codec, values.numel(), n) * codec.block_bytes
 
     def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> AllReduceResult:
@@ -63,63 +67,80 @@ class InMemoryAllReduce:
         first = requests[0]
         contributions = [request.sent for request in requests]
         values: Any = first.sent.values
-        if not isinstance(values, Tensor):
+        if not isinstance(values, Tensor):  # a simulation without gradients
             return AllReduceResult(values, header)
-        if not (is_weighted := any(sent.weight for sent in contributions)) or not values.numel():
-            return AllReduceResult(values if is_weighted else None, header)
+        if not any(sent.weight for sent in contributions):
+            return AllReduceResult(None, header)
+        if not values.numel():
+            return AllReduceResult(values, header)
+
         purpose = first.sent.purpose
-        codec = (
-            self._run_state.codec if self._by_rank and purpose is RoundPurpose.ORDINARY else None
-        )
+        codec = None
+        if self._by_rank and purpose is RoundPurpose.ORDINARY:
+            codec = self._run_state.codec
         if codec is not None and (not first.exact or self._run_state.flush_cycles):
             mean = self._compressed_mean(codec, contributions, is_final=first.exact)
             return AllReduceResult(mean, header, shared={}, is_sparse=codec.name == "sparse")
+
         mean = _exact_mean(contributions)
-        for rank in (
-            self._members
-            if self._by_rank and not first.exact and purpose is not RoundPurpose.STATUS
-            else ()
-        ):
-            self._by_rank[rank].store_mean(mean, first.sent.begin)
+        if self._by_rank and not first.exact and purpose is not RoundPurpose.STATUS:
+            # Compressed rounds send differences from the latest mean, so it must stay current.
+            for rank in self._members:
+                self._by_rank[rank].store_mean(mean, first.sent.begin)
         return AllReduceResult(mean, header, shared={})
 
     def _compressed_mean(
         self, codec: Codec, contributions: Sequence[AllReduceInput], is_final: bool
     ) -> Tensor:
-        """Runs the compressed reduce-scatter and all-gather for each rank in turn, and returns the latest mean."""
+        """Runs a compressed round for all members, and returns a view of the latest mean."""
         first = contributions[0]
         all_reduces = [self._by_rank[rank] for rank in self._members]
         size = first.values.numel()
-        periods = self._run_state.periods
-        encoded = size - first.buffers if codec.name == "sparse" else size
-        buffers = _exact_mean(
-            [replace(sent, values=sent.values[encoded:]) for sent in contributions]
-        )
+        # The buffers are at the end of the fragment. Sparse rounds average them exactly.
+        encoded = size
+        if codec.name == "sparse":
+            encoded -= first.buffers
+        buffers = [replace(sent, values=sent.values[encoded:]) for sent in contributions]
+        buffer_mean = _exact_mean(buffers)
         if encoded and not is_final:
-            shares = RoundShares(
-                periods if len(periods) == len(all_reduces) else [0] * len(all_reduces)
-            )
-            pairs = zip(all_reduces, contributions, strict=True)
-            segments = [
-                each.encode(codec, replace(s, values=s.values[:encoded]), shares)[0]
-                for each, s in pairs
-            ]
-            for k, segment in enumerate(segments):
-                torch._foreach_copy_(segment.incoming, [each.outgoing[k] for each in segments])
-            reduced = [
-                segment.reduce([sent.weight for sent in contributions]) for segment in segments
-            ]
-            for segment in segments:
-                torch._foreach_copy_(segment.gathered, reduced)
-                segment.finish()
-        for each in all_reduces:
-            each.latest[first.begin + encoded : first.begin + size].copy_(buffers)
-        return all_reduces[0].latest[first.begin : first.begin + size]
+            inputs = [replace(sent, values=sent.values[:encoded]) for sent in contributions]
+            self._exchange_encoded(codec, all_reduces, inputs)
+        end = first.begin + size
+        for all_reduce in all_reduces:
+            all_reduce.latest[first.begin + encoded : end].copy_(buffer_mean)
+        return all_reduces[0].latest[first.begin : end]
+
+    def _exchange_encoded(
+        self,
+        codec: Codec,
+        all_reduces: Sequence[CompressedAllReduce],
+        inputs: Sequence[AllReduceInput],
+    ) -> None:
+        """Runs the reduce-scatter and the all-gather, with copies in place of messages."""
+        periods = self._run_state.periods
+        if len(periods) != len(all_reduces):
+            periods = [0] * len(all_reduces)
+        shares = RoundShares(periods)
+        segments = []
+        for all_reduce, sent in zip(all_reduces, inputs, strict=True):
+            segments.append(all_reduce.encode(codec, sent, shares)[0])
+
+        # Reduce-scatter: member k receives chunk k from every member, and averages these chunks.
+        for k, segment in enumerate(segments):
+            torch._foreach_copy_(segment.incoming, [sender.outgoing[k] for sender in segments])
+        weights = [sent.weight for sent in inputs]
+        reduced = [segment.reduce(weights) for segment in segments]
+
+        # All-gather: every member receives all averaged chunks.
+        for segment in segments:
+            torch._foreach_copy_(segment.gathered, reduced)
+            segment.finish()
 
 
 def _exact_mean(contributions: Sequence[AllReduceInput]) -> Tensor:
     total = torch.zeros_like(contributions[0].values)
     for sent in contributions:
+        # Weight 0 is skipped, because such a rank may hold NaN, and 0 times NaN is NaN.
         if sent.weight:
             total.add_(sent.values, alpha=sent.weight)
     return total.div_(sum(sent.weight for sent in contributions))

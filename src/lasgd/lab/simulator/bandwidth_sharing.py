@@ -41,12 +41,15 @@ def max_min_rates(
     not positive.
     """
     rates = [math.inf] * len(flows)
-    weights = [1.0] * len(flows) if weights is None else weights
+    if weights is None:
+        weights = [1.0] * len(flows)
     crossing: dict[Link, list[int]] = {}
     for flow, path in enumerate(flows):
         for link in path:
             if capacities[link] != math.inf:
                 crossing.setdefault(link, []).append(flow)
+    # For each link: its unused capacity, the number of its flows whose rates still rise, and the
+    # sum of their weights. A rising flow has the rate `level * weight`.
     remaining = {link: capacities[link] for link in crossing}
     rising = {link: len(crossed_by) for link, crossed_by in crossing.items()}
     slope = {
@@ -71,18 +74,19 @@ def max_min_rates(
             continue
         level = full_at
         for flow in crossing[link]:
-            if rates[flow] == math.inf:
-                rate = rates[flow] = level * weights[flow]
-                for crossed in flows[flow]:
-                    if crossed in remaining:
-                        remaining[crossed] -= rate
-                        rising[crossed] -= 1
-                        slope[crossed] -= weights[flow]
+            if rates[flow] != math.inf:
+                continue  # another link has already limited this flow
+            rates[flow] = level * weights[flow]
+            for crossed in flows[flow]:
+                if crossed in remaining:
+                    remaining[crossed] -= rates[flow]
+                    rising[crossed] -= 1
+                    slope[crossed] -= weights[flow]
     return rates
 
 
 class MessageArrival(NamedTuple):
-    """The id of a fully transmitted message, and the time at which it reaches the receiver, one latency later."""
+    """A fully transmitted message, and the time at which it arrives, one latency later."""
 
     at_s: float
     flow: int
@@ -103,11 +107,13 @@ class _NetworkFlow:
     full_bytes: float = 1.0
 
     def set_window(self, window_bytes: float, full_bytes: float) -> None:
-        """Sets the congestion window, capped at `full_bytes`, and the remaining bytes at which it doubles next."""
+        """Sets the congestion window, up to `full_bytes`, and the point at which it doubles."""
         self.window_bytes = min(window_bytes, full_bytes)
         self.full_bytes = full_bytes
-        is_full = self.window_bytes == full_bytes
-        self.event_bytes = 0.0 if is_full else max(self.remaining_bytes - self.window_bytes, 0.0)
+        if self.window_bytes == full_bytes:
+            self.event_bytes = 0.0  # the next event is the end of the transfer
+        else:
+            self.event_bytes = max(self.remaining_bytes - self.window_bytes, 0.0)
 
 
 class NetworkFlowSimulator:
@@ -127,9 +133,10 @@ class NetworkFlowSimulator:
         self._now_s = -math.inf
         self._flows: dict[int, _NetworkFlow] = {}
         self._flows_by_link: dict[LinkId, dict[int, _NetworkFlow]] = {}
-        # links whose rates are out of date; a dictionary keeps the order
+        # The links whose rates are out of date. Unlike a set, a dictionary has a fixed order.
         self._dirty_links: dict[LinkId, None] = {}
-        # a heap; an entry is valid while it equals its flow's `event_s`
+        # A heap of (time, flow id). Outdated entries are not removed: an entry is valid only
+        # while its time equals the flow's `event_s`.
         self._events: list[tuple[float, int]] = []
         self._arrivals: list[MessageArrival] = []
         self._started = 0
@@ -137,7 +144,9 @@ class NetworkFlowSimulator:
     def start(
         self, now_s: float, source: int, target: int, n_bytes: float, weight: float = 1.0
     ) -> int:
-        """Starts a message, whose rate on a shared link is proportional to `weight`, and returns its flow id.
+        """Starts a message and returns its flow id.
+
+        The message's rate on a shared link is proportional to `weight`.
 
         Raises ValueError if `n_bytes` is negative.
         """
@@ -146,11 +155,10 @@ class NetworkFlowSimulator:
         if now_s != self._now_s:
             self._move_to(now_s)
         network = self._network
-        path = (
-            tuple(r for r in network.path(source, target) if network.capacity(r) != math.inf)
-            if n_bytes
-            else ()
-        )
+        path: tuple[LinkId, ...] = ()
+        if n_bytes:
+            links = network.path(source, target)
+            path = tuple(link for link in links if network.capacity(link) != math.inf)
         latency_s = network.message_latency_s(source, target)
         flow = _NetworkFlow(
             self._started, path, latency_s, weight, since_s=now_s, remaining_bytes=float(n_bytes)
@@ -169,17 +177,21 @@ class NetworkFlowSimulator:
         return flow.id
 
     def next_event(self) -> tuple[float, int] | None:
-        """Returns the time and flow id of the next end of a transfer or growth of a TCP window, or None if idle."""
+        """Returns the time and flow id of the next event, or None if the network is idle.
+
+        An event is the end of a transfer or the growth of a TCP window.
+        """
         self._update_rates()
         while self._events:
-            event_s, id = self._events[0]
-            if (flow := self._flows.get(id)) is not None and flow.event_s == event_s:
-                return event_s, id
+            event_s, flow_id = self._events[0]
+            flow = self._flows.get(flow_id)
+            if flow is not None and flow.event_s == event_s:
+                return event_s, flow_id
             heapq.heappop(self._events)
         return None
 
     def advance(self, now_s: float) -> list[MessageArrival]:
-        """Advances time to `now_s` and returns the messages whose transmission has ended since the last call."""
+        """Advances to `now_s`, and returns the messages transmitted since the last call."""
         self._move_to(now_s)
         arrivals = self._arrivals
         self._arrivals = []
@@ -188,20 +200,29 @@ class NetworkFlowSimulator:
     def _move_to(self, now_s: float) -> None:
         if not now_s >= self._now_s:
             raise InternalError(f"flows: time runs from {self._now_s} back to {now_s} s")
-        while (event := self.next_event()) is not None and event[0] <= now_s:
+        while True:
+            event = self.next_event()
+            if event is None or event[0] > now_s:
+                break
             self._now_s = event[0]
+            # All events of one instant are processed before the rates are recomputed.
             while self._events and self._events[0][0] == self._now_s:
-                _, id = heapq.heappop(self._events)
-                if (flow := self._flows.get(id)) is not None and flow.event_s == self._now_s:
+                _, flow_id = heapq.heappop(self._events)
+                flow = self._flows.get(flow_id)
+                if flow is not None and flow.event_s == self._now_s:
                     self._process_event(flow)
         self._now_s = now_s
 
     def _process_event(self, flow: _NetworkFlow) -> None:
+        """Doubles the flow's congestion window, or ends the flow if it has no bytes left."""
         for link in flow.path:
             self._dirty_links[link] = None
         if flow.event_bytes:
-            flow.remaining_bytes, flow.since_s = flow.event_bytes, self._now_s
-            flow.rate, flow.event_s = 0.0, math.inf  # until `_update_rates` computes them
+            flow.remaining_bytes = flow.event_bytes
+            flow.since_s = self._now_s
+            # `_update_rates` computes these two.
+            flow.rate = 0.0
+            flow.event_s = math.inf
             flow.set_window(2 * flow.window_bytes, flow.full_bytes)
             return
         del self._flows[flow.id]
@@ -210,7 +231,7 @@ class NetworkFlowSimulator:
             del self._flows_by_link[link][flow.id]
 
     def _update_rates(self) -> None:
-        """Recomputes the rates of all messages that are connected to a link whose traffic has changed."""
+        """Recomputes the rates of all messages connected to a link whose traffic has changed."""
         if not self._dirty_links:
             return
         affected: dict[int, _NetworkFlow] = {}
@@ -224,20 +245,18 @@ class NetworkFlowSimulator:
                             self._dirty_links[link] = None
                             links.append(link)
         self._dirty_links.clear()
-        flows = [affected[id] for id in sorted(affected)]
+        flows = [affected[flow_id] for flow_id in sorted(affected)]
         capacities = {link: self._network.capacity(link) for link in links}
         weights = [flow.weight * flow.window_bytes for flow in flows]
-        for flow, rate in zip(
-            flows, max_min_rates([flow.path for flow in flows], capacities, weights), strict=True
-        ):
+        rates = max_min_rates([flow.path for flow in flows], capacities, weights)
+        for flow, rate in zip(flows, rates, strict=True):
             if rate != flow.rate:
                 self._set_rate(flow, rate)
 
     def _set_rate(self, flow: _NetworkFlow, rate: float) -> None:
         now_s = self._now_s
-        flow.remaining_bytes = max(
-            flow.remaining_bytes - flow.rate * (now_s - flow.since_s), flow.event_bytes
-        )
+        sent_bytes = flow.rate * (now_s - flow.since_s)
+        flow.remaining_bytes = max(flow.remaining_bytes - sent_bytes, flow.event_bytes)
         flow.rate = rate
         flow.since_s = now_s
         flow.event_s = now_s + (flow.remaining_bytes - flow.event_bytes) / rate

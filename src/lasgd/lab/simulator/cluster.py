@@ -1,4 +1,4 @@
-"""The discrete-event simulator, which runs an algorithm's coroutines on every rank of a cluster in virtual time.
+"""Runs an algorithm's coroutines on every rank of a simulated cluster, in virtual time.
 
 Each rank runs the same `compute`, `communicate` and `exchange` coroutines as a real rank. The
 simulator answers their requests after the modeled delay. Simultaneous events run in scheduling
@@ -7,12 +7,14 @@ order, so simulations are deterministic.
     request           answered
     ComputeGradient   after the rank's next step time
     StepOptimizer     immediately; the optimizer's time is included in the step time
-    WaitNextRound     `not_before_s` after the latest all-reduce finished, but not before the rank's first gradient
+    WaitNextRound     `not_before_s` after the latest all-reduce finished, but not before the
+                      rank's first gradient
     WaitHandOver      immediately; the local step in progress is discarded
-    AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the overlap with backward
+    AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the
+                      overlap with the backward pass
     StartAllReduce    immediately; the all-reduce proceeds in the background
     WaitAllReduce     when the background all-reduce has finished
-    WaitGossipEnd   when the rank's `exchange` coroutine has returned
+    WaitGossipEnd     when the rank's `exchange` coroutine has returned
 
 Real ranks compute the same progress and schedule, so simulated ranks share one run state, which
 processes each round once. With point-to-point algorithms, steps that would start after the end of
@@ -98,7 +100,10 @@ class SimulatedCluster:
         recorded_ranks: int | None = None,
         means: MeanCollector | None = None,
     ):
-        """`run_states` tracks progress and schedule: one for all ranks, or one per rank if they never communicate.
+        """Creates a cluster whose virtual time starts at 0.
+
+        `run_states` tracks progress and schedule. It has one element for all ranks, or one per rank
+        if they never communicate.
 
         `record` receives the timeline of the first `recorded_ranks` ranks (by default, all).
         `means` receives the mean of the replicas for evaluation. Raises ConfigurationError if there
@@ -128,7 +133,7 @@ class SimulatedCluster:
         self._exchange: list[RankCoroutine] = []
         self._p2p: P2PRequestHandler | None = None
         self._all_reduce = InMemoryAllReduce(ranks, run_states[0])
-        # by rank: the coroutines that have joined the next all-reduce
+        # The coroutines that have joined the next all-reduce, by rank.
         self._joined: dict[int, RankCoroutine] = {}
         self._in_flight: ScheduledCall | None = None  # the completion of the running all-reduce
         self._all_reduce_bytes_sent = 0  # per rank
@@ -152,8 +157,8 @@ class SimulatedCluster:
         """
         was_collecting = gc.isenabled()
         if all(rank.work is None for rank in self.ranks):
-            # the collector would traverse every coroutine repeatedly, and there is no garbage to
-            # find
+            # Without gradients there is no garbage to find, and the collector would traverse
+            # every coroutine repeatedly.
             gc.disable()
         try:
             self._start()
@@ -162,7 +167,8 @@ class SimulatedCluster:
             if was_collecting:
                 gc.enable()
         if self.clock.is_stopped:
-            self.was_stopped, self.ended_s = True, self.clock.now_s
+            self.was_stopped = True
+            self.ended_s = self.clock.now_s
             for coroutine in self._compute:
                 self._stop_training(coroutine)
         else:
@@ -181,10 +187,8 @@ class SimulatedCluster:
     def stop(self) -> None:
         """Ends the simulation immediately, without a final average.
 
-        Safe to call from a signal handler.
-
         Unlike a real run, it does not wait for the next round, which may be hours of computation
-        away.
+        away. It is safe to call from a signal handler.
         """
         self.clock.stop()
 
@@ -193,6 +197,7 @@ class SimulatedCluster:
         if members:
             self._all_reduce.set_members(members)
             self._header = torch.zeros(len(members), len(RankStatusField), dtype=torch.float64)
+            # A view of the header's memory, into which `_join` packs rows without calling torch.
             self._header_bytes: Any = self._header.numpy().data.cast("B")
 
     def _start(self) -> None:
@@ -222,12 +227,11 @@ class SimulatedCluster:
         for index, rank in enumerate(self.ranks):
             run_state = self._run_states[index % len(self._run_states)]
             if self._algorithm.communicate is None:
+                # Without a communicator, ranks may read a round's result at different times.
                 run_state = PerRankRunState(run_state)
-            record = (
-                partial(self._record, index)
-                if self._record is not None and index < self._recorded_ranks
-                else None
-            )
+            record = None
+            if self._record is not None and index < self._recorded_ranks:
+                record = partial(self._record, index)
             coroutine = RankCoroutine(
                 callback=callback,
                 send=factory(rank.replica, run_state).send,
@@ -245,7 +249,9 @@ class SimulatedCluster:
     # Coroutines
 
     def _resume(self, coroutine: RankCoroutine, answer: Answer = None) -> None:
-        """Runs an algorithm coroutine and answers its requests, until it returns or has to wait in virtual time."""
+        """Runs a coroutine and answers its requests, until it returns or has to wait."""
+        # This is the innermost loop of a simulation, so the two requests of a local step are
+        # answered here. All others go through `_handle`.
         send = coroutine.send
         rank = coroutine.rank
         clock = self.clock
@@ -263,17 +269,24 @@ class SimulatedCluster:
                 elif coroutine.run_state.end is None:
                     if rank.work is not None:
                         rank.work.begin()
-                    coroutine.duration_s = duration_s = next(rank.durations)
-                    return clock.at(clock.now_s + duration_s, coroutine)
+                    duration_s = next(rank.durations)
+                    coroutine.duration_s = duration_s
+                    clock.at(clock.now_s + duration_s, coroutine)
+                    return
                 elif self._algorithm.uses_p2p:
+                    # The run has ended. The step is skipped, but the coroutine continues, because
+                    # its peers may still wait for its messages.
                     self._stop_training(coroutine)
                 else:
-                    return self._close(coroutine)
+                    self._close(coroutine)
+                    return
         except StopIteration:
             self._close(coroutine)
 
     def _finish_gradient(self, coroutine: RankCoroutine) -> None:
-        if (work := coroutine.rank.work) is not None:
+        """Completes a gradient whose step time has passed, and resumes the `compute` coroutine."""
+        work = coroutine.rank.work
+        if work is not None:
             work.gradient()
         coroutine.timer.has_gradient = True
         if coroutine.gradient_waiters:
@@ -301,7 +314,8 @@ class SimulatedCluster:
                 self._join(coroutine, request.request)
                 return None
             case requests.WaitAllReduce():
-                if (result := coroutine.async_result) is not None:
+                result = coroutine.async_result
+                if result is not None:
                     coroutine.async_result = None
                     return result
             case requests.WaitGossipEnd():
@@ -318,29 +332,36 @@ class SimulatedCluster:
                 raise InternalError(
                     f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}"
                 )
+        # WaitAllReduce or WaitGossipEnd has to wait. `_deliver_async` or `_close` resumes it.
         coroutine.wait_start_s = self.clock.now_s
         return PENDING
 
     def _stop_training(self, coroutine: RankCoroutine) -> None:
+        """Records that a rank takes no more local steps. Only the first call has an effect."""
         rank = coroutine.rank
-        counters = coroutine.rank.counters
+        counters = rank.counters
         if rank.left_s is None:
-            rank.left_s, rank.compute_s = self.clock.now_s, counters.boundary_s - counters.waited_s
+            rank.left_s = self.clock.now_s
+            rank.compute_s = counters.boundary_s - counters.waited_s
             counters.has_left = True
 
     def _close(self, coroutine: RankCoroutine) -> None:
+        """Marks a coroutine as ended, and resumes the one that waits for its end, if any."""
         coroutine.has_ended = True
         if coroutine.is_compute:
             self._stop_training(coroutine)
         elif self._exchange and coroutine is self._exchange[coroutine.index]:
             compute = self._compute[coroutine.index]
-            # in WaitGossipEnd
-            if compute.rank.left_s is not None and compute.wait_start_s is not None:
+            waits_for_gossip_end = (
+                compute.rank.left_s is not None and compute.wait_start_s is not None
+            )
+            if waits_for_gossip_end:
                 compute.wait_start_s = None
                 self._resume(compute)
         self._check_end(coroutine.run_state)
 
     def _check_end(self, run_state: SharedRunState) -> None:
+        """Records the time at which the run ended, and cancels the waits that end with it."""
         if self.ended_s is None and run_state.end is not None:
             self.ended_s = self.clock.now_s
             if self._p2p is not None:
@@ -350,16 +371,16 @@ class SimulatedCluster:
 
     def _schedule_round(self, coroutine: RankCoroutine, request: WaitNextRound) -> None:
         if coroutine.arrived_s is not None:
-            self.clock.at(
-                max(coroutine.arrived_s + request.not_before_s, self.clock.now_s), coroutine
-            )
+            due_s = coroutine.arrived_s + request.not_before_s
+            self.clock.at(max(due_s, self.clock.now_s), coroutine)
         elif coroutine.rank.counters.local_steps or coroutine.rank.left_s is not None:
             self.clock.at(self.clock.now_s + request.not_before_s, coroutine)
         else:
+            # The first round waits for the rank's first gradient.
             self._compute[coroutine.index].gradient_waiters += ((coroutine, request.not_before_s),)
 
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
-        """Adds a rank to the next all-reduce, and starts the all-reduce if all members have joined."""
+        """Adds a rank to the next all-reduce, which starts once all members have joined."""
         now_s = self.clock.now_s
         replica = coroutine.rank.replica
         sent = request.sent
@@ -373,12 +394,14 @@ class SimulatedCluster:
         _HEADER_ROW.pack_into(self._header_bytes, coroutine.row * _HEADER_ROW.size, *row)
         coroutine.request = request
         coroutine.joined_s = now_s
-        coroutine.round_fragments = (
-            len(replica.fragments) if sent.purpose is RoundPurpose.ORDINARY else 0
-        )
+        if sent.purpose is RoundPurpose.ORDINARY:
+            coroutine.round_fragments = len(replica.fragments)
+        else:
+            coroutine.round_fragments = 0
         if request.exact and coroutine.is_compute:
             self._stop_training(coroutine)
         if sent.is_gradient:
+            # A stall precedes the computation, so it does not lengthen the backward pass.
             compute_s = coroutine.duration_s - coroutine.rank.stall_s(replica.counters.local_steps)
             overlap_s = self._communication.buckets.overlap_s(sent.values.nbytes, compute_s)
             self._first_bucket_s = max(self._first_bucket_s, now_s - overlap_s)
@@ -388,6 +411,7 @@ class SimulatedCluster:
         return PENDING
 
     def _start_all_reduce(self) -> None:
+        """Schedules the end of the all-reduce that all members have joined."""
         joined: list[Any] = [self._joined[rank] for rank in self._members]
         self._joined = {}
         sizes = {coroutine.request.sent.values.nbytes for coroutine in joined}
@@ -402,8 +426,12 @@ class SimulatedCluster:
             self._check_end(joined[0].run_state)
         end_s = now_s + self._all_reduce_s(n_bytes)
         if request.sent.is_gradient:
-            last_bucket_s = self._all_reduce_s(self._communication.buckets.last_bytes(n_bytes))
-            end_s = min(end_s, max(now_s + last_bucket_s, self._first_bucket_s + end_s - now_s))
+            # DDP begins during the backward pass. It finishes with the last bucket or with the
+            # whole vector, whichever is later (see ddp_buckets.py).
+            last_bucket_bytes = self._communication.buckets.last_bytes(n_bytes)
+            last_bucket_end_s = now_s + self._all_reduce_s(last_bucket_bytes)
+            whole_vector_end_s = self._first_bucket_s + end_s - now_s
+            end_s = min(end_s, max(last_bucket_end_s, whole_vector_end_s))
             self._first_bucket_s = 0.0
         self._in_flight = ScheduledCall(self._finish_all_reduce, joined)
         self.clock.at(end_s, self._in_flight)
@@ -413,6 +441,7 @@ class SimulatedCluster:
         return self._communication.all_reduce_s(n_bytes + self._header.nbytes, fraction)
 
     def _finish_all_reduce(self, joined: Sequence[RankCoroutine]) -> None:
+        """Computes the result of the all-reduce that ends now, and delivers it to the ranks."""
         self._in_flight = None
         self.rounds += 1
         all_requests: list[Any] = [coroutine.request for coroutine in joined]
@@ -424,23 +453,19 @@ class SimulatedCluster:
         blocks_training = joined[0].is_compute and not request.exact and not is_async
         if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
-        collector = (
-            None
-            if request.exact or request.sent.purpose is not RoundPurpose.ORDINARY
-            else self._means
-        )
-        if (
-            collector is not None
-            and not blocks_training
-            and isinstance(mean.values, Tensor)
-            and mean.values.numel()
-        ):
-            # no replica ever equals a background mean
+        collector = None
+        if not request.exact and request.sent.purpose is RoundPurpose.ORDINARY:
+            collector = self._means
+        has_values = isinstance(mean.values, Tensor) and mean.values.numel() > 0
+        if collector is not None and has_values and not blocks_training:
+            # No replica ever equals a background mean, so it is taken from the round itself.
+            assert mean.values is not None
             collector.take(request.sent.begin, mean.values, run_state)
         n_bytes = self._all_reduce.wire_bytes(request) + self._header.nbytes
         self._all_reduce_bytes_sent += ring_bytes_sent(n_bytes, len(joined))
         for coroutine in joined:
-            coroutine.arrived_s, coroutine.round_s = now_s, now_s - coroutine.joined_s
+            coroutine.arrived_s = now_s
+            coroutine.round_s = now_s - coroutine.joined_s
             if coroutine.record is not None:
                 coroutine.record("round", coroutine.joined_s, now_s)
             if is_async:
@@ -452,19 +477,22 @@ class SimulatedCluster:
         if is_async:
             return  # each rank detects the end of the run when it reads the result
         self._check_end(joined[0].run_state)
-        if (
-            collector is not None
-            and (blocks_training or self._algorithm.uses_p2p)
-            and collector.is_wanted(run_state)
-        ):
-            # all equal after a blocking all-reduce
-            replicas = [rank.replica for rank in self.ranks]
-            vector = (
-                mean_replica(replicas) if self._algorithm.uses_p2p else replicas[0].parameters()
-            )
-            collector.take(0, vector, run_state)
+        if collector is not None and (blocks_training or self._algorithm.uses_p2p):
+            self._collect_from_replicas(collector, run_state)
+
+    def _collect_from_replicas(self, collector: MeanCollector, run_state: SharedRunState) -> None:
+        """Passes the mean of the replicas to `collector`, if it needs one."""
+        if not collector.is_wanted(run_state):
+            return
+        if self._algorithm.uses_p2p:
+            vector = mean_replica([rank.replica for rank in self.ranks])
+        else:
+            # All replicas are equal after a blocking all-reduce.
+            vector = self.ranks[0].replica.parameters()
+        collector.take(0, vector, run_state)
 
     def _deliver_async(self, coroutine: RankCoroutine, mean: AllReduceResult) -> None:
+        """Resumes a coroutine that is in WaitAllReduce, or stores the result until it asks."""
         start_s = coroutine.wait_start_s
         coroutine.wait_start_s = None
         coroutine.is_async = False
@@ -475,7 +503,7 @@ class SimulatedCluster:
             self._resume(coroutine, mean)
 
     def _check_deadlock(self) -> None:
-        """Raises a InternalError that lists what the ranks still wait for after the last event, if anything."""
+        """Raises an InternalError if any rank is still waiting after the last event."""
         waits = []
         if self._joined:
             missing = _abbreviate([rank for rank in self._members if rank not in self._joined])
@@ -486,7 +514,8 @@ class SimulatedCluster:
         for coroutine in (*self._compute, *self._exchange):
             if coroutine.gradient_waiters:
                 waits.append(f"rank {coroutine.index} waits for its first gradient.")
-            if (receive := coroutine.pending_receive) is not None:
+            receive = coroutine.pending_receive
+            if receive is not None:
                 source = "any rank" if receive.peer is None else f"rank {receive.peer}"
                 waits.append(f"rank {coroutine.index} waits for a message from {source}.")
         if waits:
@@ -497,7 +526,8 @@ class SimulatedCluster:
 
 
 def _abbreviate(ranks: Sequence[int]) -> str:
+    text = format_ranks(ranks[:_MAX_RANKS_IN_ERROR])
     omitted = len(ranks) - _MAX_RANKS_IN_ERROR
-    return format_ranks(ranks[:_MAX_RANKS_IN_ERROR]) + (
-        f" and {omitted} more" if omitted > 0 else ""
-    )
+    if omitted > 0:
+        text += f" and {omitted} more"
+    return text

@@ -1,4 +1,4 @@
-"""A model of how torch's DistributedDataParallel (DDP) overlaps the all-reduce of gradients with the backward pass.
+"""A model of how DistributedDataParallel (DDP) overlaps its all-reduces with the backward pass.
 
 The gradients of the last layers are ready first. DDP collects them into buckets, a small one and
 then larger ones, and all-reduces each bucket as soon as it is full. The model assumes that the
@@ -23,14 +23,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class DDPOverlapModel:
-    """The sizes of DDP's gradient buckets, and the fraction of a local step that the backward pass takes."""
+    """The sizes of DDP's gradient buckets, and the backward pass's fraction of a local step."""
 
     first_bytes: float = 2**20
     other_bytes: float = 25 * 2**20
     backward_fraction: float = 2 / 3
 
     def overlap_s(self, n_bytes: int, step_s: float) -> float:
-        """Returns the time from the first full gradient bucket to the end of a step, for gradients of `n_bytes`."""
+        """Returns the time from the first full bucket to the end of the step."""
         return self.backward_fraction * step_s * (1 - min(1.0, self.first_bytes / n_bytes))
 
     def last_bytes(self, n_bytes: int) -> int:

@@ -1,9 +1,11 @@
-"""Simulates elastic training, in which ranks are killed, hang, are partitioned and join as a fault plan specifies.
+"""Simulates elastic training, in which ranks are killed, hang, are partitioned and join.
 
-    a rank is lost        the current round never finishes; after HEARTBEAT_TIMEOUT_S the others continue without it
-    a rank returns        it rejoins the group and receives the mean of the whole model, keeping its local progress
-    a rank joins          it enters the group, adopts the mean of the others, and then starts training
-    the run ends          ranks that are disconnected at that time are excluded from the final average
+    a rank is lost   the current round never finishes; after HEARTBEAT_TIMEOUT_S the others
+                     continue without it
+    a rank returns   it rejoins the group and receives the mean of the whole model, keeping its
+                     local progress
+    a rank joins     it enters the group, adopts the mean of the others, and then starts training
+    the run ends     ranks that are disconnected at that time are excluded from the final average
 
 As on real ranks, `plan_transition` decides how the members resynchronize. Unlike there, forming a
 group takes no time, an absence shorter than HEARTBEAT_TIMEOUT_S only delays the round, and the
@@ -50,12 +52,13 @@ class ElasticCluster(SimulatedCluster):
             raise ConfigurationError(
                 f"--faults: {self._algorithm.name} does not support elastic training. Use lasgd."
             )
-        self._faults, self._run_state = faults, self._run_states[0]
+        self._faults = faults
+        self._run_state = self._run_states[0]
         self._dead: set[int] = set()
         self._disconnected: set[int] = set()
         self._entering: set[int] = set()  # the ranks that wait for the next generation
         self._not_training: set[int] = set()  # joining ranks that do not have the model yet
-        # ranks whose next round is scheduled when they enter a generation
+        # The ranks whose next round is scheduled when they enter a generation.
         self._suspended: set[int] = set()
         self._latest_round = dict.fromkeys(self._members, 0)  # by rank; new ranks have no entry
         self._steps_at_round = [0] * len(self.ranks)
@@ -86,13 +89,13 @@ class ElasticCluster(SimulatedCluster):
     # Faults
 
     def _inject_due(self, faults: Sequence[Fault]) -> None:
-        """Queues faults that have become due, and injects queued faults in order until one has to be postponed."""
+        """Queues faults that are due, and injects them in order until one has to be postponed."""
         self._due_faults += faults
         while self._due_faults and self._run_state.end is None:
             fault = self._due_faults[0]
-            if self._faults.must_postpone(
-                fault, self._surviving_members()
-            ) and self._dead.isdisjoint(fault.lost):
+            must_postpone = self._faults.must_postpone(fault, self._surviving_members())
+            # A fault that targets a dead rank can never happen, so it must not block the queue.
+            if must_postpone and self._dead.isdisjoint(fault.lost):
                 return
             why_not = self._inject(self._due_faults.pop(0))
             happened_s = None if why_not else self.clock.now_s
@@ -119,10 +122,7 @@ class ElasticCluster(SimulatedCluster):
             self._admit(self._next_rank)
             self._next_rank += 1
         elif fault.kind == "nan":
-            # a SizeOnlyReplica has no values
-            layout = getattr(self.ranks[targets[0]].replica, "layout", None)
-            for slot in () if layout is None else layout.slots:
-                slot.tensor().detach().fill_(float("nan"))
+            self._fill_with_nan(targets[0])
         elif fault.kind == "kill":
             self._kill(targets[0])
         else:
@@ -132,7 +132,15 @@ class ElasticCluster(SimulatedCluster):
             self._disconnect(targets, fault.duration_s)
         return None
 
+    def _fill_with_nan(self, rank: int) -> None:
+        layout = getattr(self.ranks[rank].replica, "layout", None)
+        if layout is None:
+            return  # a SizeOnlyReplica has no values
+        for slot in layout.slots:
+            slot.tensor().detach().fill_(float("nan"))
+
     def _kill(self, rank: int) -> None:
+        # The clock cannot remove events, so those of this rank become no-ops.
         for coroutine in (self._compute[rank], self._communicate[rank]):
             coroutine.callback = lambda _: None
             coroutine.gradient_waiters = ()
@@ -143,16 +151,23 @@ class ElasticCluster(SimulatedCluster):
 
     def _disconnect(self, ranks: Sequence[int], duration_s: float) -> None:
         if duration_s < HEARTBEAT_TIMEOUT_S:
-            not_joined = [self._communicate[rank] for rank in ranks if rank not in self._joined]
-            for event in not_joined if self._in_flight is None else [self._in_flight]:
-                self.clock.postpone(event, duration_s)
+            self._delay_round(ranks, duration_s)
             return
         for rank in ranks:
-            # the rank misses all further updates
+            # With a copy of the run state, the rank misses all further updates.
             self._compute[rank].run_state = copy.copy(self._run_state)
             self._disconnected.add(rank)
             self._evict(rank)
         self._call_later(duration_s, self._reconnect, ranks)
+
+    def _delay_round(self, ranks: Sequence[int], delay_s: float) -> None:
+        """Delays the running all-reduce, or else the moment at which `ranks` join the next one."""
+        if self._in_flight is not None:
+            self.clock.postpone(self._in_flight, delay_s)
+            return
+        for rank in ranks:
+            if rank not in self._joined:
+                self.clock.postpone(self._communicate[rank], delay_s)
 
     def _reconnect(self, ranks: Sequence[int]) -> None:
         for rank in ranks:
@@ -170,6 +185,8 @@ class ElasticCluster(SimulatedCluster):
 
     def _admit(self, rank: int) -> None:
         self._entering.add(rank)
+        # A generation normally starts after the next round, or at the heartbeat timeout. Without
+        # members, neither will come.
         if not self._has_lost_member and not self._surviving_members():
             self._start_generation()
 
@@ -182,21 +199,23 @@ class ElasticCluster(SimulatedCluster):
 
         An unfinished round fails, but the final average is retried.
         """
-        members = sorted(
-            [*self._surviving_members(), *(self._entering if self._run_state.end is None else ())]
-        )
+        members = self._surviving_members()
+        if self._run_state.end is None:
+            members += self._entering
+        members.sort()
         transition = plan_transition([self._member_status(rank) for rank in members])
-        interrupted: list[Any] = [self._joined[rank] for rank in sorted(self._joined)]
-        if self._in_flight is not None:
-            (interrupted,) = self._in_flight.arguments
-            self._in_flight.cancel()
+        interrupted = self._abort_round()
         self._has_lost_member = False
-        self._in_flight = None
-        self._joined = {}
-        self._entering = set() if transition else set(members)
-        self._set_members(members if transition else [])
+        if transition is None:
+            # None of these ranks has the model, so they wait for the next generation.
+            self._entering = set(members)
+            self._set_members([])
+        else:
+            self._entering = set()
+            self._set_members(members)
         for row, rank in enumerate(self._members):
             self._communicate[rank].row = row
+        # The retries are listed first, because a resumed coroutine may replace its request.
         retries = [coroutine for coroutine in interrupted if coroutine.request.exact]
         for coroutine in interrupted:
             if coroutine.index not in self._dead and not coroutine.request.exact:
@@ -212,6 +231,16 @@ class ElasticCluster(SimulatedCluster):
             self.clock.at(self.clock.now_s, self._communicate[rank])
         for coroutine in retries:
             self._join(coroutine, coroutine.request)
+
+    def _abort_round(self) -> list[Any]:
+        """Cancels the unfinished round, and returns the coroutines that had joined it."""
+        interrupted = [self._joined[rank] for rank in sorted(self._joined)]
+        if self._in_flight is not None:
+            (interrupted,) = self._in_flight.arguments
+            self._in_flight.cancel()
+        self._in_flight = None
+        self._joined = {}
+        return interrupted
 
     def _member_status(self, rank: int) -> MemberSyncState:
         # The simulation has a single history, so the round alone identifies a rank's state.
@@ -243,11 +272,9 @@ class ElasticCluster(SimulatedCluster):
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
         if coroutine.index in self._members:
             return super()._join(coroutine, request)
-        return (
-            PENDING
-            if request.exact
-            else FailedResponse(PeerError("this rank is currently not a member"))
-        )
+        if request.exact:
+            return PENDING  # the rank is excluded from the final average
+        return FailedResponse(PeerError("this rank is currently not a member"))
 
     def _start_all_reduce(self) -> None:
         if not self._has_lost_member:
@@ -260,26 +287,35 @@ class ElasticCluster(SimulatedCluster):
         for rank in self._members:
             self._latest_round[rank] = self._run_state.round
             self._steps_at_round[rank] = self.ranks[rank].counters.local_steps
-        for rank in [rank for rank in self._not_training if rank in self._members]:
+        self._start_joined_ranks()
+        self._inject_round_faults()
+        if self._has_lost_member or self._run_state.end is not None:
+            return
+        if self._entering or self._run_state.change_due:
+            self._start_generation()
+
+    def _start_joined_ranks(self) -> None:
+        """Starts training on the joining ranks that have received the whole model."""
+        joining = [rank for rank in self._not_training if rank in self._members]
+        for rank in joining:
             replica = self.ranks[rank].replica
-            if not replica.is_recovering:  # the joining rank has received the whole model
-                self._not_training.remove(rank)
-                replica.merge()
-                replica.counters.start_clock(self.clock.now_s)
-                self._resume(self._compute[rank])
+            if replica.is_recovering:
+                continue
+            self._not_training.remove(rank)
+            replica.merge()
+            replica.counters.start_clock(self.clock.now_s)
+            self._resume(self._compute[rank])
+
+    def _inject_round_faults(self) -> None:
+        """Injects the faults that were planned for the round that has just ended."""
         due = [fault for fault in self._round_faults if fault.at.is_due(self._run_state.round, 0.0)]
         self._round_faults = [fault for fault in self._round_faults if fault not in due]
+        # This is needed even if none is due, because a postponed fault may now be possible.
         self._inject_due(due)
-        if (
-            (self._entering or self._run_state.change_due)
-            and not self._has_lost_member
-            and self._run_state.end is None
-        ):
-            self._start_generation()
 
     def _check_end(self, run_state: SharedRunState) -> None:
         super()._check_end(run_state)
         if self.ended_s is not None:
+            # Disconnected ranks would train forever on their outdated copies of the run state.
             for rank in self._disconnected:
-                # so that the rank stops training too
                 self._compute[rank].run_state = self._run_state

@@ -1,4 +1,4 @@
-"""Simulates point-to-point messages between ranks, which gossip and parameter-server algorithms use."""
+"""Simulates the point-to-point messages of gossip and parameter-server algorithms."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
@@ -23,7 +24,7 @@ from lasgd.library.core.algorithm_requests import (
 
 
 class SimulatedConnections:
-    """Simulates one TCP connection per ordered pair of ranks, on which messages are transmitted in FIFO order.
+    """Simulates one TCP connection per ordered pair of ranks, which transmits in FIFO order.
 
     Concurrent TCP transfers get randomly unequal fractions of a link. That matters: with equal
     rates, ranks that once contacted a server simultaneously would stay in lockstep, and the link
@@ -35,7 +36,7 @@ class SimulatedConnections:
         self._flows = NetworkFlowSimulator(network)
         self._rng = random.Random(0)
         self._weight_sigma = network.flow_weight_sigma
-        # the first entry is in transmission
+        # The messages of each connection. The first one is being transmitted.
         self._queues: dict[tuple[int, int], deque[tuple[int, ScheduledCall]]] = {}
         self._connection_of_flow: dict[int, tuple[int, int]] = {}
         self._next_update: ScheduledCall | None = None
@@ -55,16 +56,19 @@ class SimulatedConnections:
             self._transmit((source, target))
 
     def _transmit(self, connection: tuple[int, int]) -> None:
-        weight = self._rng.lognormvariate(0.0, self._weight_sigma) if self._weight_sigma else 1.0
+        """Starts transmitting the first message in the queue of `connection`."""
+        weight = 1.0
+        if self._weight_sigma:
+            weight = self._rng.lognormvariate(0.0, self._weight_sigma)
         n_bytes, _ = self._queues[connection][0]
-        self._connection_of_flow[
-            self._flows.start(self._clock.now_s, *connection, n_bytes, weight)
-        ] = connection
-        # runs after the other messages of this instant have started
+        flow = self._flows.start(self._clock.now_s, *connection, n_bytes, weight)
+        self._connection_of_flow[flow] = connection
+        # The update runs after the other messages of this instant have started, so the rates are
+        # computed once for all of them.
         self._schedule_update(self._clock.now_s)
 
     def _schedule_update(self, time_s: float) -> None:
-        """Schedules the next check for finished transfers at `time_s`, unless an earlier check is scheduled."""
+        """Schedules a check for finished transfers at `time_s`, unless an earlier one is due."""
         if time_s < self._next_update_s:
             if self._next_update is not None:
                 self._next_update.cancel()
@@ -73,7 +77,8 @@ class SimulatedConnections:
             self._clock.at(time_s, self._next_update)
 
     def _update(self) -> None:
-        self._next_update, self._next_update_s = None, math.inf
+        self._next_update = None
+        self._next_update_s = math.inf
         for arrival_s, flow in self._flows.advance(self._clock.now_s):
             connection = self._connection_of_flow.pop(flow)
             _, on_arrival = self._queues[connection].popleft()
@@ -82,12 +87,14 @@ class SimulatedConnections:
                 self._transmit(connection)
             else:
                 del self._queues[connection]
-        if (event := self._flows.next_event()) is not None:
-            self._schedule_update(event[0])
+        event = self._flows.next_event()
+        if event is not None:
+            event_s, _ = event
+            self._schedule_update(event_s)
 
 
 class P2PRequestHandler:
-    """Answers the `Send`, `Receive` and `WaitNextGossip` requests of simulated ranks' coroutines."""
+    """Answers the `Send`, `Receive` and `WaitNextGossip` requests of simulated ranks."""
 
     def __init__(
         self,
@@ -96,9 +103,10 @@ class P2PRequestHandler:
         channels: Sequence[Sequence[RankCoroutine]],
         resume: Callable[[RankCoroutine, Answer], None],
     ):
-        """`channels[channel][rank]` is the coroutine that receives a message.
+        """Creates a handler for the coroutines in `channels`.
 
-        `resume` passes an answer to one.
+        `channels[channel][rank]` is the coroutine that receives a message, and `resume` passes an
+        answer to a coroutine.
         """
         self._clock = clock
         self._channels = channels
@@ -110,40 +118,50 @@ class P2PRequestHandler:
 
         The sender does not wait for the arrival.
         """
-        values = None if request.values is None else request.values.clone()
+        values = None
+        n_bytes = MESSAGE_HEADER_BYTES
+        if request.values is not None:
+            # The sender may change its tensor before the message arrives.
+            values = request.values.clone()
+            n_bytes += values.nbytes
         message = ReceivedMessage(sender.index, values, request.weight, request.tag)
-        n_bytes = MESSAGE_HEADER_BYTES + (0 if values is None else values.nbytes)
         if request.peer != sender.index:
             sender.rank.bytes_sent += n_bytes
         on_arrival = ScheduledCall(self._deliver, self._channels[request.to][request.peer], message)
         self._connections.send(sender.index, request.peer, n_bytes, on_arrival)
 
     def receive(self, receiver: RankCoroutine, request: Receive) -> Answer:
-        """Returns the oldest matching message, or PENDING until one arrives, or `StopResponse` if the run has ended."""
-        if inbox := receiver.inbox:
+        """Returns the oldest matching message.
+
+        If there is none, it returns PENDING, or `StopResponse` if the wait ends with the run and
+        the run has ended.
+        """
+        inbox = receiver.inbox
+        if inbox:
             for index, message in enumerate(inbox):
                 if request.peer in (None, message.source):
                     del inbox[index]
                     return message
         if request.until_end and receiver.run_state.end is not None:
             return StopResponse()
-        receiver.pending_receive, receiver.wait_start_s = request, self._clock.now_s
+        receiver.pending_receive = request
+        receiver.wait_start_s = self._clock.now_s
         return PENDING
 
     def schedule_exchange(self, coroutine: RankCoroutine, request: WaitNextGossip) -> Answer:
-        """Schedules a rank's next exchange with a peer, `not_before_s` after the previous one started.
+        """Schedules a rank's next exchange, `not_before_s` after the previous one started.
 
         The first exchange waits for the rank's first gradient. Returns `StopResponse` after the
         run, else PENDING.
         """
         if coroutine.run_state.end is not None:
             return StopResponse()
-        call = coroutine.next_exchange = ScheduledCall(self._start_exchange, coroutine)
+        call = ScheduledCall(self._start_exchange, coroutine)
+        coroutine.next_exchange = call
         compute = self._channels[0][coroutine.index]
         if coroutine.exchange_start_s is not None:
-            self._clock.at(
-                max(self._clock.now_s, coroutine.exchange_start_s + request.not_before_s), call
-            )
+            due_s = coroutine.exchange_start_s + request.not_before_s
+            self._clock.at(max(self._clock.now_s, due_s), call)
         elif coroutine.rank.counters.local_steps or compute.timer.has_gradient:
             self._clock.at(self._clock.now_s, call)
         else:
@@ -151,8 +169,8 @@ class P2PRequestHandler:
         return PENDING
 
     def cancel_waits(self) -> None:
-        """At the end of the run, answers `StopResponse` to coroutines awaiting an exchange or an optional message."""
-        for coroutine in (coroutine for channel in self._channels for coroutine in channel):
+        """Answers `StopResponse` to the coroutines whose wait ends with the run."""
+        for coroutine in chain.from_iterable(self._channels):
             if coroutine.next_exchange is not None:
                 coroutine.next_exchange.cancel()
                 coroutine.next_exchange = None
@@ -164,16 +182,16 @@ class P2PRequestHandler:
                 self._resume(coroutine, StopResponse())
 
     def _start_exchange(self, coroutine: RankCoroutine) -> None:
-        coroutine.next_exchange, coroutine.exchange_start_s = None, self._clock.now_s
+        coroutine.next_exchange = None
+        coroutine.exchange_start_s = self._clock.now_s
         self._resume(coroutine, None)
 
     def _deliver(self, receiver: RankCoroutine, message: ReceivedMessage) -> None:
         if receiver.has_ended:
             return
-        if receiver.pending_receive is None or receiver.pending_receive.peer not in (
-            None,
-            message.source,
-        ):
+        receive = receiver.pending_receive
+        is_awaited = receive is not None and receive.peer in (None, message.source)
+        if not is_awaited:
             if receiver.inbox is None:
                 receiver.inbox = deque()
             receiver.inbox.append(message)
@@ -191,12 +209,12 @@ class P2PRequestHandler:
 
 
 def limit_to_round_time(network: NetworkModel, vector_bytes: int) -> NetworkModel:
-    """Caps a network's links at the bandwidth at which a ring all-reduce of `vector_bytes` takes its `round_s`."""
+    """Caps the links so that a ring all-reduce of `vector_bytes` takes the network's `round_s`."""
     n = network.world_size
     if not network.round_s or n == 1:
         return network
+    # In a ring all-reduce, each rank sends 2 (n - 1) / n times the vector.
     limit = 2 * (n - 1) / n * vector_bytes / network.round_s
-    up, down = (
-        [min(network.capacity((kind, rank)), limit) for rank in range(n)] for kind in ("up", "down")
-    )
+    up = [min(network.capacity(("up", rank)), limit) for rank in range(n)]
+    down = [min(network.capacity(("down", rank)), limit) for rank in range(n)]
     return dataclasses.replace(network, up_bytes_per_s=up, down_bytes_per_s=down)

@@ -1,4 +1,4 @@
-"""The state that the simulator keeps for each rank and for each of the rank's algorithm coroutines."""
+"""The state that the simulator keeps for each rank and for each of its algorithm coroutines."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ event resumes it."""
 
 
 class SimulatedTrainer(Protocol):
-    """Computes a simulated rank's real gradients and optimizer steps, in simulations that train a model."""
+    """Computes a simulated rank's real gradients and optimizer steps."""
 
     def begin(self) -> None:
         """May start the next gradient in the background.
@@ -53,7 +53,7 @@ class SimulatedTrainer(Protocol):
 
 @dataclass(slots=True)
 class SimulatedRank:
-    """One rank of a simulated cluster: its replica and step times, and the totals that the simulation fills in."""
+    """One simulated rank: its replica, its step times, and the totals of its run."""
 
     replica: Any
     """A `Replica`, or a `SizeOnlyReplica` in a simulation without gradients."""
@@ -75,7 +75,7 @@ class SimulatedRank:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class RankCoroutine:
-    """One algorithm coroutine (`compute`, `communicate` or `exchange`) of a simulated rank, and what it waits for.
+    """A rank's `compute`, `communicate` or `exchange` coroutine, and what it waits for.
 
     The object is scheduled on the clock directly, so that a local step does not allocate an event.
     """
@@ -91,7 +91,7 @@ class RankCoroutine:
     record: IntervalCallback | None
     has_ended: bool = False
     duration_s: float = 0.0  # of the current or latest local step
-    # (event, delay) after the rank's first gradient
+    # The events that wait for the rank's first gradient, each with its delay after that gradient.
     gradient_waiters: tuple[tuple[ScheduledEvent, float], ...] = ()
     wait_start_s: float | None = None
     # All-reduces
@@ -120,7 +120,7 @@ class RankCoroutine:
 
 
 class PerRankRunState(SharedRunState):
-    """One simulated rank's copy of the shared progress and schedule, for ranks that see a round at different times.
+    """One rank's copy of the shared run state, for ranks that see a round at different times.
 
     The copy lags by at most one round, because the next round cannot finish without this rank.
     """
@@ -130,11 +130,11 @@ class PerRankRunState(SharedRunState):
         vars(self).update(vars(shared))
 
     def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
-        """Applies a round's result to the ranks' shared progress and schedule, only once, and refreshes this copy."""
+        """Applies a round's result to the shared run state, only once, and refreshes this copy."""
         self._shared.agree(outcome)
         vars(self).update(vars(self._shared))
 
     def diverge(self) -> None:
-        """Marks the run as diverged, both in the progress record that all ranks share and in this rank's copy."""
+        """Marks the run as diverged, both in the shared run state and in this copy."""
         self._shared.diverge()
         self.end = self._shared.end

@@ -1,4 +1,4 @@
-"""Implements `lasgd simulate`: runs the image recipe in virtual time and writes a run folder, as real runs do."""
+"""Implements `lasgd simulate`: trains the image recipe in virtual time and writes a run folder."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -57,7 +58,7 @@ MAX_TIMELINE_INTERVALS = 1_000_000  # of all ranks together
 
 
 class SimulatedRecipeTrainer:
-    """Computes the gradients and optimizer steps of one simulated rank, with its own model, optimizer and batches."""
+    """Trains one simulated rank, with its own model, optimizer and batches."""
 
     def __init__(
         self,
@@ -68,9 +69,10 @@ class SimulatedRecipeTrainer:
         notes: WarningLog,
         pool: Executor | None,
     ):
-        """`pool` computes gradients ahead of their virtual time.
+        """Creates the optimizer and the random number generator of one rank.
 
-        Without it, they are computed when they are due.
+        `pool` computes gradients ahead of their virtual time. Without it, they are computed when
+        they are due.
         """
         self.model = model
         self.optimizer = make_optimizer(settings, model)
@@ -91,7 +93,7 @@ class SimulatedRecipeTrainer:
         self._rng_state = torch.Generator().manual_seed(rank_seed(settings, rank)).get_state()
 
     def begin(self) -> None:
-        """Takes the next batch, and submits its forward and backward pass to the thread pool, if there is one."""
+        """Takes the next batch, and submits its gradient to the thread pool, if there is one."""
         self._batch = self._batches.take(self._rank)
         self._notes.add_skipped(self._batch.skipped)
         if self._pool is not None:
@@ -102,6 +104,7 @@ class SimulatedRecipeTrainer:
         if self._pending_loss is not None:
             self.loss = self._pending_loss.result(GRADIENT_TIMEOUT_S)
             return
+        # All ranks share this process's global generator, so each swaps in its own state.
         torch.set_rng_state(self._rng_state)
         self.loss = self._compute(self._batch)
         self._rng_state = torch.get_rng_state()
@@ -115,7 +118,7 @@ class SimulatedRecipeTrainer:
 
 
 def may_compute_ahead(model: nn.Module, data: ImageSplits) -> bool:
-    """Returns whether simulated ranks can compute gradients early on other threads without changing the results.
+    """Returns whether gradients can be computed early on other threads, with the same results.
 
     They cannot if the forward pass updates averaged buffers (BatchNorm) or uses the global RNG
     (dropout). On a GPU, additional threads would not help.
@@ -123,7 +126,8 @@ def may_compute_ahead(model: nn.Module, data: ImageSplits) -> bool:
     if next(model.parameters()).device.type != "cpu" or any(True for _ in model.buffers()):
         return False
     rng_state = torch.get_rng_state()
-    copy.deepcopy(model).train()(torch.zeros(2, data.channels, data.image_size, data.image_size))
+    images = torch.zeros(2, data.channels, data.image_size, data.image_size)
+    copy.deepcopy(model).train()(images)
     uses_rng = not torch.equal(rng_state, torch.get_rng_state())
     torch.set_rng_state(rng_state)
     return not uses_rng
@@ -150,12 +154,7 @@ class SimulatedRun:
         if settings.no_gradients:
             check_memory(self.ranks)
         else:
-            # Parameters, gradients, momentum, residual and snapshot; with some settings also
-            # rounding errors or a mean.
-            keeps_mean = self.simulation.keeps_mean
-            check_memory(
-                self.ranks, self.workload.vector, vectors=5 + (settings.wire != "fp32") + keeps_mean
-            )
+            check_memory(self.ranks, self.workload.vector, vectors=self._vectors_per_rank())
         recorded_ranks = min(self.ranks, MAX_TIMELINE_RANKS)
         self.timelines = [
             Timeline(rank, MAX_TIMELINE_INTERVALS // recorded_ranks)
@@ -165,12 +164,12 @@ class SimulatedRun:
         self.stop_requested = False
         self._trainers: list[SimulatedRecipeTrainer] = []
         self._pool: ThreadPoolExecutor | None = None
-        self._first_step_s = self._end_s = self.begin_s
-        replicas = (
-            make_timing_replicas(self.simulation)
-            if settings.no_gradients
-            else self._create_replicas()
-        )
+        self._first_step_s = self.begin_s
+        self._end_s = self.begin_s
+        if settings.no_gradients:
+            replicas = make_timing_replicas(self.simulation)
+        else:
+            replicas = self._create_replicas()
         means = None
         if isinstance(replicas[0], Replica):
             means = MeanCollector(replicas[0].layout.size, replicas[0].layout.dtype)
@@ -184,8 +183,17 @@ class SimulatedRun:
             means=means,
         )
 
+    def _vectors_per_rank(self) -> int:
+        """Returns the number of tensors of the model's size that each rank holds."""
+        vectors = 5  # parameters, gradients, momentum, residual and snapshot
+        if self.settings.wire != "fp32":
+            vectors += 1  # rounding errors
+        if self.simulation.keeps_mean:
+            vectors += 1
+        return vectors
+
     def _create_replicas(self) -> list[Replica]:
-        """Creates a model copy and a trainer for each simulated rank, and returns their replicas."""
+        """Creates a model and a trainer for each simulated rank, and returns their replicas."""
         data = self.workload.data
         model = self.workload.model
         assert model is not None and data is not None
@@ -201,12 +209,13 @@ class SimulatedRun:
             fixed_shards=not self.simulation.algorithm.supports_elastic,
             note=self.notes.add,
         )
-        threads = min(usable_cores(), self.ranks) if may_compute_ahead(model, data) else 1
-        self._pool = (
-            ThreadPoolExecutor(threads, "lasgd-gradient", torch.set_num_threads, (1,))
-            if threads > 1
-            else None
-        )
+        threads = 1
+        if may_compute_ahead(model, data):
+            threads = min(usable_cores(), self.ranks)
+        if threads > 1:
+            self._pool = ThreadPoolExecutor(
+                threads, "lasgd-gradient", initializer=torch.set_num_threads, initargs=(1,)
+            )
         replicas = []
         for rank, model in enumerate(models):
             trainer = SimulatedRecipeTrainer(
@@ -239,11 +248,9 @@ class SimulatedRun:
         """
         self.display.status("")
         self._first_step_s = time.monotonic()
+        torch_state = nullcontext() if self.settings.no_gradients else _isolated_torch_state()
         try:
-            with (
-                self._live_display(),
-                nullcontext() if self.settings.no_gradients else _isolated_torch_state(),
-            ):
+            with self._live_display(), torch_state:
                 self.cluster.run()
         finally:
             if self._trainers:
@@ -267,26 +274,23 @@ class SimulatedRun:
         """
         was_interrupted = self.cluster.was_stopped
         faults = match_fault_records(self.simulation.faults, self.cluster.fault_records)
-        if not was_interrupted and (error := missed_faults_error(faults)) is not None:
-            raise error
-        identical = consensus = None
+        if not was_interrupted:
+            error = missed_faults_error(faults)
+            if error is not None:
+                raise error
+        identical = None
+        consensus = None
         if self._trainers and not was_interrupted:
             consensus = self._consensus()
             digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
             identical = len(digests) == 1
-        # run.json records the measured or assumed step time, so that its settings reproduce the
-        # run.
-        step_time = (
-            {"compute": f"{self.workload.default_step_s * 1e3:.6g}ms"}
-            if lacks_step_time(self.settings)
-            else {}
-        )
+        status = "interrupted" if was_interrupted else "finished"
         record = build_record(
             self._reports(),
             self.run_states[0],
-            status="interrupted" if was_interrupted else "finished",
+            status=status,
             condition=self.settings.condition.canonical,
-            settings=recorded_settings(self.settings, self.simulation.samples) | step_time,
+            settings=self._recorded_settings(),
             link_emulation="virtual",
             fragments=result.fragments,
             start_s=self._first_step_s - self.begin_s,
@@ -295,9 +299,11 @@ class SimulatedRun:
             replicas_identical=identical,
             faults=faults,
         )
-        models = (
-            [self._trainers[self.cluster.present[0].counters.rank].model] if self._trainers else []
-        )
+        models = []
+        if self._trainers:
+            # Rank 0 may have been lost, so the model is that of the first remaining member.
+            first_member = self.cluster.present[0].counters.rank
+            models.append(self._trainers[first_member].model)
         data = self.workload.data
         averaged_s = result.virtual_s + self.cluster.average_s
         writer = ResultWriter(
@@ -307,22 +313,32 @@ class SimulatedRun:
             record, self.timelines, wall_s=record.wall_s, virtual_s=averaged_s, consensus=consensus
         )
         print_summary(record.model_dump(mode="json"), out=str(self.out))
+        # The status is read again, because the writer changes it if the evaluation is stopped.
         return INTERRUPTED if record.status == "interrupted" else 0
 
+    def _recorded_settings(self) -> dict[str, Any]:
+        settings = recorded_settings(self.settings, self.simulation.samples)
+        if not lacks_step_time(self.settings):
+            return settings
+        # With the measured or assumed step time, the settings in run.json reproduce the run.
+        return settings | {"compute": f"{self.workload.default_step_s * 1e3:.6g}ms"}
+
     def _reports(self) -> list[RankReport]:
-        reports = []
+        records = []
         for index, rank in enumerate(self.cluster.ranks):
-            run_state = self.run_states[index % len(self.run_states)]
-            rounds = (
-                rank.counters.exchanges if self.simulation.algorithm.uses_p2p else run_state.round
-            )
+            if self.simulation.algorithm.uses_p2p:
+                rounds = rank.counters.exchanges
+            else:
+                rounds = self.run_states[index % len(self.run_states)].round
             record = rank_record(index, rank.counters, rounds, rank.compute_s, rank.bytes_sent)
-            reports.append(RankReport(record=record))
-        reports[0].notes, reports[0].skipped_images = (
-            self.notes.messages,
-            list(self.notes.skipped_images),
+            records.append(record)
+        # All ranks share one warning log, which the first one reports.
+        first = RankReport(
+            record=records[0],
+            notes=self.notes.messages,
+            skipped_images=list(self.notes.skipped_images),
         )
-        return reports
+        return [first, *(RankReport(record=record) for record in records[1:])]
 
     def _record(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:
         self.timelines[rank].add(kind, begin_s, end_s)
@@ -343,7 +359,7 @@ class SimulatedRun:
 
     @contextmanager
     def _live_display(self) -> Iterator[None]:
-        """Refreshes the progress display on a background thread while the simulation runs on the calling thread."""
+        """Refreshes the progress display on a background thread until the context exits."""
         done = threading.Event()
 
         def refresh() -> None:
@@ -361,29 +377,38 @@ class SimulatedRun:
     def _progress_state(self) -> ProgressState:
         run_state = self.run_states[0]
         first = self.cluster.ranks[0]
-        virtual_s = self.cluster.now_s if self.cluster.ended_s is None else self.cluster.ended_s
-        wall_s = (
-            self._end_s if self._end_s > self._first_step_s else time.monotonic()
-        ) - self._first_step_s
-        loss = self._trainers[0].loss if self._trainers else None
+        virtual_s = self.cluster.ended_s
+        if virtual_s is None:
+            virtual_s = self.cluster.now_s
+        has_ended = self._end_s > self._first_step_s
+        now_s = self._end_s if has_ended else time.monotonic()
+        wall_s = now_s - self._first_step_s
+        loss = None
+        if self._trainers and self._trainers[0].loss is not None:
+            loss = self._trainers[0].loss.item()
+        staleness_steps = None
+        if first.counters.staleness.merges:
+            staleness_steps = first.counters.staleness.mean_steps
         # Before the first round the run state has no sample count, so the ranks' local counts are
         # shown.
         samples = run_state.samples or sum(rank.counters.samples for rank in self.cluster.ranks)
+        samples_per_s = None
+        left_s = None
+        if samples:
+            left_s = wall_s * max(0, run_state.expected_samples - samples) / samples
+            if virtual_s:
+                samples_per_s = samples / virtual_s
         return ProgressState(
             samples=samples,
             budget=run_state.expected_samples,
-            samples_per_s=samples / virtual_s if virtual_s and samples else None,
-            loss=None if loss is None else loss.item(),
+            samples_per_s=samples_per_s,
+            loss=loss,
             rounds=run_state.round,
-            staleness_steps=first.counters.staleness.mean_steps
-            if first.counters.staleness.merges
-            else None,
+            staleness_steps=staleness_steps,
             waited_s=first.counters.waited_s,
             wall_s=wall_s,
             virtual_s=virtual_s,
-            left_s=wall_s * max(0, run_state.expected_samples - samples) / samples
-            if samples
-            else None,
+            left_s=left_s,
             world_size=self.ranks,
             fragments=len(first.replica.fragments),
             notes=tuple(self.notes.lines),
@@ -392,7 +417,7 @@ class SimulatedRun:
 
 @contextmanager
 def _isolated_torch_state() -> Iterator[None]:
-    """Limits torch to one thread per gradient, and restores the thread count and the global RNG state on exit."""
+    """Limits torch to one thread per gradient, and restores that and the RNG state on exit."""
     rng_state = torch.get_rng_state()
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -440,10 +465,8 @@ def run_simulation(settings: SimulationSettings, out: Path) -> int:
 
 
 def _title(settings: SimulationSettings) -> str:
-    model = (
-        f"{settings.model} on {Path(settings.data).name}"
-        if settings.model_bytes is None
-        else settings.model_bytes
-    )
+    model = settings.model_bytes
+    if model is None:
+        model = f"{settings.model} on {Path(settings.data).name}"
     gradients = ", no gradients" if settings.no_gradients else ""
     return f"virtual {settings.algorithm}: {model}, {settings.world_size:,} ranks{gradients}"

@@ -1,4 +1,4 @@
-"""Builds a simulation from the settings of `lasgd simulate`, and checks that its replicas fit into memory."""
+"""Builds a simulation from the settings of `lasgd simulate`, and checks that it fits in memory."""
 
 from __future__ import annotations
 
@@ -34,6 +34,10 @@ from lasgd.recipe.setup import (
 )
 
 DEFAULT_STEP_S = 0.1
+_FP32_BYTES = 4
+_MEASURED_STEPS = 10
+_UNMEASURED_STEPS = 2  # a warm-up before the measured steps
+
 BYTES_PER_TIMING_RANK = 20_000
 """An upper bound on the memory of a rank without gradients. benchmarks/simulator/scale.py measures
 it."""
@@ -41,7 +45,7 @@ it."""
 
 @dataclass(frozen=True)
 class SimulatedWorkload:
-    """What the simulated ranks train: a model with its dataset, or only a model size (--model-bytes)."""
+    """What the simulated ranks train: a model with its dataset, or only a size (--model-bytes)."""
 
     vector: ModelSize
     data: ImageSplits | None = None
@@ -57,28 +61,28 @@ def load_workload(settings: SimulationSettings) -> SimulatedWorkload:
     """
     if settings.model_bytes is not None:
         term = OptionTermParser("--model-bytes", settings.model_bytes, {"": "102MB"})
-        if (n_bytes := term.parse_quantity(term.text, SIZE)) < 4:
+        n_bytes = term.parse_quantity(term.text, SIZE)
+        if n_bytes < _FP32_BYTES:
             term.fail("a vector needs at least one element of 4 bytes")
         if settings.compute == "measured":
             raise ConfigurationError(
                 "--compute measured needs a model to measure; with --model-bytes give a duration."
             )
-        return SimulatedWorkload(ModelSize(int(n_bytes) // 4))
+        return SimulatedWorkload(ModelSize(int(n_bytes) // _FP32_BYTES))
     data = open_dataset(settings)
     model = make_model(settings, data).to(pick_device(settings.device))
     layout = FlatLayout(model)
-    step_s = (
-        _measure_step_s(settings, model, data) if settings.compute == "measured" else DEFAULT_STEP_S
-    )
-    return SimulatedWorkload(
-        ModelSize(layout.size, torch.finfo(layout.dtype).bits // 8), data, model, step_s
-    )
+    vector = ModelSize(layout.size, torch.finfo(layout.dtype).bits // 8)
+    step_s = DEFAULT_STEP_S
+    if settings.compute == "measured":
+        step_s = _measure_step_s(settings, model, data)
+    return SimulatedWorkload(vector, data, model, step_s)
 
 
 def build_cluster_models(
     settings: SimulationSettings, default_step_s: float
 ) -> tuple[ComputeModel, NetworkModel]:
-    """Returns the models of step times and of the network that --condition, --network and --compute describe.
+    """Returns the compute and network models that --condition, --network and --compute describe.
 
     Raises ConfigurationError for invalid or contradictory options, and DataError for an unreadable
     trace file.
@@ -105,7 +109,7 @@ def build_cluster_models(
         raise ConfigurationError(
             "--faults: ranks cannot join a --network with nodes. Remove `join=` or `nodes=`."
         )
-    # raises if the method does not suit the network
+    # This call raises ConfigurationError if the all-reduce method does not suit the network.
     network.all_reduce_s(0, range(world_size), settings.all_reduce)
     return spec.compute_model(world_size, settings.seed, default_step_s), network
 
@@ -116,15 +120,16 @@ def check_memory(ranks: int, replica: ModelSize | None = None, vectors: int = 1)
     Each rank holds `vectors` tensors of the size `replica`. If `replica` is None, the ranks compute
     no gradients.
     """
-    needed = ranks * (BYTES_PER_TIMING_RANK if replica is None else vectors * replica.nbytes)
+    if replica is None:
+        needed = ranks * BYTES_PER_TIMING_RANK
+        size = ""
+        advice = "Use fewer ranks"
+    else:
+        needed = ranks * vectors * replica.nbytes
+        size = f" of {vectors} times {replica.nbytes / 1e6:.3g} MB each"
+        advice = "Use fewer ranks, a smaller model, or --no-gradients"
     available = available_bytes()
     if needed > available:
-        size = "" if replica is None else f" of {vectors} times {replica.nbytes / 1e6:.3g} MB each"
-        advice = (
-            "Use fewer ranks"
-            if replica is None
-            else "Use fewer ranks, a smaller model, or --no-gradients"
-        )
         raise ConfigurationError(
             f"--ranks: {ranks:,} replicas{size} need about {needed / 1e9:.3g} GB of memory, and "
             f"{available / 1e9:.3g} GB are free. {advice}."
@@ -132,12 +137,11 @@ def check_memory(ranks: int, replica: ModelSize | None = None, vectors: int = 1)
 
 
 def available_bytes() -> int:
-    """Returns the memory that this process may still allocate, within the limits of the machine and its cgroup."""
+    """Returns the memory that this process may still allocate on its machine and in its cgroup."""
     available = psutil.virtual_memory().available
     try:
-        limit, used = (
-            int(Path(f"/sys/fs/cgroup/memory.{name}").read_text()) for name in ("max", "current")
-        )
+        limit = int(Path("/sys/fs/cgroup/memory.max").read_text())
+        used = int(Path("/sys/fs/cgroup/memory.current").read_text())
     except (OSError, ValueError):  # there is no control group, or its limit is "max"
         return available
     return min(available, max(0, limit - used))
@@ -149,7 +153,7 @@ def lacks_step_time(settings: SimulationSettings) -> bool:
 
 
 def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageSplits) -> float:
-    """Returns the median duration of a training step on this machine, measured on a copy of `model`."""
+    """Returns the median step time on this machine, measured on a copy of `model`."""
     model = copy.deepcopy(model)
     optimizer = make_optimizer(settings, model)
     batch = ShardBatchDataset(data, settings.seed, settings.batch_size, shards=1)[0, 0]
@@ -158,14 +162,14 @@ def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageS
     device = next(model.parameters()).device
     images, labels = batch.on(device)
     seconds = []
-    for _ in range(12):
+    for _ in range(_UNMEASURED_STEPS + _MEASURED_STEPS):
         begin_s = time.perf_counter()
         local_step.compute_gradients(model, images, labels, settings)
         local_step.step_optimizer(optimizer, settings, 0.5)
         if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()
         seconds.append(time.perf_counter() - begin_s)
-    return statistics.median(seconds[2:])  # the first steps are a warm-up
+    return statistics.median(seconds[_UNMEASURED_STEPS:])
 
 
 def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) -> SimulationConfig:
@@ -174,6 +178,7 @@ def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) 
     Raises ConfigurationError or DataError.
     """
     compute, network = build_cluster_models(settings, workload.default_step_s)
+    evaluations = 0 if settings.no_gradients else settings.evaluations
     return SimulationConfig(
         make_algorithm(settings),
         ranks=settings.world_size,
@@ -185,7 +190,7 @@ def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) 
         batch_size=settings.batch_size,
         steps_per_round=settings.steps_per_round,
         fragments=settings.fragments,
-        evaluations=0 if settings.no_gradients else settings.evaluations,
+        evaluations=evaluations,
         wire=settings.wire,
         all_reduce=settings.all_reduce,
         faults=settings.faults,

@@ -1,7 +1,13 @@
-"""The Python API of the simulator, which predicts an algorithm's throughput and staleness on a modeled cluster.
+"""The simulator's Python API, which predicts an algorithm's throughput and staleness on a cluster.
 
-    config = SimulationConfig(registry.find("lasgd"), ranks=64, compute=ConstantStepTime(0.1),
-                              network=NetworkModel(64, 2.5e6), vector=ModelSize(391_466), samples=64 * 32 * 200)
+    config = SimulationConfig(
+        registry.find("lasgd"),
+        ranks=64,
+        compute=ConstantStepTime(0.1),
+        network=NetworkModel(64, 2.5e6),
+        vector=ModelSize(391_466),
+        samples=64 * 32 * 200,
+    )
     simulate(config).samples_per_s
 
 `simulate` computes no gradients. To train real models, pass replicas and trainers to
@@ -87,31 +93,29 @@ class SimulationResult:
 
         Each rank's rate counts until that rank finished.
         """
-        return sum(rank.counters.samples / (rank.left_s or self.virtual_s) for rank in self.ranks)
+        return sum(rank.counters.samples / self._active_s(rank) for rank in self.ranks)
 
     @property
     def steps_per_s(self) -> float:
         """The number of local steps per virtual second, summed over all ranks."""
-        return sum(
-            rank.counters.local_steps / (rank.left_s or self.virtual_s) for rank in self.ranks
-        )
+        return sum(rank.counters.local_steps / self._active_s(rank) for rank in self.ranks)
 
     @property
     def wait_fraction(self) -> float:
-        """The fraction of time in which training was blocked on communication, averaged over the ranks."""
-        return sum(
-            rank.counters.waited_s / (rank.left_s or self.virtual_s) for rank in self.ranks
-        ) / len(self.ranks)
+        """The fraction of time in which communication blocked training, averaged over the ranks."""
+        fractions = [rank.counters.waited_s / self._active_s(rank) for rank in self.ranks]
+        return sum(fractions) / len(fractions)
 
     @property
     def staleness_steps(self) -> float:
-        """The mean number of local steps between sending weights and applying their average, or 0 without any."""
+        """The mean number of local steps from a snapshot to its merge, or 0 without merges."""
         merges = sum(rank.counters.staleness.merges for rank in self.ranks)
-        return (
-            sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges
-            if merges
-            else 0.0
-        )
+        if not merges:
+            return 0.0
+        return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges
+
+    def _active_s(self, rank: SimulatedRank) -> float:
+        return rank.left_s or self.virtual_s
 
 
 def simulate(
@@ -127,7 +131,7 @@ def simulate(
 
 
 def make_timing_replicas(simulation: SimulationConfig) -> list[SizeOnlyReplica]:
-    """Returns a replica without parameter values for every rank of a simulation, including joining ranks."""
+    """Returns a replica without parameter values for every rank, including joining ranks."""
     vector = simulation.vector
     batch_size = simulation.batch_size
     fragments = simulation.initial_fragments
@@ -146,9 +150,13 @@ def build_cluster(
     recorded_ranks: int | None = None,
     means: MeanCollector | None = None,
 ) -> tuple[SimulatedCluster, list[SharedRunState]]:
-    """Returns a simulated cluster ready to run on `replicas`, and its progress records (shared, or one per rank)."""
+    """Returns a cluster that is ready to run on `replicas`, and its run states.
+
+    There is one run state for all ranks, or one per rank if they never communicate.
+    """
     algorithm = simulation.algorithm
     network = simulation.network
+    n_run_states = 1 if algorithm.shares_run_state else simulation.ranks
     run_states = [
         SharedRunState(
             simulation.ranks,
@@ -161,17 +169,14 @@ def build_cluster(
             wire=algorithm.wire(simulation.wire),
             model_size=(simulation.vector.elements, simulation.vector.element_bytes),
         )
-        for _ in range(1 if algorithm.shares_run_state else simulation.ranks)
+        for _ in range(n_run_states)
     ]
-    ranks = [
-        SimulatedRank(
-            replica,
-            simulation.compute.durations(rank),
-            works[rank] if works else None,
-            partial(stall_s, simulation.compute, rank),
-        )
-        for rank, replica in enumerate(replicas)
-    ]
+    ranks = []
+    for rank, replica in enumerate(replicas):
+        work = works[rank] if works else None
+        durations = simulation.compute.durations(rank)
+        rank_stall_s = partial(stall_s, simulation.compute, rank)
+        ranks.append(SimulatedRank(replica, durations, work, rank_stall_s))
 
     def all_reduce_s(n_bytes: int, fraction: float) -> float:
         return network.all_reduce_s(
@@ -180,27 +185,28 @@ def build_cluster(
 
     buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets)
-    # Fault injection adds membership checks to every rank's every round, which large simulations
+    arguments = (algorithm, ranks, run_states, communication, record, recorded_ranks, means)
+    # Fault injection adds membership checks to every round of every rank, which large simulations
     # should not pay for.
-    cluster_class = (
-        partial(ElasticCluster, faults=simulation.faults) if simulation.faults else SimulatedCluster
-    )
-    return cluster_class(
-        algorithm, ranks, run_states, communication, record, recorded_ranks, means
-    ), run_states
+    if simulation.faults:
+        return ElasticCluster(*arguments, faults=simulation.faults), run_states
+    return SimulatedCluster(*arguments), run_states
 
 
 def collect_result(
     cluster: SimulatedCluster, run_states: Sequence[SharedRunState]
 ) -> SimulationResult:
-    """Returns the duration, sample count and per-rank totals of a simulated cluster that has finished."""
-    # independent ranks share no total
-    local_samples = sum(rank.counters.samples for rank in cluster.ranks)
+    """Returns the duration, sample count and per-rank totals of a cluster that has finished."""
+    if len(run_states) > 1:
+        # Independent ranks share neither an end nor a sample count.
+        virtual_s = max(rank.left_s or 0.0 for rank in cluster.ranks)
+        samples = sum(rank.counters.samples for rank in cluster.ranks)
+    else:
+        virtual_s = cluster.ended_s or 0.0
+        samples = run_states[0].samples
     return SimulationResult(
-        virtual_s=max(rank.left_s or 0.0 for rank in cluster.ranks)
-        if len(run_states) > 1
-        else cluster.ended_s or 0.0,
-        samples=local_samples if len(run_states) > 1 else run_states[0].samples,
+        virtual_s=virtual_s,
+        samples=samples,
         rounds=cluster.rounds,
         fragments=len(cluster.ranks[0].replica.fragments),
         ranks=cluster.ranks,

@@ -1,4 +1,4 @@
-"""A stand-in for `Replica` without tensors, for simulations that measure time and compute no gradients.
+"""A stand-in for `Replica` without tensors, for simulations that compute no gradients.
 
 It tracks only the number of parameters, their division into fragments, and the staleness of pending
 corrections.
@@ -54,7 +54,7 @@ class SizeOnlyTensor(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class SizeOnlyModelFragment:
-    """A range of the flattened parameters in a simulation without gradients: it has bounds but no values."""
+    """A range of the flattened parameters that has bounds but no values."""
 
     index: int
     begin: int
@@ -64,7 +64,7 @@ class SizeOnlyModelFragment:
 
 
 class SizeOnlyReplica:
-    """A model replica without parameter values, which tracks only fragments and staleness for timing simulations."""
+    """A model replica without parameter values, which tracks only fragments and staleness."""
 
     detects_writes = False
 
@@ -81,7 +81,7 @@ class SizeOnlyReplica:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether the rank has missed rounds and is still receiving the current model from the other ranks."""
+        """Whether the rank has missed rounds and is still receiving the current model."""
         return self._fragments_to_recover > 0
 
     @property
@@ -91,24 +91,25 @@ class SizeOnlyReplica:
 
     @property
     def cycle_position(self) -> tuple[int, int]:
-        """The requested number of fragments, and the index of the fragment that was averaged last."""
+        """The requested number of fragments, and the index of the one that was averaged last."""
         return self._requested_fragments, self._fragment_index
 
     def resume_from(self, position: tuple[int, int]) -> None:
-        """Adopts another rank's position in the order of model slices, so that both average the same one next."""
+        """Adopts another rank's position in the cycle, so that both send the same fragment next."""
         fragments, self._fragment_index = position
         if fragments != self._requested_fragments:
             self._recut(fragments)
 
     def rejoin(self, position: tuple[int, int], health: Health) -> None:
-        """Adopts another rank's position in the order of model slices, and only receives each slice's next mean."""
+        """Adopts another rank's position in the cycle, and recovers for one whole cycle."""
         self.resume_from(position)
-        self._health, self._fragments_to_recover = health, len(self.fragments)
+        self._health = health
+        self._fragments_to_recover = len(self.fragments)
 
     def next_fragment(self, fragments: int) -> SizeOnlyModelFragment:
-        """Returns the next model slice to average.
+        """Returns the next fragment to average.
 
-        A new number of `fragments` applies after the last slice.
+        A new number of `fragments` takes effect at the start of the next cycle.
         """
         self._fragment_index += 1
         if self._fragment_index == len(self.fragments):
@@ -120,7 +121,7 @@ class SizeOnlyReplica:
     def snapshot(
         self, fragment: SizeOnlyModelFragment, momentum: float = 0.0, treatment: Any = None
     ) -> AllReduceInput:
-        """Returns the fragment's placeholder for the all-reduce, and records the local step to measure staleness."""
+        """Returns the fragment's placeholder, and records the local step to measure staleness."""
         self._sent_step = self.counters.local_steps
         return fragment.sent
 
@@ -141,7 +142,7 @@ class SizeOnlyReplica:
         treatment: Any = None,
         updating_share: float = 1.0,
     ) -> None:
-        """Marks an averaging correction of the model slice `fragment` as pending, unless the all-reduce failed."""
+        """Marks a correction of `fragment` as pending, unless the all-reduce failed."""
         if isinstance(outcome, FailedResponse):
             return
         self._fragments_to_recover = max(0, self._fragments_to_recover - 1)
@@ -150,7 +151,7 @@ class SizeOnlyReplica:
             self._pending.append(fragment.index)
 
     def empty_contribution(self) -> AllReduceInput:
-        """Returns an all-reduce input without elements, for rounds that exchange only the per-rank status header."""
+        """Returns an input without elements, for rounds that exchange only the status header."""
         return _EMPTY_CONTRIBUTION
 
     def gradient(self) -> AllReduceInput:
@@ -174,7 +175,7 @@ class SizeOnlyReplica:
         self._pending.clear()
 
     def merge(self) -> None:
-        """Records the staleness of each pending correction at a step boundary, and marks it as applied."""
+        """Records the staleness of each pending correction, and marks it as applied."""
         pending = self._pending
         if not pending or self._is_frozen or self._fragments_to_recover:
             return
@@ -191,17 +192,18 @@ class SizeOnlyReplica:
         self._snapshot_step = [0] * len(self.fragments)
 
     def _recut(self, fragments: int) -> None:
+        """Changes the number of fragments, and carries the pending corrections over."""
         before = list(zip(self.fragments, self._snapshot_step, strict=True))
         pending = [(old, step) for old, step in before if old.index in self._pending]
         self._cut(fragments)
         self._pending = []
         for fragment in self.fragments:
-            steps = [
-                step
-                for old, step in pending
-                if old.begin < fragment.end and fragment.begin < old.end
-            ]
+            steps = []
+            for old, step in pending:
+                if old.begin < fragment.end and fragment.begin < old.end:
+                    steps.append(step)
             if steps:
+                # The new fragment is as stale as the oldest correction that overlaps it.
                 self._snapshot_step[fragment.index] = min(steps)
                 self._pending.append(fragment.index)
 
@@ -211,7 +213,7 @@ _EMPTY_CONTRIBUTION = AllReduceInput(_EMPTY_TENSOR, weight=1.0)
 
 
 class ModelSize:
-    """The size of the flattened parameter vector, with a cache of its fragments that all simulated ranks share."""
+    """The size of the flattened parameters, with a cache of fragments that all ranks share."""
 
     def __init__(self, elements: int, element_bytes: int = 4):
         """Raises ValueError for an empty vector."""
@@ -229,7 +231,7 @@ class ModelSize:
         return self.elements * self.element_bytes
 
     def cut(self, fragments: int) -> tuple[SizeOnlyModelFragment, ...]:
-        """Splits the parameter vector into `fragments` about equal ranges, but at most one per element."""
+        """Splits the parameters into `fragments` about equal ranges, at most one per element."""
         if fragments not in self._cuts:
             count = min(fragments, self.elements)
             ends = [round(k * self.elements / count) for k in range(count + 1)]

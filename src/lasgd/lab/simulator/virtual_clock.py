@@ -19,8 +19,7 @@ from typing import Any, Protocol
 from lasgd.library.common.errors import ConfigurationError
 
 TARGET_WINDOW_SIZE = 128
-"""The number of timestamps that a window should hold: about as many as fit into the CPU's L1 cache.
-"""
+"""The number of timestamps that a window should hold: about as many as fit into the L1 cache."""
 
 MAX_WINDOW_SIZE = 1024
 """Windows are narrowed when the current one holds more timestamps than this."""
@@ -34,7 +33,7 @@ class ScheduledEvent(Protocol):
 
 
 class ScheduledCall:
-    """A simulator event that calls `function(*arguments)` at its scheduled time, unless it is cancelled first."""
+    """An event that calls `function(*arguments)` at its scheduled time, unless it is cancelled."""
 
     __slots__ = ("arguments", "callback")
 
@@ -72,11 +71,12 @@ class EventClock:
         self._windows: list[int] = []  # a heap of the keys of _later
 
     def at(self, time_s: float, event: ScheduledEvent) -> None:
-        """Schedules `event` for `time_s`, after the events that are already scheduled for the same time.
+        """Schedules `event` for `time_s`, after the events already scheduled for that time.
 
         Raises ConfigurationError if `time_s` is in the past or not finite.
         """
         scheduled = self._events.setdefault(time_s, event)
+        # Only a new timestamp has to be validated and queued.
         if scheduled is event:
             if not self.now_s <= time_s < math.inf:
                 raise ConfigurationError(
@@ -111,7 +111,9 @@ class EventClock:
                 return
             if len(times) > MAX_WINDOW_SIZE:
                 self._resize_windows()
-            self.now_s = time_s = heappop(times)
+            time_s = heappop(times)
+            self.now_s = time_s
+            # Events that a callback schedules for this same time get a new entry, and run next.
             events = events_by_time.pop(time_s)
             if type(events) is list:
                 for event in events:
@@ -134,7 +136,7 @@ class EventClock:
         return True
 
     def _resize_windows(self) -> None:
-        """Rebuilds the calendar queue so that the nearest windows hold about TARGET_WINDOW_SIZE timestamps each."""
+        """Rebuilds the windows so that the nearest hold about TARGET_WINDOW_SIZE timestamps."""
         times = sorted(self._heap)
         for later in self._later.values():
             times += later
@@ -143,6 +145,7 @@ class EventClock:
         middle = MAX_WINDOW_SIZE // 2
         self._width_s = (times[middle] - times[0]) / middle * TARGET_WINDOW_SIZE
         self._window = int(times[0] / self._width_s)
+        # The heap is changed in place, because `run` holds a reference to it.
         self._heap.clear()
         for time_s in times:
             window = int(time_s / self._width_s)
