@@ -65,7 +65,7 @@ def render(progress: ComparisonProgress) -> str:
 def test_a_log_gets_a_line_when_a_run_begins_and_one_when_it_ends():
     console = make_console()
     with ComparisonProgress(console) as progress:
-        progress.remaining = RUNS
+        progress.set_remaining(RUNS)
         progress.start_run(RUNS[0], lambda: "")
         progress.tick()
         progress.end_run(RUNS[0], done())
@@ -78,7 +78,7 @@ def test_a_log_gets_a_line_when_a_run_begins_and_one_when_it_ends():
 def test_a_failure_is_reported_at_once_with_its_reason():
     console = make_console()
     with ComparisonProgress(console) as progress:
-        progress.remaining = RUNS
+        progress.set_remaining(RUNS)
         progress.end_run(RUNS[0], RunOutput({}, (), "failed", "out of memory", 1.0))
     assert "! a, fast, seed 0, lr 0.1: failed: out of memory" in written(console)
     assert ", 1 failed" in render(progress)
@@ -88,11 +88,14 @@ def test_the_time_left_is_that_of_runs_like_those_that_are_left(clock):
     progress = ComparisonProgress(make_console())
     for run, took_s in ((RUNS[0], 10.0), (RUNS[1], 20.0)):
         progress.end_run(run, done(took_s))
-    progress.remaining = [
-        PlannedRun(A, "fast", 1),
-        PlannedRun(B, "fast", 1),
-        PlannedRun(A, "slow", 1),
-    ]  # 10, 20, and 15 for want of a better
+    # 10, 20, and 15 for want of a better
+    progress.set_remaining(
+        [
+            PlannedRun(A, "fast", 1),
+            PlannedRun(B, "fast", 1),
+            PlannedRun(A, "slow", 1),
+        ]
+    )
     assert "about 0:00:45 left" in render(progress)
     progress.start_run(PlannedRun(B, "fast", 1), lambda: "")
     clock.now_s += 5
@@ -103,7 +106,7 @@ def test_the_time_left_is_that_of_runs_like_those_that_are_left(clock):
 
 def test_the_present_run_shows_what_it_last_reported():
     progress = ComparisonProgress(make_console())
-    progress.remaining = RUNS
+    progress.set_remaining(RUNS)
     progress.start_run(RUNS[0], lambda: "2,000 of 4,000 samples (50%), 0:00:05 left")
     assert "starting ..." in render(progress)
     progress.tick()
@@ -113,7 +116,7 @@ def test_the_present_run_shows_what_it_last_reported():
 
 def test_an_interrupted_run_is_not_done():
     progress = ComparisonProgress(make_console())
-    progress.remaining = RUNS
+    progress.set_remaining(RUNS)
     progress.end_run(RUNS[0], RunOutput({}, (), "interrupted", None, 3.0))
     assert "0 of" in render(progress)
 
@@ -150,7 +153,7 @@ def test_the_table_shows_finished_runs_and_how_the_others_ended(tmp_path):
 def test_every_width_is_drawn(width):
     console = make_console(terminal=True, width=width)
     with ComparisonProgress(console) as progress:
-        progress.remaining = RUNS
+        progress.set_remaining(RUNS)
         progress.start_run(RUNS[0], lambda: "training")
         progress.tick()
     assert "\x1b[?25h" in written(console)  # the cursor is back

@@ -1,4 +1,4 @@
-"""Recommends an algorithm for a given cluster and model, based on timing-only simulations (`lasgd simulate --advise`).
+"""Implements `lasgd simulate --advise`: recommends an algorithm for a given cluster and model.
 
 The simulation predicts throughput, not time to accuracy: stale or infrequent averages lower the
 sample efficiency. That effect has been measured only for `lasgd`, so among about equally fast
@@ -76,6 +76,17 @@ MAX_ALL_GATHER_RANKS = 16
 takes too long."""
 
 
+_FRESHER_AGE_FRACTION = 0.8
+"""An alternative is suggested if its averages are less than this fraction as old as the best's."""
+
+_TABLE_LEGEND = (
+    "The table predicts the time per sample, not the time to an accuracy: stale or infrequent "
+    "averages lower the sample efficiency. limit: samples/s relative to training without "
+    "communication. stale: local steps from snapshot to merge. age: the mean age, in local "
+    "steps, of the other ranks' updates in a replica."
+)
+
+
 def advise(
     cluster: ClusterProfile,
     *,
@@ -83,9 +94,9 @@ def advise(
     algorithms: Sequence[str] | None = None,
     progress: Callable[[str], None] = lambda text: None,
 ) -> list[ThroughputEstimate]:
-    """Simulates `algorithms` (by default all, and one machine alone) on `cluster`.
+    """Simulates `algorithms` on `cluster`, and returns their estimates, fastest first.
 
-    Returns estimates, fastest first.
+    By default, it simulates all algorithms and one machine alone.
 
     Local SGD is listed with every averaging period that was simulated, other algorithms with their
     best one. `progress` receives a status line for each simulation. Raises ConfigurationError if
@@ -93,54 +104,88 @@ def advise(
     """
     estimator = ThroughputEstimator(cluster, all_reduce)
     estimates: list[ThroughputEstimate] = []
-    names = (*registry.names(), ALONE) if algorithms is None else algorithms
-    for name in (name for name in names if name != ALONE):
+    names = algorithms
+    if names is None:
+        names = (*registry.names(), ALONE)
+    for name in names:
+        if name == ALONE:
+            continue
         algorithm = registry.find(name)
-        if (
-            not algorithm.shares_run_state
-            or name in SAME_THROUGHPUT
-            or _is_slow_to_simulate(algorithm, cluster.ranks)
-        ):
+        if not algorithm.shares_run_state:
+            continue  # ranks that never communicate do not train one model
+        if name in SAME_THROUGHPUT or _is_slow_to_simulate(algorithm, cluster.ranks):
             continue
         progress(f"simulating {name}")
         variants = _estimate_variants(estimator, algorithm)
-        estimates += variants if name == "local_sgd" else rank_estimates(variants)[:1]
+        if name == "local_sgd":
+            estimates += variants
+        else:
+            estimates += rank_estimates(variants)[:1]
     if ALONE in names and cluster.ranks > 1:
-        rate = estimator.alone_samples_per_s
-        reason = "the fastest machine trains by itself"
-        alone = ThroughputEstimate(
-            ALONE, rate, rate / estimator.ideal_samples_per_s, 0, 0, 0, 1, 1, 0, 0, 0, ()
-        )
-        estimates.append(replace(alone, reason=reason, sample_efficiency=1.0))
+        estimates.append(_estimate_alone(estimator))
     return rank_estimates(estimates)
 
 
-def _is_slow_to_simulate(algorithm: Algorithm, ranks: int) -> bool:
-    return algorithm.uses_p2p and ranks > (
-        MAX_P2P_RANKS if algorithm.communicate else MAX_ALL_GATHER_RANKS
+def _estimate_alone(estimator: ThroughputEstimator) -> ThroughputEstimate:
+    return ThroughputEstimate(
+        ALONE,
+        samples_per_s=estimator.alone_samples_per_s,
+        retention=estimator.alone_samples_per_s / estimator.ideal_samples_per_s,
+        staleness_steps=0,
+        wait_fraction=0,
+        bytes_per_s=0,
+        fragments=1,
+        compression=1,
+        round_s=0,
+        steps_per_round=0,
+        network_wait_s=0,
+        peer_wait_s=(),
+        reason="the fastest machine trains by itself",
+        sample_efficiency=1.0,
     )
+
+
+def _is_slow_to_simulate(algorithm: Algorithm, ranks: int) -> bool:
+    if not algorithm.uses_p2p:
+        return False
+    max_ranks = MAX_P2P_RANKS if algorithm.communicate else MAX_ALL_GATHER_RANKS
+    return ranks > max_ranks
+
+
+def _simulate_periods(
+    estimator: ThroughputEstimator, algorithm: Algorithm
+) -> tuple[dict[int | None, ThroughputEstimate], int | None]:
+    """Returns an algorithm's estimates by steps per round, and its shortest efficient period.
+
+    The key None stands for the algorithm's default. The period is None if it was not determined.
+    """
+    estimates: dict[int | None, ThroughputEstimate] = {}
+    if algorithm.uses_p2p:
+        for steps in estimator.filter_p2p_steps(STEPS_PER_ROUND):
+            estimate = estimator.estimate(algorithm, steps)
+            if estimate.never_waits and steps == 1:
+                estimates[None] = estimate
+            else:
+                estimates[steps] = estimate
+            if estimate.never_waits:
+                break  # a longer period cannot be faster
+        return estimates, None
+    if algorithm.communicate is not None or algorithm.averages_gradients:
+        # These average continuously or at every step, so there is no period to choose.
+        return {None: estimator.estimate(algorithm, 1)}, None
+    for steps in STEPS_PER_ROUND:
+        estimates[steps] = estimator.estimate(algorithm, steps)
+    min_steps = estimates[STEPS_PER_ROUND[-1]].min_efficient_steps()
+    if min_steps is not None and min_steps not in estimates:
+        estimates[min_steps] = estimator.estimate(algorithm, min_steps)
+    return estimates, min_steps
 
 
 def _estimate_variants(
     estimator: ThroughputEstimator, algorithm: Algorithm
 ) -> list[ThroughputEstimate]:
-    """Simulates an algorithm with each averaging period that is worth trying, and explains each result."""
-    # by steps per round; None stands for the algorithm's default
-    estimates: dict[int | None, ThroughputEstimate] = {}
-    min_steps = None
-    if algorithm.uses_p2p:
-        for steps in estimator.filter_p2p_steps(STEPS_PER_ROUND):
-            estimate = estimator.estimate(algorithm, steps)
-            estimates[None if estimate.never_waits and steps == 1 else steps] = estimate
-            if estimate.never_waits:
-                break
-    elif algorithm.communicate is not None or algorithm.averages_gradients:
-        estimates[None] = estimator.estimate(algorithm, 1)
-    else:
-        estimates = {steps: estimator.estimate(algorithm, steps) for steps in STEPS_PER_ROUND}
-        min_steps = estimates[STEPS_PER_ROUND[-1]].min_efficient_steps()
-        if min_steps is not None and min_steps not in estimates:
-            estimates[min_steps] = estimator.estimate(algorithm, min_steps)
+    """Simulates an algorithm with each averaging period worth trying, and explains the results."""
+    estimates, min_steps = _simulate_periods(estimator, algorithm)
     ranks = estimator.cluster.ranks
     efficiency = None
     if algorithm.averages_gradients:
@@ -174,12 +219,12 @@ def _estimate_variants(
 
 
 def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0) -> float | None:
-    """Returns the sample efficiency of `lasgd` relative to synchronous SGD (at most 1), or None if not measured.
+    """Returns the sample efficiency of `lasgd` relative to synchronous SGD, or None if unknown.
 
-    It is interpolated between measurements on logarithmic axes. `delay_steps` is the duration of an
-    fp32 all-reduce, and `latency_steps` the part of it that compression cannot shorten. On slow
-    links, a loss halfway between those of synchronous SGD and of one machine counts as the samples
-    of the square root of `ranks` machines.
+    It is at most 1, and is interpolated between measurements on logarithmic axes. `delay_steps` is
+    the duration of an fp32 all-reduce, and `latency_steps` the part of it that compression cannot
+    shorten. On slow links, a loss halfway between those of synchronous SGD and of one machine
+    counts as the samples of the square root of `ranks` machines.
     """
     dense_steps = max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)])
     log_delay = math.log(max(1.0, delay_steps))
@@ -192,6 +237,7 @@ def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0
         return 1 / ranks
     if ranks > max(SAMPLE_EFFICIENCY) or latency_steps > dense_steps:
         return None
+    # The slow-link losses give an upper limit, and the measurements with many ranks the estimate.
     limit = ranks ** -max(0.0, (loss - SYNCHRONOUS_LOSS) / (ALONE_LOSS - SYNCHRONOUS_LOSS))
     by_ranks = [
         np.interp(log_delay, np.log(list(row)), list(row.values()))
@@ -201,7 +247,7 @@ def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0
 
 
 def rank_estimates(estimates: Sequence[ThroughputEstimate]) -> list[ThroughputEstimate]:
-    """Sorts estimates by throughput, fastest first, and about equally fast ones by the age of their averages."""
+    """Sorts estimates by throughput, and about equally fast ones by the age of their averages."""
     remaining = sorted(estimates, key=lambda estimate: -estimate.samples_per_s)
     order: list[ThroughputEstimate] = []
     while remaining:
@@ -215,7 +261,7 @@ def rank_estimates(estimates: Sequence[ThroughputEstimate]) -> list[ThroughputEs
 
 
 def advice_table(estimates: Sequence[ThroughputEstimate], ranks: int = 1) -> Group:
-    """Renders throughput estimates as an 80-column table, followed by explanations and a recommendation.
+    """Renders estimates as an 80-column table, followed by explanations and a recommendation.
 
     Print it with `crop=False`, so that a narrow terminal wraps it instead of truncating numbers.
     `ranks` determines whether skipped algorithms are mentioned.
@@ -230,12 +276,13 @@ def advice_table(estimates: Sequence[ThroughputEstimate], ranks: int = 1) -> Gro
     reasons.add_column(justify="right", no_wrap=True, style="dim")
     reasons.add_column()
     for position, estimate in enumerate(estimates, start=1):
+        retention = f"{estimate.retention:.0%}" if estimate.retention >= 0.01 else "< 1%"
         table.add_row(
             str(position),
             estimate.algorithm,
             estimate.setting,
             _format_rounded(estimate.samples_per_s),
-            f"{estimate.retention:.0%}" if estimate.retention >= 0.01 else "< 1%",
+            retention,
             f"{estimate.wait_fraction:.0%}",
             _format_age(estimate.staleness_steps),
             _format_age(estimate.age_steps),
@@ -247,28 +294,41 @@ def advice_table(estimates: Sequence[ThroughputEstimate], ranks: int = 1) -> Gro
 
 
 def _recommend(estimates: Sequence[ThroughputEstimate], ranks: int) -> list[str]:
+    """Returns the lines below the table: what to try first, what was left out, and a legend."""
     alone = next((estimate for estimate in estimates if estimate.algorithm == ALONE), None)
-    if not (estimates := [estimate for estimate in estimates if estimate is not alone]):
+    distributed = [estimate for estimate in estimates if estimate is not alone]
+    if not distributed:
         return []
+    lines = _first_choice(distributed, alone)
+    slow = [name for name in registry.names() if _is_slow_to_simulate(registry.find(name), ranks)]
+    if slow:
+        skipped = ", ".join(slow)
+        lines.append(
+            f"Not simulated, because messages between {ranks} ranks take too long: {skipped}."
+        )
+    same = [f"{name} takes the same time as {other}." for name, other in SAME_THROUGHPUT.items()]
+    return [*lines, " ".join(same), _TABLE_LEGEND]
+
+
+def _first_choice(
+    estimates: Sequence[ThroughputEstimate], alone: ThroughputEstimate | None
+) -> list[str]:
+    """Chooses between the fastest algorithm, synchronous SGD and one machine alone."""
     best = estimates[0]
     sync = next((estimate for estimate in estimates if estimate.algorithm == "sync_sgd"), best)
-    if (
-        best.sample_efficiency is not None
-        and sync.samples_per_s > best.samples_per_s * best.sample_efficiency
-    ):
+    lines = [f"Try first: {_format_name(best)}.", *_accuracy_remarks(best, sync, estimates[1:])]
+    if best.sample_efficiency is None:
+        return lines  # only throughputs can be compared
+
+    # The samples per second that synchronous SGD would need to learn equally fast.
+    effective_per_s = best.samples_per_s * best.sample_efficiency
+    if sync.samples_per_s > effective_per_s:
         lines = [f"Try first: {_format_name(sync)}."]
         if best is not sync:
-            lines.append(
-                f"{_format_name(best)} takes less time per sample, but "
-                f"{_describe_efficiency(best.sample_efficiency)}."
-            )
-    else:
-        lines = [f"Try first: {_format_name(best)}.", *_accuracy_remarks(best, sync, estimates[1:])]
-    if alone is not None and best.sample_efficiency is not None:
-        factor = (
-            max(best.samples_per_s * best.sample_efficiency, sync.samples_per_s)
-            / alone.samples_per_s
-        )
+            needs = _describe_efficiency(best.sample_efficiency)
+            lines.append(f"{_format_name(best)} takes less time per sample, but {needs}.")
+    if alone is not None:
+        factor = max(effective_per_s, sync.samples_per_s) / alone.samples_per_s
         if factor < MIN_GAIN:
             lines = [
                 "Try first: one machine alone. On this network, the other machines would add "
@@ -278,30 +338,13 @@ def _recommend(estimates: Sequence[ThroughputEstimate], ranks: int) -> list[str]
             f"All machines together should learn about {factor:.1f} times as fast as the fastest "
             "one alone."
         )
-    if skipped := ", ".join(
-        name for name in registry.names() if _is_slow_to_simulate(registry.find(name), ranks)
-    ):
-        lines.append(
-            f"Not simulated, because messages between {ranks} ranks take too long: {skipped}."
-        )
-    lines.append(
-        " ".join(
-            f"{name} takes the same time as {other}." for name, other in SAME_THROUGHPUT.items()
-        )
-    )
-    lines.append(
-        "The table predicts the time per sample, not the time to an accuracy: stale or infrequent "
-        "averages lower the sample efficiency. limit: samples/s relative to training without "
-        "communication. stale: local steps from snapshot to merge. age: the mean age, in local "
-        "steps, of the other ranks' updates in a replica."
-    )
     return lines
 
 
 def _accuracy_remarks(
     best: ThroughputEstimate, sync: ThroughputEstimate, others: Sequence[ThroughputEstimate]
 ) -> list[str]:
-    """Returns remarks on the accuracy to expect from the fastest algorithm, and on a less stale alternative."""
+    """Returns remarks on the accuracy of the fastest algorithm, and on a less stale alternative."""
     lines = []
     if best.sample_efficiency is not None and best is not sync:
         factor = best.sample_efficiency * best.samples_per_s / sync.samples_per_s
@@ -315,15 +358,15 @@ def _accuracy_remarks(
             "steps old, so expect less accuracy per sample. A faster link, a smaller model or a "
             "larger batch reduces their age."
         )
-    fresher = [estimate for estimate in others if estimate.age_steps < 0.8 * best.age_steps]
+    max_age_steps = _FRESHER_AGE_FRACTION * best.age_steps
+    fresher = [estimate for estimate in others if estimate.age_steps < max_age_steps]
     if best.age_steps >= 1 and fresher:
         alternative = fresher[0]
         factor = best.samples_per_s / alternative.samples_per_s
-        cost = (
-            "about the same time"
-            if factor < 1 + THROUGHPUT_TOLERANCE
-            else f"{_format_rounded(factor)} times the time"
-        )
+        if factor < 1 + THROUGHPUT_TOLERANCE:
+            cost = "about the same time"
+        else:
+            cost = f"{_format_rounded(factor)} times the time"
         lines.append(
             f"If accuracy is too low: {_format_name(alternative)}, with fresher averages and "
             f"{cost} per sample."
@@ -332,11 +375,10 @@ def _accuracy_remarks(
 
 
 def _describe_efficiency(efficiency: float) -> str:
-    amount = (
-        "about as many samples as"
-        if efficiency > 0.95
-        else f"about {1 / efficiency:.1f} times the samples of"
-    )
+    if efficiency > 0.95:
+        amount = "about as many samples as"
+    else:
+        amount = f"about {1 / efficiency:.1f} times the samples of"
     return (
         f"needs {amount} sync_sgd for the same accuracy, as measured with small networks "
         "(docs/results.md)"
@@ -344,11 +386,13 @@ def _describe_efficiency(efficiency: float) -> str:
 
 
 def _format_name(estimate: ThroughputEstimate) -> str:
-    return f"{estimate.algorithm}:{estimate.setting}" if estimate.setting else estimate.algorithm
+    if not estimate.setting:
+        return estimate.algorithm
+    return f"{estimate.algorithm}:{estimate.setting}"
 
 
 def mixing_rounds(algorithm: Algorithm, ranks: int) -> float:
-    """Returns the number of exchanges that an update needs to spread to all ranks over the algorithm's topology."""
+    """Returns the number of exchanges that an update needs to spread to all ranks."""
     if not algorithm.uses_p2p or ranks == 1:
         return 1.0
     settings: Any = algorithm.settings
@@ -369,30 +413,22 @@ def mixing_rounds(algorithm: Algorithm, ranks: int) -> float:
 def _explain(
     estimator: ThroughputEstimator, estimate: ThroughputEstimate, period: float, uses_p2p: bool
 ) -> str:
-    """Returns a sentence that explains what an algorithm waits for, or how stale its averages are."""
+    """Returns a sentence on what an algorithm waits for, or how stale its averages are."""
     staleness = _format_steps(estimate.staleness_steps)
-    when = (
-        "at every step it"
-        if estimate.steps_per_round < 1.5
-        else f"every {estimate.steps_per_round:.0f} steps it"
-    )
+    when = f"every {estimate.steps_per_round:.0f} steps it"
+    if estimate.steps_per_round < 1.5:
+        when = "at every step it"
     if uses_p2p:
-        mixing = (
-            f"an update reaches all ranks after {_format_steps(period)}"
-            if period
-            else "there is no other rank"
-        )
+        mixing = "there is no other rank"
+        if period:
+            mixing = f"an update reaches all ranks after {_format_steps(period)}"
         if estimate.never_waits:
             return f"never waits; messages are {staleness} stale, and {mixing}"
-        return (
-            f"{when} waits {format_short_time(estimate.wait_fraction * estimate.round_s)} for "
-            f"messages; {mixing}"
-        )
+        wait = format_short_time(estimate.wait_fraction * estimate.round_s)
+        return f"{when} waits {wait} for messages; {mixing}"
     if estimate.peer_wait_s:
-        return (
-            f"{when} "
-            f"{_describe_waits(estimate.network_wait_s, estimate.peer_wait_s, estimate.round_s)}"
-        )
+        waits = _describe_waits(estimate.network_wait_s, estimate.peer_wait_s, estimate.round_s)
+        return f"{when} {waits}"
     if not estimate.never_waits:
         return f"waits {estimate.wait_fraction:.0%} of the time; averages are {staleness} stale"
     if math.isinf(period):
@@ -415,33 +451,42 @@ def _describe_waits(network_s: float, peer_wait_s: Sequence[float], round_s: flo
     if network_s > 0.001 * round_s:
         causes.append(f"{format_short_time(network_s)} for the network")
     if max_s > 0.01 * round_s:
+        # A straggler is a rank that hardly waits, because the others wait for it.
         slow = [rank for rank, seconds in enumerate(peer_wait_s) if seconds < 0.1 * max_s]
         if not slow:
             causes.append(f"{format_short_time(mean_s)} for whichever rank is last")
         else:
             stragglers = format_ranks(slow) if len(slow) <= 3 else f"the {len(slow)} slowest ranks"
             causes.append(f"up to {format_short_time(max_s)} for {stragglers}")
-    return "waits " + " and ".join(causes) if causes else "averages and hardly waits"
+    if not causes:
+        return "averages and hardly waits"
+    return "waits " + " and ".join(causes)
 
 
 def _format_rounded(value: float) -> str:
     """Formats a number with about three significant digits: 0.12, 12.3, 1,234."""
     if value >= 100 or value == 0:
         return f"{value:,.0f}"
-    return f"{value:.1f}" if value >= 10 else f"{value:.2f}" if value >= 1 else f"{value:.2g}"
+    if value >= 10:
+        return f"{value:.1f}"
+    if value >= 1:
+        return f"{value:.2f}"
+    return f"{value:.2g}"
 
 
 def _format_age(value: float) -> str:
     """Formats a fractional number of local steps for a table cell: 0, 0.5, 12.3, 1,234."""
-    return f"{value:,.0f}" if value >= 100 or value == 0 else f"{value:.1f}"
+    if value >= 100 or value == 0:
+        return f"{value:,.0f}"
+    return f"{value:.1f}"
 
 
 def _format_steps(value: float) -> str:
-    text = (
-        f"{value:,.0f}"
-        if value >= 100
-        else f"{value:.1f}".removesuffix(".0")
-        if value >= 0.1
-        else f"{value:.1g}"
-    )
+    """Formats a number of local steps for a sentence: 0.04 steps, 1 step, 12.3 steps."""
+    if value >= 100:
+        text = f"{value:,.0f}"
+    elif value >= 0.1:
+        text = f"{value:.1f}".removesuffix(".0")
+    else:
+        text = f"{value:.1g}"
     return f"{text} step" if text == "1" else f"{text} steps"

@@ -1,4 +1,4 @@
-"""The chaos test: trains with injected faults, repeats the training without them, and checks the cost of the faults.
+"""The chaos test: trains with injected faults, then without them, and checks what they cost.
 
 OUT/faulty/      the run with faults
 OUT/baseline/    a run with the same number of samples and no faults
@@ -33,7 +33,7 @@ MAX_OVERHEAD_S = 600.0
 
 @dataclass(frozen=True)
 class ChaosLimits:
-    """The largest slowdown and accuracy loss that injected faults may cause in a passing chaos test."""
+    """The largest slowdown and accuracy loss that faults may cause in a passing chaos test."""
 
     gap_s: float = 0.1
     """Maximum time between two local steps of a rank without a fault, in excess of the median step
@@ -68,60 +68,93 @@ def check_run(
     """
     steps = read_steps(folder)
     faults = run["faults"]
+    return [
+        _check_faults_happened(faults),
+        _check_members(run, ranks),
+        _check_samples(run, steps),
+        _check_replicas(run),
+        _check_accuracy(run, baseline, limits),
+        _check_step_gaps(steps, _hang_intervals(faults, folder), limits),
+        _check_round_gaps(steps, limits),
+    ]
+
+
+def _check_faults_happened(faults: Sequence[Mapping[str, Any]]) -> ChaosCheck:
     happened = sum(fault["happened_s"] is not None for fault in faults)
-    median_s = statistics.median(
-        later.at - earlier.at for log in steps.values() for earlier, later in pairwise(log)
-    )
-    gap_s, gap_rank = max(_step_gaps(steps, _hang_intervals(faults, folder)), default=(0.0, 0))
-    pause_s = longest_round_gap_s(steps)
-    points = 100 * (run["final"]["top1"] - baseline["final"]["top1"])
+    planned = len(faults)
+    return ChaosCheck("faults that happened", str(happened), str(planned), happened == planned)
+
+
+def _check_members(run: Mapping[str, Any], ranks: int) -> ChaosCheck:
     last_event = {event["rank"]: event["what"] for event in run["members"]}
     members = sorted(rank for rank in map(int, run["counted"]) if last_event.get(rank) != "gone")
-    expected = _expected_members(faults, ranks)
-    is_identical = run["replicas_identical"] is True
-    return [
-        ChaosCheck(
-            "faults that happened", f"{happened}", f"{len(faults)}", happened == len(faults)
-        ),
-        ChaosCheck("ranks at the end", str(members), str(expected), members == expected),
-        _check_samples(run, steps),
-        ChaosCheck(
-            "replicas identical at the end", "yes" if is_identical else "no", "yes", is_identical
-        ),
-        ChaosCheck(
-            "top-1 against the baseline",
-            f"{points:+.2f} points",
-            f">= -{limits.points:g}",
-            points >= -limits.points,
-        ),
-        ChaosCheck(
-            "longest gap between local steps",
-            f"{gap_s:.3f} s (rank {gap_rank})",
-            f"<= {median_s + limits.gap_s:.3f} s",
-            gap_s <= median_s + limits.gap_s,
-        ),
-        ChaosCheck(
-            "longest time without average",
-            f"{pause_s:.2f} s",
-            f"<= {limits.pause_s:g} s",
-            pause_s <= limits.pause_s,
-        ),
-    ]
+    expected = _expected_members(run["faults"], ranks)
+    return ChaosCheck("ranks at the end", str(members), str(expected), members == expected)
+
+
+def _check_replicas(run: Mapping[str, Any]) -> ChaosCheck:
+    is_identical = run["replicas_identical"] is True  # None means that they were not compared
+    found = "yes" if is_identical else "no"
+    return ChaosCheck("replicas identical at the end", found, "yes", is_identical)
+
+
+def _check_accuracy(
+    run: Mapping[str, Any], baseline: Mapping[str, Any], limits: ChaosLimits
+) -> ChaosCheck:
+    points = 100 * (run["final"]["top1"] - baseline["final"]["top1"])
+    return ChaosCheck(
+        claim="top-1 against the baseline",
+        found=f"{points:+.2f} points",
+        expected=f">= -{limits.points:g}",
+        holds=points >= -limits.points,
+    )
+
+
+def _check_step_gaps(
+    steps: Mapping[int, Sequence[StepRecord]],
+    hangs: Sequence[tuple[int, float, float]],
+    limits: ChaosLimits,
+) -> ChaosCheck:
+    step_times = []
+    for log in steps.values():
+        step_times += [later.at - earlier.at for earlier, later in pairwise(log)]
+    limit_s = statistics.median(step_times) + limits.gap_s
+    gap_s, rank = max(_step_gaps(steps, hangs), default=(0.0, 0))
+    return ChaosCheck(
+        claim="longest gap between local steps",
+        found=f"{gap_s:.3f} s (rank {rank})",
+        expected=f"<= {limit_s:.3f} s",
+        holds=gap_s <= limit_s,
+    )
+
+
+def _check_round_gaps(steps: Mapping[int, Sequence[StepRecord]], limits: ChaosLimits) -> ChaosCheck:
+    pause_s = longest_round_gap_s(steps)
+    return ChaosCheck(
+        claim="longest time without average",
+        found=f"{pause_s:.2f} s",
+        expected=f"<= {limits.pause_s:g} s",
+        holds=pause_s <= limits.pause_s,
+    )
 
 
 def _expected_members(faults: Sequence[Mapping[str, Any]], ranks: int) -> list[int]:
-    """Returns the ranks that must be members at the end of the run: all that were started and not killed."""
-    planned = [
-        parse_faults(record["fault"]).planned[0]
-        for record in faults
-        if record["happened_s"] is not None
-    ]
-    started = range(ranks + sum(fault.kind == "join" for fault in planned))
-    return sorted(set(started) - {fault.rank for fault in planned if fault.kind == "kill"})
+    """Returns the ranks that must be members at the end: all that were started and not killed."""
+    started = ranks
+    killed = set()
+    for record in faults:
+        if record["happened_s"] is None:
+            continue
+        fault = parse_faults(record["fault"]).planned[0]
+        if fault.kind == "join":
+            started += 1
+        elif fault.kind == "kill":
+            killed.add(fault.rank)
+    return [rank for rank in range(started) if rank not in killed]
 
 
 def longest_round_gap_s(steps: Mapping[int, Sequence[StepRecord]]) -> float:
-    """Returns the longest time between two completed averaging rounds, excluding time spent waiting for a CPU."""
+    """Returns the longest time between two completed rounds, without time waited for a CPU."""
     newest = 0
     ends = []
     for step in sorted(step for log in steps.values() for step in log):
@@ -129,6 +162,8 @@ def longest_round_gap_s(steps: Mapping[int, Sequence[StepRecord]]) -> float:
             newest = step.round
             ends.append(step.at)
     longest_s = 0.0
+    # The longest pauses come first. Subtracting CPU waits only shortens a pause, so the search can
+    # stop at the first one that is too short to matter.
     for begin_s, end_s in sorted(pairwise(ends), key=lambda pause: pause[0] - pause[1]):
         if end_s - begin_s <= longest_s:
             break
@@ -139,11 +174,14 @@ def longest_round_gap_s(steps: Mapping[int, Sequence[StepRecord]]) -> float:
 def _max_cpu_wait_s(
     steps: Mapping[int, Sequence[StepRecord]], begin_s: float, end_s: float
 ) -> float:
-    """Returns the longest time that any rank waited for a CPU core between `begin_s` and `end_s`."""
-    waits_by_rank = [
-        [step.cpu_wait_s for step in log if begin_s <= step.at <= end_s] for log in steps.values()
-    ]
-    return max((waits[-1] - waits[0] for waits in waits_by_rank if waits), default=0.0)
+    """Returns the longest time that any rank waited for a CPU between `begin_s` and `end_s`."""
+    waits_s = []
+    for log in steps.values():
+        # `cpu_wait_s` is cumulative.
+        totals_s = [step.cpu_wait_s for step in log if begin_s <= step.at <= end_s]
+        if totals_s:
+            waits_s.append(totals_s[-1] - totals_s[0])
+    return max(waits_s, default=0.0)
 
 
 def _check_samples(run: Mapping[str, Any], steps: Mapping[int, Sequence[StepRecord]]) -> ChaosCheck:
@@ -157,8 +195,11 @@ def _check_samples(run: Mapping[str, Any], steps: Mapping[int, Sequence[StepReco
     wrong = [
         rank for rank, samples in counts.items() if not _matches_log(samples, steps.get(rank, ()))
     ]
-    holds = sum(counts.values()) >= run["samples"] and not wrong
-    detail = f"{sum(counts.values()):,}" + (f"; wrong for ranks {wrong}" if wrong else "")
+    total = sum(counts.values())
+    holds = total >= run["samples"] and not wrong
+    detail = f"{total:,}"
+    if wrong:
+        detail += f"; wrong for ranks {wrong}"
     return ChaosCheck("samples by the ranks' own logs", detail, f">= {run['samples']:,}", holds)
 
 
@@ -191,14 +232,14 @@ def _hang_intervals(
 def _step_gaps(
     steps: Mapping[int, Sequence[StepRecord]], hangs: Sequence[tuple[int, float, float]]
 ) -> Iterator[tuple[float, int]]:
-    """Yields (seconds, rank) for consecutive local steps, excluding injected hangs and time spent waiting for a CPU."""
+    """Yields (seconds, rank) between consecutive steps, without injected hangs and CPU waits."""
     for rank, log in steps.items():
+        own_hangs = [(begin, end) for hung_rank, begin, end in hangs if hung_rank == rank]
         for earlier, later in pairwise(log):
-            if not any(
-                hung_rank == rank and earlier.at < end and later.at > begin
-                for hung_rank, begin, end in hangs
-            ):
-                yield later.at - earlier.at - (later.cpu_wait_s - earlier.cpu_wait_s), rank
+            if any(earlier.at < end and later.at > begin for begin, end in own_hangs):
+                continue
+            cpu_wait_s = later.cpu_wait_s - earlier.cpu_wait_s
+            yield later.at - earlier.at - cpu_wait_s, rank
 
 
 @dataclass(frozen=True)
@@ -215,7 +256,7 @@ class ChaosResult:
 
 
 def run_chaos_test(settings: TrainSettings, limits: ChaosLimits, out: Path) -> ChaosResult:
-    """Trains with the faults in `settings`, then without faults, and writes the checks to the new folder `out`.
+    """Trains with and without the faults in `settings`, and writes the checks to the folder `out`.
 
     `settings` must have a time budget. Raises LasgdError if either run fails.
     """
@@ -226,17 +267,11 @@ def run_chaos_test(settings: TrainSettings, limits: ChaosLimits, out: Path) -> C
         run = _train(settings, out / "faulty", interrupts, limit_s)
         if run is None:
             return ChaosResult([], interrupted=True)
-        same_samples = settings.model_dump(exclude_unset=True) | {
-            "samples": run["samples"],
-            "seconds": None,
-        }
+        values = settings.model_dump(exclude_unset=True)
+        values |= {"samples": run["samples"], "seconds": None, "faults": FaultPlan()}
+        baseline_settings = TrainSettings.model_validate(values)
         # The same time limit suffices, because the baseline loses no ranks.
-        baseline = _train(
-            TrainSettings.model_validate(same_samples | {"faults": FaultPlan()}),
-            out / "baseline",
-            interrupts,
-            limit_s,
-        )
+        baseline = _train(baseline_settings, out / "baseline", interrupts, limit_s)
         if baseline is None:
             return ChaosResult([], interrupted=True)
     result = ChaosResult(check_run(run, out / "faulty", baseline, limits, settings.world_size))
@@ -257,7 +292,7 @@ def run_chaos_test(settings: TrainSettings, limits: ChaosLimits, out: Path) -> C
 def _train(
     settings: TrainSettings, folder: Path, interrupts: InterruptCounter, limit_s: float
 ) -> Mapping[str, Any] | None:
-    """Runs `lasgd train` as a child process and returns its run.json, or None if the user interrupted it."""
+    """Runs `lasgd train` as a child process and returns its run.json, or None if interrupted."""
     (folder / LOG_FILE).parent.mkdir(parents=True)
     code = run_child(
         train_command(settings, folder), folder / LOG_FILE, interrupts, limit_s=limit_s
@@ -266,12 +301,11 @@ def _train(
         return None
     output = read_run_output(folder)
     run = output.record
+    if code == 0:
+        return run
     # A run also exits with an error if a planned fault never fired. That is reported as a failed
     # check instead.
-    if code != 0 and not (
-        run.get("final") and any(fault["happened_s"] is None for fault in run["faults"])
-    ):
-        raise LasgdError(
-            f"the run in {folder} has failed: {output.error or last_line(folder / LOG_FILE)}"
-        )
-    return run
+    if run.get("final") and any(fault["happened_s"] is None for fault in run["faults"]):
+        return run
+    reason = output.error or last_line(folder / LOG_FILE)
+    raise LasgdError(f"the run in {folder} has failed: {reason}")

@@ -1,6 +1,7 @@
-"""Derives a cluster's step times, network speed and model size from a finished run, as input for the simulator.
+"""Derives a cluster's step times, network and model size from a finished run, for the simulator.
 
-step times   the `compute` and `update` intervals in timeline.json.gz, without each rank's first step
+step times   the `compute` and `update` intervals in timeline.json.gz, without each rank's first
+             step
 network      the emulated link of the run, or else an estimate from the `round` intervals
 model size   the floating-point tensors in model.safetensors, or else the bytes sent per round
 """
@@ -38,7 +39,7 @@ _FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 
 @dataclass(frozen=True)
 class ClusterProfile:
-    """The speed of a cluster's ranks and network and the size of its model, measured or specified by the user."""
+    """The speed of a cluster's ranks and network and the size of its model, measured or given."""
 
     ranks: int
     compute: ComputeModel
@@ -50,31 +51,16 @@ class ClusterProfile:
 
 
 def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterProfile:
-    """Measures the cluster of the finished run in `run_folder`, optionally scaled to a different number of `ranks`.
+    """Measures the cluster of a finished run, optionally scaled to another number of `ranks`.
 
     Raises ConfigurationError if the run has not finished or its network speed cannot be determined,
     and DataError if its step times cannot be read.
     """
     run_folder = Path(run_folder)
     run = read_run(run_folder)
-    if run.status != "finished":
-        if run.link_emulation == "virtual":
-            remedy = "Simulate it once more, to its end."
-        elif has_checkpoint(run_folder):
-            remedy = f"Finish it first: lasgd train --resume {run_folder}"
-        else:
-            remedy = "It has no checkpoint to resume from: train it again, to completion."
-        raise ConfigurationError(
-            f"{run_folder} holds a run whose status is {run.status!r}; a finished run is required. "
-            f"{remedy}"
-        )
-    if run.settings.get("nodes") is not None:
-        raise ConfigurationError(
-            f"{run_folder} holds a run on nodes, whose ranks shard the model and synchronize, so "
-            "it does not measure individual ranks. Describe the nodes with --nodes, --compute and "
-            "--network instead."
-        )
-    ranks = run.world_size if ranks is None else ranks
+    _check_measurable(run_folder, run)
+    if ranks is None:
+        ranks = run.world_size
     if ranks < 1:
         raise ConfigurationError(f"ranks is {ranks}; expected at least 1")
     notes: list[str] = []
@@ -120,10 +106,31 @@ def read_cluster_profile(run_folder: Path, ranks: int | None = None) -> ClusterP
     )
 
 
+def _check_measurable(run_folder: Path, run: RunRecord) -> None:
+    """Raises ConfigurationError if the run has not finished, or ran on nodes."""
+    if run.status != "finished":
+        if run.link_emulation == "virtual":
+            remedy = "Simulate it once more, to its end."
+        elif has_checkpoint(run_folder):
+            remedy = f"Finish it first: lasgd train --resume {run_folder}"
+        else:
+            remedy = "It has no checkpoint to resume from: train it again, to completion."
+        raise ConfigurationError(
+            f"{run_folder} holds a run whose status is {run.status!r}; a finished run is required. "
+            f"{remedy}"
+        )
+    if run.settings.get("nodes") is not None:
+        raise ConfigurationError(
+            f"{run_folder} holds a run on nodes, whose ranks shard the model and synchronize, so "
+            "it does not measure individual ranks. Describe the nodes with --nodes, --compute and "
+            "--network instead."
+        )
+
+
 def _extract_step_times(
     path: Path, intervals: Sequence[dict[str, Any]], world_size: int
 ) -> list[list[float]]:
-    """Returns each rank's step times from a timeline: gradient computation plus optimizer update, without waits."""
+    """Returns each rank's step times: gradient computation plus optimizer step, without waits."""
     compute_times = read_step_times(path)  # also validates them
     if len(compute_times) != world_size:
         raise DataError(
@@ -138,6 +145,7 @@ def _extract_step_times(
             steps.append(seconds)
         elif interval["name"] == "update" and steps:
             steps[-1] += seconds
+    # The first step is left out, unless it is the only one.
     return [steps[1:][-_MAX_STEPS:] or steps for steps in times]
 
 
@@ -169,28 +177,23 @@ def _measure_model(run_folder: Path, run: RunRecord) -> tuple[ModelSize, str]:
     path = run_folder / "model.safetensors"
     if path.exists():
         return _read_model_size(path), "the floating-point tensors of model.safetensors"
-    rounds = run.ranks[0].rounds if run.ranks else 0
-    sent = run.ranks[0].bytes_sent if run.ranks else 0
+    has_sent = bool(run.ranks and run.ranks[0].rounds and run.ranks[0].bytes_sent)
     is_fragmented = run.fragments != 1 or run.settings.get("fragments") == "auto"
-    if (
-        not rounds
-        or not sent
-        or is_fragmented
-        or (run.wire or run.settings.get("wire", "fp32")) != "fp32"
-    ):
+    wire = run.wire or run.settings.get("wire", "fp32")
+    if not has_sent or is_fragmented or wire != "fp32":
         raise ConfigurationError(
             f"{path} does not exist, and the model size cannot be derived from the bytes sent, "
             "because the model was fragmented, quantized or never sent."
         )
-    n_bytes = (
-        sent / rounds / ring_bytes_sent(10**9, run.world_size) * 10**9
-        - run.world_size * _HEADER_ROW_BYTES
-    )
+    # This inverts `ring_bytes_sent`, which rounds to whole bytes and so needs a large argument.
+    sent_per_round = run.ranks[0].bytes_sent / run.ranks[0].rounds
+    round_bytes = sent_per_round / ring_bytes_sent(10**9, run.world_size) * 10**9
+    n_bytes = round_bytes - run.world_size * _HEADER_ROW_BYTES
     return ModelSize(max(1, round(n_bytes / 4))), "from the bytes sent in each round"
 
 
 def _read_model_size(path: Path) -> ModelSize:
-    """Returns the total size of the floating-point tensors in a safetensors file, without loading them."""
+    """Returns the size of a safetensors file's floating-point tensors, without loading them."""
     try:
         with safe_open(path, "pt") as file:
             tensors = [
@@ -204,13 +207,15 @@ def _read_model_size(path: Path) -> ModelSize:
         ) from error
     if not elements:
         raise ConfigurationError(f"{path} holds no floating-point values, so nothing was averaged.")
-    return ModelSize(elements, 8 if any(dtype == "F64" for dtype, _ in tensors) else 4)
+    has_float64 = any(dtype == "F64" for dtype, _ in tensors)
+    element_bytes = 8 if has_float64 else 4
+    return ModelSize(elements, element_bytes)
 
 
 def _measure_network(
     run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], ranks: int
 ) -> tuple[NetworkModel, str]:
-    """Returns a model of a finished run's network, and a note that states where its parameters come from."""
+    """Returns a model of a run's network, and a note on where its parameters come from."""
     condition = parse_condition(run.condition)
     source = f"the run's condition {run.condition}"
     if (
@@ -233,15 +238,17 @@ def _measure_network(
 
 
 def _unmeasurable_reason(run: RunRecord, rounds: Sequence[float]) -> str | None:
-    """Returns why the network speed cannot be estimated from a run's round durations, or None if it can."""
+    """Returns why a run's round durations do not show the network speed, or None if they do."""
     if run.world_size == 1:
         return "had one rank"
     if not (rounds and any(rank.rounds and rank.bytes_sent for rank in run.ranks)):
         return "had no rounds"
-    algorithm = registry.find(run.algorithm) if run.algorithm in registry.names() else None
-    if algorithm is not None and algorithm.averages_gradients and run.settings.get("ddp", True):
+    if run.algorithm not in registry.names():
+        return None
+    algorithm = registry.find(run.algorithm)
+    if algorithm.averages_gradients and run.settings.get("ddp", True):
         return "averaged gradients in several buckets per step, overlapped with the backward pass"
-    if algorithm is not None and algorithm.uses_p2p:
+    if algorithm.uses_p2p:
         return "sent its averages as messages between pairs of ranks"
     return None
 
@@ -249,9 +256,10 @@ def _unmeasurable_reason(run: RunRecord, rounds: Sequence[float]) -> str | None:
 def _fit_network(
     run_folder: Path, run: RunRecord, intervals: Sequence[dict[str, Any]], ranks: int
 ) -> tuple[NetworkModel, str]:
-    """Estimates the bandwidth from the bytes that a rank sent per round and the duration of the rounds."""
+    """Estimates the bandwidth from the bytes sent per round and the duration of the rounds."""
     rounds = _round_times(intervals, run.world_size)
-    if (reason := _unmeasurable_reason(run, rounds)) is not None:
+    reason = _unmeasurable_reason(run, rounds)
+    if reason is not None:
         raise ConfigurationError(
             f"{run_folder}: the run {reason}, and its condition '{run.condition}' specifies no "
             "link, so the network speed is unknown. Give the network yourself, as in --network "
@@ -260,17 +268,19 @@ def _fit_network(
     sent_bytes = sum(rank.bytes_sent for rank in run.ranks) / sum(rank.rounds for rank in run.ranks)
     round_s = statistics.fmean(rounds)
     mbit_per_s = float(f"{sent_bytes / round_s * 8 / 1e6:.3g}")
-    return NetworkModel(ranks, sent_bytes / round_s), (
+    note = (
         f"an estimate, {mbit_per_s:,g} Mbit/s, from rounds that sent {format_bytes(sent_bytes)} in "
         f"{format_short_time(round_s)} on average. All of this time counts as bandwidth, and none "
         "as latency"
     )
+    return NetworkModel(ranks, sent_bytes / round_s), note
 
 
 def _round_times(intervals: Sequence[dict[str, Any]], world_size: int) -> list[float]:
-    """Returns the duration of each averaging round, measured from the moment at which the last rank joined it."""
+    """Returns the duration of each round, from the moment at which the last rank joined it."""
     by_rank: list[list[float]] = [[] for _ in range(world_size)]
     for interval in intervals:
         if interval["name"] == "round":
             by_rank[interval["pid"]].append(interval["dur"] * 1e-6)
+    # All ranks leave a round together, so the rank that joined last has the shortest interval.
     return [shortest for shortest in map(min, zip(*by_rank, strict=False)) if shortest > 0]

@@ -15,20 +15,20 @@ def format_seconds(value: float | None) -> str:
     """Formats a duration in seconds as `7.50 s`, `12.3 s` or `1,234 s`."""
     if value is None:
         return "-"
-    return (
-        f"{value:,.0f} s"
-        if value >= 1000
-        else f"{value:.1f} s"
-        if value >= 10
-        else f"{value:.2f} s"
-    )
+    if value >= 1000:
+        return f"{value:,.0f} s"
+    if value >= 10:
+        return f"{value:.1f} s"
+    return f"{value:.2f} s"
 
 
 def format_short_time(seconds: float) -> str:
     """Formats a short duration in a suitable unit: `1.5 s`, `20 ms` or `7 us`."""
     if seconds >= 1:
         return f"{seconds:.3g} s"
-    return f"{seconds * 1e3:.3g} ms" if seconds >= 1e-3 else f"{seconds * 1e6:.3g} us"
+    if seconds >= 1e-3:
+        return f"{seconds * 1e3:.3g} ms"
+    return f"{seconds * 1e6:.3g} us"
 
 
 def format_percent(fraction: float | None, digits: int = 1) -> str:
@@ -42,6 +42,8 @@ def format_bytes(value: float | None) -> str:
         return "-"
     for unit in ("B", "kB", "MB", "GB"):
         if value < 1000:
-            return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.1f} {unit}"
+            if unit == "B" or value >= 100:
+                return f"{value:.0f} {unit}"
+            return f"{value:.1f} {unit}"
         value /= 1000
     return f"{value:.1f} TB"

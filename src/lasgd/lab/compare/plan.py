@@ -1,9 +1,9 @@
-"""The plan of an algorithm comparison: which runs it consists of, in which order, and where they are stored.
+"""The plan of an algorithm comparison: its runs, their order, and where they are stored.
 
-    DIR/compare.json                                       the plan
-    DIR/runs/<condition>/<entry>/seed-<s>[-lr-<lr>]/       the run folders
-    DIR/tuning/...                                         simulated runs of the learning-rate search
-    DIR/results.json, report.html, report.md               the results
+    DIR/compare.json                                   the plan
+    DIR/runs/<condition>/<entry>/seed-<s>[-lr-<lr>]/   the run folders
+    DIR/tuning/...                                     simulated runs of the learning-rate search
+    DIR/results.json, report.html, report.md           the results
 
 All entries (compared algorithms) run before the next condition (cluster speed) or seed starts, and
 each seed starts with a different entry, so that a drift in machine speed affects all entries
@@ -29,13 +29,14 @@ TARGET_FRACTION = 0.95
 """The default target accuracy, as a fraction of the reference algorithm's final accuracy."""
 
 ALONE = "alone"
-"""The name of the entry in which one machine, which is no straggler, trains by itself."""
+"""The name of the entry in which one machine that is not a straggler trains by itself."""
 
 TuningMode = Literal["real", "virtual"]
 
 _CHANGEABLE_SETTINGS = frozenset({"timeout_s", "start_timeout_s", "workers"})
-"""Settings that do not affect the results, and may therefore change when a comparison is resumed.
-"""
+"""Settings that do not affect the results, and may change when a comparison is resumed."""
+
+_LASGD_COMMAND = (sys.executable, "-P", "-m", "lasgd")
 
 
 def to_cli_options(settings: TrainSettings) -> list[str]:
@@ -44,8 +45,10 @@ def to_cli_options(settings: TrainSettings) -> list[str]:
     for name, value in settings:
         if name not in settings.model_fields_set or value is None:
             continue
-        if isinstance(value, bool):
-            arguments.append(option(name) if value else f"{option(name)}=false")
+        if value is True:
+            arguments.append(option(name))
+        elif value is False:
+            arguments.append(f"{option(name)}=false")
         else:
             arguments += [option(name), str(value)]
     return arguments
@@ -53,16 +56,7 @@ def to_cli_options(settings: TrainSettings) -> list[str]:
 
 def train_command(settings: TrainSettings, folder: Path) -> list[str]:
     """Returns the `lasgd train` command line for one run."""
-    return [
-        sys.executable,
-        "-P",
-        "-m",
-        "lasgd",
-        "train",
-        *to_cli_options(settings),
-        "--out",
-        str(folder),
-    ]
+    return [*_LASGD_COMMAND, "train", *to_cli_options(settings), "--out", str(folder)]
 
 
 def simulate_command(settings: TrainSettings, folder: Path) -> list[str]:
@@ -70,18 +64,10 @@ def simulate_command(settings: TrainSettings, folder: Path) -> list[str]:
 
     Step times are measured unless --condition sets them.
     """
-    compute_option = [] if settings.condition.step_s is not None else ["--compute", "measured"]
-    return [
-        sys.executable,
-        "-P",
-        "-m",
-        "lasgd",
-        "simulate",
-        *to_cli_options(settings),
-        *compute_option,
-        "--out",
-        str(folder),
-    ]
+    command = [*_LASGD_COMMAND, "simulate", *to_cli_options(settings)]
+    if settings.condition.step_s is None:
+        command += ["--compute", "measured"]
+    return [*command, "--out", str(folder)]
 
 
 @dataclass(frozen=True)
@@ -119,11 +105,11 @@ class ComparisonEntry:
 
     @property
     def is_baseline(self) -> bool:
-        """Whether this algorithm never communicates, so that it can serve as the throughput baseline."""
+        """Whether the entry never communicates, so that it can be the throughput baseline."""
         return self.algorithm == BASELINE.algorithm and self.overrides.keys() <= {"evaluations"}
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the compared algorithm's JSON representation for compare.json and results.json."""
+        """Returns the entry as it is stored in compare.json and results.json."""
         overrides = TrainSettings.model_construct(**self.overrides).model_dump(
             mode="json", include=set(self.overrides)
         )
@@ -132,18 +118,21 @@ class ComparisonEntry:
     def settings(
         self, shared: TrainSettings, condition: str, seed: int, lr: float | None = None
     ) -> TrainSettings:
-        """Returns the settings of one run: `shared`, updated with the algorithm's overrides and the other arguments.
+        """Returns the settings of one run: `shared`, with the overrides and the other arguments.
 
         Raises pydantic's ValidationError if they conflict.
         """
         values = shared.model_dump(exclude_unset=True) | dict(self.overrides)
         values |= {"algorithm": self.algorithm, "condition": condition, "seed": seed}
         if self.overrides.get("ranks") == 1:
+            # A single machine has no links and is not the straggler, but keeps its step times.
             spec = parse_condition(condition)
             values["condition"] = ClusterSpec(
                 step_s=spec.step_s, stall_s=spec.stall_s, stall_probability=spec.stall_probability
             )
-        return TrainSettings.model_validate(values if lr is None else values | {"lr": lr})
+        if lr is not None:
+            values["lr"] = lr
+        return TrainSettings.model_validate(values)
 
 
 BASELINE = ComparisonEntry("independent", "independent", {"evaluations": 0})
@@ -153,7 +142,7 @@ baseline's."""
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """One training run of a comparison: an algorithm under one condition (link and step speeds) with one seed."""
+    """One training run of a comparison: an entry under one condition with one seed."""
 
     entry: ComparisonEntry
     condition: str
@@ -166,26 +155,23 @@ class PlannedRun:
     @property
     def folder(self) -> Path:
         """The run folder, relative to the folder of the comparison."""
-        name = f"seed-{self.seed}" + ("" if self.lr is None else f"-lr-{self.lr:.12g}")
-        return (
-            Path("tuning" if self.is_virtual else "runs")
-            / slugify(self.condition)
-            / self.entry.slug
-            / name
-        )
+        name = f"seed-{self.seed}"
+        if self.lr is not None:
+            name += f"-lr-{self.lr:.12g}"
+        parent = "tuning" if self.is_virtual else "runs"
+        return Path(parent, slugify(self.condition), self.entry.slug, name)
 
 
 @dataclass(frozen=True)
 class ComparisonPlan:
-    """The algorithms, cluster conditions (link and step speeds), seeds and learning-rate grid of a comparison."""
+    """The entries, conditions, seeds and learning-rate grid of a comparison."""
 
     shared: TrainSettings
     entries: tuple[ComparisonEntry, ...]
     conditions: tuple[str, ...]
     seeds: tuple[int, ...]
     reference: str
-    """The label of the entry that the others are compared with, and that gives the default target.
-    """
+    """The label of the entry that the others are compared with. It gives the default target."""
     target: float | None = None
     """The target top-1 accuracy. If None, it is TARGET_FRACTION of the reference's result under
     each condition."""
@@ -209,18 +195,16 @@ class ComparisonPlan:
                 )
 
     def _rotate_entries(self, shift: int) -> tuple[ComparisonEntry, ...]:
-        """Returns the compared algorithms, including the no-communication baseline, rotated by `shift` positions."""
-        entries = (
-            self.entries
-            if any(entry.is_baseline for entry in self.entries)
-            else (*self.entries, BASELINE)
-        )
+        """Returns the entries, including the baseline, rotated by `shift` positions."""
+        entries = self.entries
+        if not any(entry.is_baseline for entry in entries):
+            entries = (*entries, BASELINE)
         start = shift % len(entries)
         return (*entries[start:], *entries[:start])
 
     @property
     def invocations(self) -> list[Mapping[str, Any]]:
-        """The algorithms, cluster conditions and seeds of each `lasgd compare` call in this folder, oldest first."""
+        """The entries, conditions and seeds of each `lasgd compare` call here, oldest first."""
         entries = [entry.to_dict() for entry in self.entries]
         return [
             *self.earlier_invocations,
@@ -236,18 +220,21 @@ class ComparisonPlan:
         )
 
     def chosen_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
-        """Returns the learning rate that the grid search chose, or None if the algorithm is not tuned (yet)."""
-        return self.chosen.get(condition, {}).get(entry.label) if self.is_tuned(entry) else None
+        """Returns the rate that the grid search chose, or None if the entry is not tuned (yet)."""
+        if not self.is_tuned(entry):
+            return None
+        return self.chosen.get(condition, {}).get(entry.label)
 
     def inherited_lr(self, entry: ComparisonEntry, condition: str) -> float | None:
-        """Returns a reusable learning rate that was tuned for another algorithm or cluster condition, or None."""
+        """Returns a reusable learning rate that was tuned for another entry or condition."""
         candidates = [self.chosen.get(condition, {})]
         if entry.is_tuned_once:
             candidates += self.chosen.values()
-        labels = (entry.label, entry.tuned_as or entry.label)
-        return next(
-            (rates[label] for label in labels for rates in candidates if label in rates), None
-        )
+        for label in (entry.label, entry.tuned_as or entry.label):
+            for rates in candidates:
+                if label in rates:
+                    return rates[label]
+        return None
 
     def lr_trials(self, entry: ComparisonEntry, condition: str) -> list[PlannedRun]:
         """Returns one run of the compared algorithm `entry` for each learning rate in the grid."""
@@ -257,10 +244,10 @@ class ComparisonPlan:
         ]
 
     def tuning_runs(self, condition: str) -> Iterator[PlannedRun]:
-        """Yields the runs of the learning-rate search under one cluster condition, for algorithms without a rate.
+        """Yields the runs of the learning-rate search under one condition.
 
-        All algorithms try one grid value before the next. Those that are not tuned run along with
-        the first value.
+        Entries that have or inherit a rate are left out. The others all try one grid value before
+        the next. Entries that are not tuned run along with the first value.
         """
         tuned = {entry.label for entry in self.entries if self.is_tuned(entry)}
         for index in range(len(self.lr_grid)):
@@ -272,15 +259,14 @@ class ComparisonPlan:
                     yield PlannedRun(entry, condition, self.tuning_seed)
 
     def runs(self, seed: int, condition: str) -> Iterator[PlannedRun]:
-        """Yields the runs of one seed and cluster condition in order, with the learning rates chosen so far."""
+        """Yields the runs of one seed and condition in order, with the rates chosen so far."""
         for entry in self._rotate_entries(self.seeds.index(seed)):
             yield PlannedRun(entry, condition, seed, lr=self.chosen_lr(entry, condition))
 
     def with_chosen_lr(self, condition: str, label: str, lr: float) -> ComparisonPlan:
-        """Returns a copy of the plan with `lr` as the tuned learning rate of one algorithm and cluster condition."""
-        return replace(
-            self, chosen={**self.chosen, condition: {**self.chosen.get(condition, {}), label: lr}}
-        )
+        """Returns a copy of the plan with `lr` as the tuned rate of one entry and condition."""
+        rates = {**self.chosen.get(condition, {}), label: lr}
+        return replace(self, chosen={**self.chosen, condition: rates})
 
 
 def slugify(name: str) -> str:
@@ -292,13 +278,13 @@ def save_plan(plan: ComparisonPlan, out: Path) -> None:
     """Writes the plan to compare.json in the folder `out`. Raises LasgdError."""
     field_names = ("command", "lr_grid", "tune", "tuning_seed", "reference", "target", "chosen")
     content = {"shared": plan.shared.model_dump(mode="json"), "asked": plan.invocations}
-    write_json_atomically(
-        out / PLAN_FILE, content | {name: getattr(plan, name) for name in field_names}
-    )
+    for name in field_names:
+        content[name] = getattr(plan, name)
+    write_json_atomically(out / PLAN_FILE, content)
 
 
 def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
-    """Returns `plan` extended by the earlier invocations and tuned learning rates stored in `out`, if there are any.
+    """Returns `plan` with the earlier invocations and tuned learning rates stored in `out`.
 
     Raises a ConfigurationError that lists the differences if the stored comparison has other
     settings.
@@ -306,7 +292,8 @@ def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
     if not (out / PLAN_FILE).exists():
         return plan
     stored = read_plan_file(out)
-    if differences := "\n".join(f"  {line}" for line in _describe_differences(stored, plan)):
+    differences = "\n".join(f"  {line}" for line in _describe_differences(stored, plan))
+    if differences:
         raise ConfigurationError(
             f"--out: {out} holds a comparison with other settings:\n{differences}\nRuns with "
             "different settings cannot be compared: name another folder, or leave these options as "
@@ -314,9 +301,10 @@ def resume_plan(plan: ComparisonPlan, out: Path) -> ComparisonPlan:
         )
     invocations = stored["asked"]
     current = plan.invocations[-1]
-    entries = {
-        entry["label"]: entry for invocation in invocations for entry in invocation["entries"]
-    }
+    entries = {}
+    for invocation in invocations:
+        for entry in invocation["entries"]:
+            entries[entry["label"]] = entry
     for entry in current["entries"]:
         if entries.get(entry["label"], entry) != entry:
             raise ConfigurationError(
@@ -348,20 +336,29 @@ def read_plan_file(out: Path) -> dict[str, Any]:
 
 
 def _describe_differences(stored: Mapping[str, Any], plan: ComparisonPlan) -> Iterable[str]:
+    """Yields a line for each option that differs between a stored plan and `plan`."""
     old = stored["shared"]
     new = plan.shared.model_dump(mode="json")
     defaults = TrainSettings().model_dump(mode="json")
     for name in new:
         old_value = old.get(name, defaults.get(name))
         if old_value != new[name] and name not in _CHANGEABLE_SETTINGS:
-            yield f"{option(name)}: {_format_value(old_value)} in the folder, {_format_value(new[name])} now"
+            yield _describe_difference(option(name), old_value, new[name])
     if list(stored["lr_grid"]) != list(plan.lr_grid):
-        yield f"--lr-grid: {_format_value(stored['lr_grid'])} in the folder, {_format_value(plan.lr_grid)} now"
+        yield _describe_difference("--lr-grid", stored["lr_grid"], plan.lr_grid)
     if stored["tune"] != plan.tune and plan.lr_grid:
-        yield f"--tune: {stored['tune']} in the folder, {plan.tune} now"
+        yield _describe_difference("--tune", stored["tune"], plan.tune)
+
+
+def _describe_difference(name: str, old: Any, new: Any) -> str:
+    return f"{name}: {_format_value(old)} in the folder, {_format_value(new)} now"
 
 
 def _format_value(value: Any) -> str:
+    if value is None:
+        return "not given"
     if isinstance(value, list | tuple):
         return ",".join(f"{item:g}" for item in value) or "none"
-    return "not given" if value is None else f"{value:,}" if type(value) is int else str(value)
+    if type(value) is int:  # `isinstance` would accept booleans too
+        return f"{value:,}"
+    return str(value)

@@ -1,10 +1,9 @@
-"""The terminal display of a running comparison: a progress bar, the current run, and a table of completed runs."""
+"""The terminal display of a comparison: a progress bar, the current run and the completed runs."""
 
 from __future__ import annotations
 
 import re
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -26,14 +25,14 @@ _PERCENT_DONE = re.compile(r"\((\d+)%\)")
 
 
 class ComparisonProgress:
-    """A context manager that displays a comparison's progress: live on a terminal, otherwise as log lines."""
+    """A context manager that displays a comparison: live on a terminal, otherwise as log lines."""
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or EscapingConsole()
         self._live: Live | None = None
-        self.remaining: Sequence[PlannedRun] = ()  # includes the current run
-        self.rows: Sequence[Mapping[str, Any]] = ()  # the runs in results.json
-        self.completed = 0
+        self._remaining: Sequence[PlannedRun] = ()  # includes the current run
+        self._rows: Sequence[Mapping[str, Any]] = ()
+        self._completed = 0
         self._durations_s: dict[PlannedRun, float] = {}
         self._current: PlannedRun | None = None
         self._start_s = time.monotonic()
@@ -58,15 +57,27 @@ class ComparisonProgress:
         if live is not None:
             live.stop()
 
+    def set_completed(self, count: int) -> None:
+        """Sets the number of runs that an earlier invocation has completed."""
+        self._completed = count
+
+    def set_remaining(self, runs: Sequence[PlannedRun]) -> None:
+        """Sets the runs that are still to be executed, including the one that starts next."""
+        self._remaining = runs
+
+    def show_results(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Displays `rows`, which are the runs in results.json, in the live table."""
+        self._rows = rows
+
     def start_run(self, run: PlannedRun, tail: Callable[[], str]) -> None:
         """Displays the start of a run. `tail` returns the last line of the run's log."""
-        self._current, self._tail, self._start_s = run, tail, time.monotonic()
+        self._current = run
+        self._tail = tail
+        self._start_s = time.monotonic()
         if self._live is None:
-            total = self.completed + len(self.remaining)
-            self.log(
-                f"run {self.completed + 1} of {total}: {_format_run(run)}; "
-                f"{self._format_time_left()}"
-            )
+            total = self._completed + len(self._remaining)
+            time_left = self._format_time_left()
+            self.log(f"run {self._completed + 1} of {total}: {_format_run(run)}; {time_left}")
 
     def tick(self) -> None:
         """Refreshes the displayed log line of the current run.
@@ -79,10 +90,13 @@ class ComparisonProgress:
         """Counts a run that has ended, and displays its accuracy or its error."""
         self._current = None
         self._last_line = ""
-        self.completed += output.status in ("finished", "failed")
+        # An interrupted run is repeated when the comparison resumes, so it does not count.
+        if output.status in ("finished", "failed"):
+            self._completed += 1
+        if output.status == "failed":
+            self._failed += 1
         if output.took_s is not None:
             self._durations_s[run] = output.took_s
-        self._failed += output.status == "failed"
         if output.status != "finished":
             self.log(
                 f"! {_format_run(run)}: {output.status}: {output.error or 'no reason given'}",
@@ -101,69 +115,75 @@ class ComparisonProgress:
     def render(self) -> RenderableType:
         """Returns the current table and progress bar as a Rich renderable."""
         lines: list[RenderableType] = []
-        if rows := [run for run in self.rows if run["status"] != "missing"]:
+        rows = [run for run in self._rows if run["status"] != "missing"]
+        if rows:
             lines.append(build_runs_table(rows[-MAX_ROWS:]))
-            if len(rows) > MAX_ROWS:
-                lines.append(Text(f"and {len(rows) - MAX_ROWS:,} runs before these", style="dim"))
-        total = (
-            self.completed
-            + len(self.remaining)
-            - (0 if self._current else min(1, len(self.remaining)))
-        )
+        if len(rows) > MAX_ROWS:
+            lines.append(Text(f"and {len(rows) - MAX_ROWS:,} runs before these", style="dim"))
+        lines.append(self._render_bar())
+        if self._current is not None:
+            lines += self._render_current(self._current)
+        return Group(*lines)
+
+    def _render_bar(self) -> Table:
+        total = self._completed + len(self._remaining)
+        if self._current is None and self._remaining:
+            total -= 1  # the run that has just ended is still among the remaining ones
+        done: float = self._completed
         match = _PERCENT_DONE.search(self._last_line)  # the current run logs its own progress
-        fraction = (
-            (self.completed + (int(match[1]) / 100 if match else 0.0)) / total if total else 1.0
-        )
-        failed = f", {self._failed} failed" if self._failed else ""
+        if match:
+            done += int(match[1]) / 100
+        fraction = done / total if total else 1.0
+        counts = f"{self._completed:,} of {total:,} runs"
+        if self._failed:
+            counts += f", {self._failed} failed"
         bar = Table.grid(padding=(0, 1), expand=True)
         bar.add_column(ratio=1)
         bar.add_column(justify="right", no_wrap=True)
         bar.add_row(
             ProgressBar(total=1.0, completed=min(1.0, fraction)),
-            f"{self.completed:,} of {total:,} runs{failed}  {self._format_time_left()}",
+            f"{counts}  {self._format_time_left()}",
         )
-        lines.append(bar)
-        if self._current is not None:
-            heading = Text(
-                _format_run(self._current), style="bold", no_wrap=True, overflow="ellipsis"
-            )
-            heading.append(f"  {format_duration(time.monotonic() - self._start_s)}", style="dim")
-            last_line = Text(
-                self._last_line or "starting ...", style="dim", no_wrap=True, overflow="ellipsis"
-            )
-            lines += [heading, last_line]
-        return Group(*lines)
+        return bar
+
+    def _render_current(self, run: PlannedRun) -> list[Text]:
+        heading = Text(_format_run(run), style="bold", no_wrap=True, overflow="ellipsis")
+        heading.append(f"  {format_duration(time.monotonic() - self._start_s)}", style="dim")
+        last_line = self._last_line or "starting ..."
+        return [heading, Text(last_line, style="dim", no_wrap=True, overflow="ellipsis")]
 
     def _format_time_left(self) -> str:
         """Formats the remaining time, estimated from the durations of the runs completed so far."""
         if not self._durations_s:
             return "time left unknown"
-        remaining_s = sum(map(self._estimate_duration_s, self.remaining))
+        remaining_s = sum(map(self._estimate_duration_s, self._remaining))
         if self._current is not None:
-            remaining_s -= min(
-                time.monotonic() - self._start_s, self._estimate_duration_s(self._current)
-            )
+            # A run that takes longer than expected does not shorten the estimate for the others.
+            elapsed_s = time.monotonic() - self._start_s
+            remaining_s -= min(elapsed_s, self._estimate_duration_s(self._current))
         return f"about {format_duration(remaining_s)} left"
 
     def _estimate_duration_s(self, run: PlannedRun) -> float:
-        """Estimates a run's duration from completed runs, preferring those of the same cluster and algorithm."""
-        groups: dict[int, list[float]] = defaultdict(list)
+        """Estimates a run's duration from the most similar runs that have completed."""
+        same_condition = []
+        same_entry_and_condition = []
         for other, took_s in self._durations_s.items():
-            same_condition = other.condition == run.condition and other.is_virtual == run.is_virtual
-            groups[
-                0 if same_condition and other.entry == run.entry else 1 if same_condition else 2
-            ].append(took_s)
-        nearest = groups[min(groups)]
+            if other.condition == run.condition and other.is_virtual == run.is_virtual:
+                same_condition.append(took_s)
+                if other.entry == run.entry:
+                    same_entry_and_condition.append(took_s)
+        nearest = same_entry_and_condition or same_condition or list(self._durations_s.values())
         return sum(nearest) / len(nearest)
 
 
 def _format_run(run: PlannedRun) -> str:
     """Returns a run's display name, such as `lasgd, slow, seed 0, lr 0.1`."""
-    lr = "" if run.lr is None else f", lr {run.lr:g}"
-    return (
-        f"{run.entry.label}, {run.condition}, seed "
-        f"{run.seed}{lr}{', virtual' if run.is_virtual else ''}"
-    )
+    name = f"{run.entry.label}, {run.condition}, seed {run.seed}"
+    if run.lr is not None:
+        name += f", lr {run.lr:g}"
+    if run.is_virtual:
+        name += ", virtual"
+    return name
 
 
 def build_runs_table(runs: Sequence[Mapping[str, Any]]) -> Table:

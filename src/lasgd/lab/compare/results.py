@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import signal
 import statistics
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from lasgd.lab.compare.plan import (
 )
 from lasgd.launcher.processes.child import last_line
 from lasgd.library.common.errors import LasgdError
+from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.run_folder.records import environment, read_json, read_metrics
 
 RESULTS_FILE = "results.json"
@@ -45,28 +47,39 @@ class RunOutput:
     """The lifetime of the run's process in seconds, if known."""
 
     def summarize(self) -> dict[str, Any]:
-        """Returns this run's statistics for results.json, except those that depend on other runs."""
+        """Returns this run's statistics for results.json, except those that need other runs."""
         ranks = self.record.get("ranks") or ()
         final = self.record.get("final") or {}
-        finished = self.status == "finished"
+        outcome = {
+            "steps_per_s": None,
+            "final_top1": None,
+            "final_loss": None,
+            "wall_s": None,
+            "samples": None,
+            "waited_s": None,
+        }
+        if self.status == "finished":
+            outcome = {
+                "steps_per_s": self._steps_per_s(),
+                "final_top1": final.get("top1"),
+                "final_loss": final.get("loss"),
+                "wall_s": training_time_s(self.record),
+                "samples": self.record.get("samples"),
+                "waited_s": finite_mean(rank["waited_s"] for rank in ranks),
+            }
         return {
             "status": self.status,
             "error": self.error,
-            "steps_per_s": self._steps_per_s() if finished else None,
-            "final_top1": final.get("top1") if finished else None,
-            "final_loss": final.get("loss") if finished else None,
-            "wall_s": training_time_s(self.record) if finished else None,
-            "samples": self.record.get("samples") if finished else None,
-            "waited_s": finite_mean(rank["waited_s"] for rank in ranks) if finished else None,
+            **outcome,
             "staleness_steps": {
                 "mean": finite_mean(rank["staleness_steps"]["mean"] for rank in ranks),
                 "max": max((rank["staleness_steps"]["max"] or 0 for rank in ranks), default=None),
             },
             "bytes_sent": finite_mean(rank["bytes_sent"] for rank in ranks),
-            **{
-                key: self.record.get(key)
-                for key in ("replicas_identical", "padding_overrun", "link_emulation", "fragments")
-            },
+            "replicas_identical": self.record.get("replicas_identical"),
+            "padding_overrun": self.record.get("padding_overrun"),
+            "link_emulation": self.record.get("link_emulation"),
+            "fragments": self.record.get("fragments"),
             "health": len(self.record.get("health") or ()),
             "took_s": self.took_s,
         }
@@ -79,13 +92,12 @@ class RunOutput:
         by their own compute time.
         """
         total = 0.0
-        run_s = (
-            0.0
-            if self.record.get("algorithm") == BASELINE.algorithm
-            else training_time_s(self.record)
-        )
+        run_s = 0.0
+        if self.record.get("algorithm") != BASELINE.algorithm:
+            run_s = training_time_s(self.record)
         for rank in self.record.get("ranks") or ():
-            if (active_s := max(rank["compute_s"], run_s)) > 0:
+            active_s = max(rank["compute_s"], run_s)
+            if active_s > 0:
                 total += rank["local_steps"] / active_s
         return total or None
 
@@ -95,46 +107,59 @@ def read_run_output(folder: Path) -> RunOutput:
 
     An unreadable folder counts as a failed run, with the reason as its error.
     """
+    exit_record = _read_exit_file(folder)
     try:
-        code, took_s, stop_reason = map(
-            read_json(folder / EXIT_FILE).get, ("code", "took_s", "reason")
-        )
-    except (LasgdError, AttributeError):
-        code = None
-        took_s = None
-        stop_reason = None
-    path = folder / "run.json"
-    try:
-        record = read_json(path)
-        if not isinstance(record, dict) or "status" not in record:
-            raise LasgdError(f"{path} was not written by lasgd.")
-        metrics = [
-            {**line, "wall_s": training_time_s(line)}
-            for line in read_metrics(folder / "metrics.jsonl")
-        ]
-        metrics.sort(key=lambda line: line["samples"])
+        record, metrics = _read_record_and_metrics(folder)
         status = record["status"]
         error = record.get("error")
     except (LasgdError, KeyError, TypeError, OSError, UnicodeDecodeError) as read_error:
         record = {}
         metrics = []
-        if not (folder / "logs").exists():
-            status = "missing"
-            error = None
-        elif code in (130, -2):  # SIGINT
-            status = "interrupted"
-            error = "interrupted before anything was written"
-        elif code is None and not path.exists():
-            status = "interrupted"
-            error = "the comparison ended before this run did"
-        else:
-            detail = last_line(folder / LOG_FILE) or (read_error if path.exists() else "no output")
-            status = "failed"
-            error = f"exit code {code}: {detail}"
+        status, error = _explain_missing_record(folder, exit_record.get("code"), read_error)
+    # A run that the comparison stopped at its time limit would otherwise count as interrupted.
+    stop_reason = exit_record.get("reason")
     if stop_reason and status != "finished":
         status = "failed"
         error = stop_reason
-    return RunOutput(record, metrics, status, error, took_s)
+    return RunOutput(record, metrics, status, error, exit_record.get("took_s"))
+
+
+def _read_exit_file(folder: Path) -> Mapping[str, Any]:
+    """Returns the content of EXIT_FILE, or an empty mapping if it is missing or invalid."""
+    try:
+        content = read_json(folder / EXIT_FILE)
+    except LasgdError:
+        return {}
+    return content if isinstance(content, dict) else {}
+
+
+def _read_record_and_metrics(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    path = folder / "run.json"
+    record = read_json(path)
+    if not isinstance(record, dict) or "status" not in record:
+        raise LasgdError(f"{path} was not written by lasgd.")
+    # With virtual time in `wall_s`, simulated and real runs are read in the same way.
+    lines = read_metrics(folder / "metrics.jsonl")
+    metrics = [{**line, "wall_s": training_time_s(line)} for line in lines]
+    metrics.sort(key=lambda line: line["samples"])
+    return record, metrics
+
+
+def _explain_missing_record(
+    folder: Path, exit_code: int | None, read_error: Exception
+) -> tuple[str, str | None]:
+    """Returns the status and the error of a run whose results cannot be read."""
+    if not (folder / "logs").exists():  # the runner creates it before it starts the run
+        return "missing", None
+    if exit_code in (INTERRUPTED, -signal.SIGINT):
+        return "interrupted", "interrupted before anything was written"
+    has_record = (folder / "run.json").exists()
+    if exit_code is None and not has_record:
+        return "interrupted", "the comparison ended before this run did"
+    detail = last_line(folder / LOG_FILE)
+    if not detail:
+        detail = str(read_error) if has_record else "no output"
+    return "failed", f"exit code {exit_code}: {detail}"
 
 
 class RunOutputCache:
@@ -145,25 +170,27 @@ class RunOutputCache:
         self._outputs: dict[Path, RunOutput] = {}
 
     def read(self, run: PlannedRun) -> RunOutput:
-        """Returns the current output of a run, reading its folder again unless the run had finished."""
+        """Returns the output of a run, reading its folder again unless the run had finished."""
         if run.folder not in self._outputs or self._outputs[run.folder].status != "finished":
             self._outputs[run.folder] = read_run_output(self._out / run.folder)
         return self._outputs[run.folder]
 
 
 def training_time_s(record: Mapping[str, Any]) -> float:
-    """Returns the elapsed time of a run or an evaluation: virtual time if it was simulated, otherwise wall time."""
-    return (record.get("wall_s") or 0.0) if record.get("virtual_s") is None else record["virtual_s"]
+    """Returns the elapsed time of a run or an evaluation, in virtual time if it was simulated."""
+    if record.get("virtual_s") is not None:
+        return record["virtual_s"]
+    return record.get("wall_s") or 0.0
 
 
 def finite_mean(values: Iterable[float | None]) -> float | None:
-    """Returns the mean of the values, ignoring None, NaN and infinities, or None if no value remains."""
+    """Returns the mean of the finite values, or None if there are none."""
     finite = [value for value in values if value is not None and math.isfinite(value)]
     return statistics.fmean(finite) if finite else None
 
 
 def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float, axis: str) -> float | None:
-    """Returns the value of `axis` (`wall_s` or `samples`) at which top-1 accuracy first reaches `target`, or None.
+    """Returns the `wall_s` or `samples` (`axis`) at which top-1 first reaches `target`, or None.
 
     It interpolates linearly between two evaluations, but does not extrapolate before the first one.
     """
@@ -183,46 +210,40 @@ def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float, axis: st
 def cost_to_target(
     metrics: Sequence[Mapping[str, Any]], target: float | None
 ) -> dict[str, float | None]:
-    """Returns the seconds and the samples that a run needed to reach the accuracy `target`, or None for each."""
-    axes = {"seconds_to_target": "wall_s", "samples_to_target": "samples"}
+    """Returns the seconds and the samples that a run needed to reach `target`, or None for each."""
+    if target is None:
+        return {"seconds_to_target": None, "samples_to_target": None}
     return {
-        key: None if target is None else first_crossing(metrics, target, axis)
-        for key, axis in axes.items()
+        "seconds_to_target": first_crossing(metrics, target, "wall_s"),
+        "samples_to_target": first_crossing(metrics, target, "samples"),
     }
 
 
 def best_lr(trials: Iterable[PlannedRun], outputs: RunOutputCache) -> float | None:
-    """Returns the learning rate with the lowest final loss (the smaller one in a tie), or None if all trials failed."""
-    losses = [(outputs.read(trial).summarize()["final_loss"], trial.lr) for trial in trials]
-    usable = [(loss, lr) for loss, lr in losses if loss is not None and loss < math.inf]
-    return min(usable)[1] if usable else None
+    """Returns the learning rate with the lowest final loss, or None if all trials failed.
+
+    In a tie, the smaller rate wins.
+    """
+    usable = []
+    for trial in trials:
+        loss = outputs.read(trial).summarize()["final_loss"]
+        if loss is not None and loss < math.inf:  # also false for NaN
+            usable.append((loss, trial.lr))
+    if not usable:
+        return None
+    _, lr = min(usable)
+    return lr
 
 
 def is_at_edge(lr: float, grid: Sequence[float]) -> bool:
-    """Returns whether `lr` is the smallest or largest value of the grid, so that the optimum may lie outside it."""
+    """Returns whether `lr` is at either end of the grid, so that the optimum may lie outside."""
     return len(grid) > 1 and lr in (min(grid), max(grid))
 
 
 def compute_results(plan: ComparisonPlan, outputs: RunOutputCache) -> dict[str, Any]:
-    """Returns the content of results.json, which includes the runs of earlier invocations in the same folder."""
-    stored = [entry for invocation in plan.invocations for entry in invocation["entries"]]
-    entries = {
-        entry["label"]: ComparisonEntry(entry["label"], entry["algorithm"], entry["own"])
-        for entry in stored
-    }
-    entries |= {entry.label: entry for entry in plan.entries}
-    runs = dict.fromkeys(
-        PlannedRun(
-            entries[entry["label"]],
-            condition,
-            seed,
-            plan.chosen_lr(entries[entry["label"]], condition),
-        )
-        for invocation in plan.invocations
-        for condition, entry, seed in product(
-            invocation["conditions"], invocation["entries"], invocation["seeds"]
-        )
-    )
+    """Returns the content of results.json, including earlier invocations in the same folder."""
+    entries = _all_entries(plan)
+    runs = _all_runs(plan, entries)
     conditions = list(dict.fromkeys(run.condition for run in runs))
     targets = {
         condition: _target_accuracy(plan, condition, runs, outputs) for condition in conditions
@@ -259,6 +280,28 @@ def compute_results(plan: ComparisonPlan, outputs: RunOutputCache) -> dict[str, 
     }
 
 
+def _all_entries(plan: ComparisonPlan) -> dict[str, ComparisonEntry]:
+    """Returns the entries of all invocations by label."""
+    entries = {}
+    for invocation in plan.invocations:
+        for stored in invocation["entries"]:
+            label = stored["label"]
+            entries[label] = ComparisonEntry(label, stored["algorithm"], stored["own"])
+    # The stored form lacks some fields, so the current entries take precedence.
+    return entries | {entry.label: entry for entry in plan.entries}
+
+
+def _all_runs(plan: ComparisonPlan, entries: Mapping[str, ComparisonEntry]) -> list[PlannedRun]:
+    """Returns the runs of all invocations in order, without duplicates."""
+    runs = []
+    for invocation in plan.invocations:
+        combinations = product(invocation["conditions"], invocation["entries"], invocation["seeds"])
+        for condition, stored, seed in combinations:
+            entry = entries[stored["label"]]
+            runs.append(PlannedRun(entry, condition, seed, plan.chosen_lr(entry, condition)))
+    return list(dict.fromkeys(runs))
+
+
 def _target_accuracy(
     plan: ComparisonPlan, condition: str, runs: Iterable[PlannedRun], outputs: RunOutputCache
 ) -> float | None:
@@ -285,16 +328,24 @@ def _run_row(
             "status": "missing",
             "error": "no learning rate of the grid was chosen: see the grid",
         }
-    rate = stats["steps_per_s"]
-    baseline_rate = baseline and outputs.read(baseline).summarize()["steps_per_s"]
+    retention = None
+    if baseline is not None:
+        baseline_rate = outputs.read(baseline).summarize()["steps_per_s"]
+        if stats["steps_per_s"] and baseline_rate:
+            retention = stats["steps_per_s"] / baseline_rate
+    lr = run.lr
+    if lr is None:
+        lr = run.entry.overrides.get("lr", plan.shared.lr)
+    if stats["status"] != "finished":
+        target = None  # only finished runs have a time to target
     return {
         "algorithm": run.entry.label,
         "condition": run.condition,
         "seed": run.seed,
-        "lr": run.lr if run.lr is not None else run.entry.overrides.get("lr", plan.shared.lr),
+        "lr": lr,
         **stats,
-        "retention": rate / baseline_rate if rate and baseline_rate else None,
-        **cost_to_target(output.metrics, target if stats["status"] == "finished" else None),
+        "retention": retention,
+        **cost_to_target(output.metrics, target),
         "folder": run.folder.as_posix(),
     }
 
@@ -308,17 +359,18 @@ def _trial_rows(
     """Yields the result of every run of the learning-rate grid search that has been started."""
     for condition, entry in product(conditions, filter(plan.is_tuned, entries)):
         chosen = plan.chosen_lr(entry, condition)
+        is_chosen_at_edge = chosen is not None and is_at_edge(chosen, plan.lr_grid)
         for trial in plan.lr_trials(entry, condition):
-            if (stats := outputs.read(trial).summarize())["status"] != "missing":
-                yield {
-                    "algorithm": entry.label,
-                    "condition": condition,
-                    "lr": trial.lr,
-                    **{key: stats[key] for key in ("status", "final_loss", "final_top1", "error")},
-                    "chosen": trial.lr == chosen,
-                    "at_edge": chosen is not None
-                    and trial.lr == chosen
-                    and is_at_edge(chosen, plan.lr_grid),
-                    "virtual": trial.is_virtual,
-                    "folder": trial.folder.as_posix(),
-                }
+            stats = outputs.read(trial).summarize()
+            if stats["status"] == "missing":
+                continue
+            yield {
+                "algorithm": entry.label,
+                "condition": condition,
+                "lr": trial.lr,
+                **{key: stats[key] for key in ("status", "final_loss", "final_top1", "error")},
+                "chosen": trial.lr == chosen,
+                "at_edge": trial.lr == chosen and is_chosen_at_edge,
+                "virtual": trial.is_virtual,
+                "folder": trial.folder.as_posix(),
+            }

@@ -1,4 +1,4 @@
-"""Executes the runs of an algorithm comparison as child processes, one at a time, and keeps results.json up to date.
+"""Executes the runs of a comparison as child processes, one at a time, and writes results.json.
 
 A failed run does not stop the comparison. Starting the comparison again repeats only failed and
 interrupted runs.
@@ -38,7 +38,7 @@ from lasgd.library.run_folder.records import write_json_atomically
 
 @dataclass(frozen=True)
 class ComparisonResult:
-    """The content of a comparison's results.json, and whether the user interrupted the comparison."""
+    """The content of a comparison's results.json, and whether the user interrupted it."""
 
     results: dict[str, Any]
     interrupted: bool
@@ -50,7 +50,7 @@ class ComparisonResult:
 
 
 class ComparisonRunner:
-    """Executes a comparison plan in the folder `out`, resuming an earlier comparison there if one exists.
+    """Executes a comparison plan in the folder `out`, resuming an earlier comparison there.
 
     Raises ConfigurationError if `out` cannot be used or holds a comparison with other settings.
     """
@@ -79,26 +79,26 @@ class ComparisonRunner:
         with lock_folder(self.out) as lock_fd, self.interrupts.install(), self.progress:
             save_plan(self.plan, self.out)
             self._write_results()
-            self.progress.completed = len(self._all_runs()) - len(self._remaining_runs())
+            self.progress.set_completed(len(self._all_runs()) - len(self._remaining_runs()))
             for run in self._schedule():
                 if self.interrupts.count:
                     break
-                self.progress.remaining = self._remaining_runs()
+                self.progress.set_remaining(self._remaining_runs())
                 self._execute(run, lock_fd)
-                self.progress.rows = self._write_results()["runs"]
+                self.progress.show_results(self._write_results()["runs"])
             return ComparisonResult(self._write_results(), bool(self.interrupts.count))
 
     def _schedule(self) -> Iterator[PlannedRun]:
-        """Yields the remaining runs in execution order, and chooses learning rates once their trials have ended."""
+        """Yields the remaining runs in order, and chooses learning rates once trials have ended."""
         for index, seed in enumerate(self.plan.seeds):
             for condition in self.plan.conditions:
                 if index == 0:
                     yield from filter(self._is_remaining, self.plan.tuning_runs(condition))
                     self._choose_lrs(condition)
                 for run in self.plan.runs(seed, condition):
-                    if self._is_remaining(run) and not (
-                        run.lr is None and self.plan.is_tuned(run.entry)
-                    ):
+                    # If all of an entry's trials failed, it has no learning rate to run with.
+                    lacks_lr = run.lr is None and self.plan.is_tuned(run.entry)
+                    if self._is_remaining(run) and not lacks_lr:
                         yield run
 
     def _is_remaining(self, run: PlannedRun) -> bool:
@@ -121,11 +121,8 @@ class ComparisonRunner:
             for seed in self.plan.seeds:
                 for run in self.plan.runs(seed, condition):
                     # The best real trial doubles as the run of the tuning seed.
-                    if not (
-                        run.lr is None
-                        and seed == self.plan.tuning_seed
-                        and run.entry in tuned_in_real_runs
-                    ):
+                    is_trial = seed == self.plan.tuning_seed and run.entry in tuned_in_real_runs
+                    if run.lr is not None or not is_trial:
                         runs[run] = None
         return list(runs)
 
@@ -133,21 +130,23 @@ class ComparisonRunner:
         return list(filter(self._is_remaining, self._all_runs()))
 
     def _choose_lrs(self, condition: str) -> None:
-        """Chooses and saves each algorithm's learning rate under one cluster condition, from the grid search."""
+        """Chooses and saves each entry's learning rate under one condition."""
         if self.interrupts.count:
             return
+        # Entries that reuse another entry's rate come last, when that rate is known.
         for entry in sorted(self.plan.entries, key=lambda entry: entry.tuned_as is not None):
-            if self.plan.is_tuned(entry) and self.plan.chosen_lr(entry, condition) is None:
-                lr = self.plan.inherited_lr(entry, condition)
-                lr = lr or best_lr(self.plan.lr_trials(entry, condition), self.outputs)
-                if lr is None:
-                    self.progress.log(
-                        f"{entry.label}, {condition}: all runs of the learning-rate grid failed"
-                    )
-                else:
-                    self.plan = self.plan.with_chosen_lr(condition, entry.label, lr)
-                    save_plan(self.plan, self.out)
-                    self.progress.log(f"{entry.label}, {condition}: learning rate {lr:g}")
+            if not self.plan.is_tuned(entry) or self.plan.chosen_lr(entry, condition) is not None:
+                continue
+            name = f"{entry.label}, {condition}"
+            lr = self.plan.inherited_lr(entry, condition)
+            if not lr:
+                lr = best_lr(self.plan.lr_trials(entry, condition), self.outputs)
+            if lr is None:
+                self.progress.log(f"{name}: all runs of the learning-rate grid failed")
+                continue
+            self.plan = self.plan.with_chosen_lr(condition, entry.label, lr)
+            save_plan(self.plan, self.out)
+            self.progress.log(f"{name}: learning rate {lr:g}")
 
     def _execute(self, run: PlannedRun, lock_fd: int) -> None:
         """Executes one run.
@@ -160,9 +159,10 @@ class ComparisonRunner:
             shutil.rmtree(folder)  # an earlier attempt did not finish
         (folder / LOG_FILE).parent.mkdir(parents=True)
         settings = run.entry.settings(self.plan.shared, run.condition, run.seed, run.lr)
-        if run.is_virtual:  # only its final loss is needed
-            settings = settings.model_copy(update={"evaluations": 1})
-        command = simulate_command if run.is_virtual else run.entry.command
+        command = run.entry.command
+        if run.is_virtual:
+            command = simulate_command
+            settings = settings.model_copy(update={"evaluations": 1})  # only the final loss counts
         start_s = time.monotonic()
         self.progress.start_run(run, lambda: last_line(folder / LOG_FILE))
         reason = None
