@@ -1,4 +1,4 @@
-"""Plots the charts of a report with matplotlib, as inline SVG that follows the page's light or dark mode.
+"""Plots the charts of a report as inline SVG that follows the page's light or dark mode.
 
 matplotlib only supports fixed colours, so charts are drawn with placeholders that are then replaced
 by CSS variables. Algorithms differ in colour, dash pattern and marker, so that colour-blind readers
@@ -35,6 +35,8 @@ _GRID = "#040506"
 """Placeholders for the colours of text and of grid lines."""
 
 _CURVE_POINTS = 80  # on a curve that is averaged over seeds
+_MAX_MARKED_POINTS = 30  # longer curves have no markers
+_MAX_TICK_LABEL_LENGTH = 18  # longer names of conditions are wrapped
 _X_LABELS = {
     "wall_s": "seconds of training",
     "elapsed_s": "seconds",
@@ -63,19 +65,21 @@ _RC_PARAMS: Any = {
 
 
 class PlotStyle:
-    """The colour, dash pattern, marker and hatching that identify one algorithm in all charts of a report."""
+    """The colour, dash pattern, marker and hatching that identify one entry in all charts."""
 
     def __init__(self, index: int):
         pattern = index // len(LIGHT_COLOURS) % len(_DASHES)
         colour = index % len(LIGHT_COLOURS)
         self.index = index
         self.marker = _MARKERS[index % len(_MARKERS)]
-        # a placeholder and its replacement
+        # matplotlib draws with the placeholder, which `inline_svg` replaces with the variable.
         self.colour = f"#0a0b{colour:02x}"
         self.css_colour = f"var(--c{colour})"
         self.dashes = _DASHES[pattern]
         self.hatch = _HATCHES[pattern]
-        linestyle = (0, tuple(map(float, self.dashes.split()))) if self.dashes else "-"
+        linestyle: Any = "-"
+        if self.dashes:
+            linestyle = (0, tuple(map(float, self.dashes.split())))
         self.line_options = {
             "color": self.colour,
             "linestyle": linestyle,
@@ -100,13 +104,12 @@ def plot_logs(logs: Mapping[str, MetricsLog], x_key: str, y_key: str, y_label: s
     """
     axes = _create_axes(y_label)
     for label, style in assign_styles(logs).items():
-        if len(points := _extract_points(logs[label], x_key, y_key)) > 1:
-            axes.plot(
-                *zip(*points, strict=True),
-                label=label,
-                marker=style.marker if len(points) <= 30 else None,
-                **style.line_options,
-            )
+        points = _extract_points(logs[label], x_key, y_key)
+        if len(points) < 2:
+            continue
+        x, y = zip(*points, strict=True)
+        marker = style.marker if len(points) <= _MAX_MARKED_POINTS else None
+        axes.plot(x, y, label=label, marker=marker, **style.line_options)
     if len(axes.lines) > 1:
         axes.legend(frameon=False, labelcolor=_TEXT)
     if x_key == "elapsed_s":  # otherwise small changes in throughput look large
@@ -127,7 +130,8 @@ def plot_accuracy(data: ComparisonData, condition: str, styles: Styles, x_key: s
             for run in data.finished_runs(condition, label)
         ]
         _plot_mean_and_range(axes, curves, style, len(styles))
-    if axes.has_data() and (target := data.targets.get(condition)) is not None:
+    target = data.targets.get(condition)
+    if axes.has_data() and target is not None:
         axes.axhline(target, color=_TEXT, linewidth=0.9, linestyle=(0, (2, 2)))
         text = f"target {format_percent(target)}"
         axes.text(0.01, target, text, transform=axes.get_yaxis_transform(), va="bottom", fontsize=8)
@@ -145,18 +149,18 @@ def plot_consensus(data: ComparisonData, condition: str, styles: Styles) -> str 
     """
     axes = _create_axes("distance from the mean")
     for label, style in styles.items():
-        curves = [
-            _extract_points(run.metrics, "samples", "consensus")
-            for run in data.finished_runs(condition, label)
-        ]
-        _plot_mean_and_range(
-            axes, [[(x, y) for x, y in curve if y > 0] for curve in curves], style, len(styles)
-        )
+        curves = []
+        for run in data.finished_runs(condition, label):
+            points = _extract_points(run.metrics, "samples", "consensus")
+            # A distance of 0 cannot be shown on a logarithmic axis.
+            curves.append([(x, y) for x, y in points if y > 0])
+        _plot_mean_and_range(axes, curves, style, len(styles))
     axes.set_yscale("log")
     lowest, highest = axes.get_ylim()
     axes.yaxis.set_major_formatter("{x:g}")
-    # on a long axis these labels overlap
-    axes.yaxis.set_minor_formatter("{x:g}" if highest < 30 * lowest else "")
+    # On a long axis, the labels of the minor ticks would overlap.
+    minor_format = "{x:g}" if highest < 30 * lowest else ""
+    axes.yaxis.set_minor_formatter(minor_format)
     _format_x_axis(axes, "samples")
     return _to_svg(axes, f"Consensus distance against samples, condition {condition}.")
 
@@ -172,14 +176,11 @@ def plot_staleness(data: ComparisonData, condition: str, styles: Styles) -> str 
         for run in data.finished_runs(condition, label):
             for rank in run.ranks:
                 counts.update(rank["staleness_steps"].get("histogram"))
-        if total := counts.total():
+        total = counts.total()
+        if total:
             steps = range(min(map(int, counts)), max(map(int, counts)) + 2)
-            axes.step(
-                steps,
-                [counts[str(step)] / total for step in steps],
-                where="mid",
-                **style.line_options,
-            )
+            fractions = [counts[str(step)] / total for step in steps]
+            axes.step(steps, fractions, where="mid", **style.line_options)
     axes.locator_params(axis="x", nbins=6, integer=True)
     axes.set(xlabel="staleness, local steps", ylim=(0, None))
     return _to_svg(axes, f"Histogram of staleness, condition {condition}.")
@@ -192,32 +193,18 @@ def plot_bars(data: ComparisonData, styles: Styles, key: str, y_label: str) -> s
     """
     groups = {condition: data.labels(condition) for condition in data.conditions}
     slots = len(groups) * max(map(len, groups.values()), default=0)
-    axes = _create_axes(
-        y_label, size=(max(3.6, min(9.5, 0.16 * slots + 2.0)), 2.6), in_percent=True
-    )
+    width_inches = max(3.6, min(9.5, 0.16 * slots + 2.0))
+    axes = _create_axes(y_label, size=(width_inches, 2.6), in_percent=True)
     for position, (condition, labels) in enumerate(groups.items()):
         for index, label in enumerate(labels):
-            if summary := mean_min_max(
-                run.stats[key] for run in data.finished_runs(condition, label)
-            ):
-                mean, low, high = summary
-                style = styles[label]
-                width = 0.8 / len(labels)
-                x = position - 0.4 + (index + 0.5) * width
-                axes.bar(
-                    x,
-                    mean,
-                    width * 0.86,
-                    color=style.colour,
-                    hatch=style.hatch,
-                    edgecolor=_GRID,
-                    linewidth=0,
-                )
-                axes.vlines(x, low, high, color=_TEXT, linewidth=0.8)
-    axes.set_xticks(
-        range(len(groups)),
-        [name if len(name) <= 18 else name.replace("+", "+\n") for name in groups],
-    )
+            summary = mean_min_max(run.stats[key] for run in data.finished_runs(condition, label))
+            if summary is None:
+                continue
+            # The bars of one condition fill 0.8 of the distance between two conditions.
+            width = 0.8 / len(labels)
+            x = position - 0.4 + (index + 0.5) * width
+            _plot_bar(axes, x, width, summary, styles[label])
+    axes.set_xticks(range(len(groups)), [_wrap_condition(name) for name in groups])
     axes.tick_params(axis="x", length=0)
     axes.grid(axis="x", visible=False)
     axes.set_ylim(bottom=0)
@@ -227,6 +214,23 @@ def plot_bars(data: ComparisonData, styles: Styles, key: str, y_label: str) -> s
     )
 
 
+def _plot_bar(
+    axes: Any, x: float, width: float, summary: tuple[float, float, float], style: PlotStyle
+) -> None:
+    """Plots a bar for the mean, and a line from the minimum to the maximum."""
+    mean, low, high = summary
+    axes.bar(
+        x, mean, width * 0.86, color=style.colour, hatch=style.hatch, edgecolor=_GRID, linewidth=0
+    )
+    axes.vlines(x, low, high, color=_TEXT, linewidth=0.8)
+
+
+def _wrap_condition(name: str) -> str:
+    if len(name) <= _MAX_TICK_LABEL_LENGTH:
+        return name
+    return name.replace("+", "+\n")
+
+
 def _extract_points(log: MetricsLog, x_key: str, y_key: str) -> list[tuple[float, float]]:
     return [(line[x_key], line[y_key]) for line in log if line.get(y_key) is not None]
 
@@ -234,9 +238,11 @@ def _extract_points(log: MetricsLog, x_key: str, y_key: str) -> list[tuple[float
 def _plot_mean_and_range(
     axes: Any, curves: Sequence[Sequence[Any]], style: PlotStyle, num_bands: int
 ) -> None:
-    """Plots the mean of several curves as a line and their range as a band, which is fainter if there are many."""
-    if not (lines := [np.array(sorted(points), dtype=float) for points in curves if points]):
+    """Plots the mean of curves as a line and their range as a band, fainter if there are many."""
+    lines = [np.array(sorted(points), dtype=float) for points in curves if points]
+    if not lines:
         return
+    # The curves are averaged only where all of them have values.
     begin = max(line[0, 0] for line in lines)
     end = min(line[-1, 0] for line in lines)
     if len(lines) == 1 or end <= begin:
@@ -270,7 +276,7 @@ def _format_x_axis(axes: Any, x_key: str) -> None:
 
 
 def _to_svg(axes: Any, description: str) -> str | None:
-    """Returns a chart as inline SVG with a `description` for screen readers, or None if nothing was plotted."""
+    """Returns inline SVG with a `description` for screen readers, or None if the chart is empty."""
     if not axes.has_data():
         return None
     buffer = io.StringIO()
@@ -280,7 +286,7 @@ def _to_svg(axes: Any, description: str) -> str | None:
 
 
 def inline_svg(text: str, description: str) -> str:
-    """Minifies a matplotlib SVG document for embedding in HTML, and replaces its colours with CSS variables."""
+    """Minifies matplotlib's SVG for use in HTML, and replaces its colours with CSS variables."""
     text = text[text.index("<svg") :]
     text = re.sub(r"<metadata>.*?</metadata>", "", text, flags=re.DOTALL)
     text = re.sub(r"<!--.*?-->", "", text, flags=re.DOTALL)

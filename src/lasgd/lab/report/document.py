@@ -1,4 +1,4 @@
-"""A report as a sequence of blocks (headings, text, tables, charts) that is rendered to both HTML and Markdown."""
+"""A report as a sequence of blocks (headings, text, tables, charts), for HTML and Markdown."""
 
 from __future__ import annotations
 
@@ -35,16 +35,18 @@ class ReportTable:
         """Returns the table as Markdown, or an empty string if it has no rows."""
         if not self.rows:
             return ""
-        rule = [":--" if column in self.left_aligned else "--:" for column in self.rows[0]]
-        rows = [
-            [cell.replace("|", "\\|").replace("\n", " ") for cell in row.values()]
-            for row in self.rows
-        ]
-        return "\n".join(f"| {' | '.join(line)} |" for line in (self.rows[0], rule, *rows))
+        columns = list(self.rows[0])
+        lines = [columns, [self._alignment(column) for column in columns]]
+        for row in self.rows:
+            lines.append([cell.replace("|", "\\|").replace("\n", " ") for cell in row.values()])
+        return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+    def _alignment(self, column: str) -> str:
+        return ":--" if column in self.left_aligned else "--:"
 
 
 class ReportDocument:
-    """Collects the headings, text, tables and charts of a report, and renders them as HTML or Markdown."""
+    """Collects the blocks of a report, and renders them as HTML or Markdown."""
 
     def __init__(self, title: str):
         self._title = title
@@ -80,10 +82,9 @@ class ReportDocument:
             elif kind in ("text", "note"):
                 paragraphs += items
             elif kind in ("list", "warnings"):
-                paragraphs += [
-                    "**Warnings**" if kind == "warnings" else "",
-                    "\n".join(f"- {item}" for item in items),
-                ]
+                if kind == "warnings":
+                    paragraphs.append("**Warnings**")
+                paragraphs.append("\n".join(f"- {item}" for item in items))
             elif kind == "commands":
                 paragraphs.append("\n".join(["```sh", *items, "```"]))
             elif kind == "tables":

@@ -1,4 +1,4 @@
-"""Assembles the report of a single training run: its results, training curves and per-rank statistics."""
+"""Assembles the report of a single run: its results, training curves and per-rank statistics."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.run_folder.progress import read_progress
 from lasgd.recipe.display.live import run_warnings
 
+_IDENTICAL_LABELS = {True: "yes", False: "no", None: "not compared"}
+
 
 def build_run_report(folder: Path) -> ReportDocument:
     """Returns the report of the training run in `folder`.
@@ -22,7 +24,8 @@ def build_run_report(folder: Path) -> ReportDocument:
     Raises ConfigurationError if the run has not ended.
     """
     output = read_run_output(folder)
-    if not (run := output.record):
+    run = output.record
+    if not run:
         raise ConfigurationError(
             f"{folder} holds no results.json of a comparison, and no run that has ended. To "
             f"monitor a running job, use lasgd watch {folder}."
@@ -30,21 +33,23 @@ def build_run_report(folder: Path) -> ReportDocument:
     progress = read_progress(folder)
     samples = run["samples"]
     settings = run["settings"]
-    total_s = wall_s = training_time_s(run)
+    wall_s = training_time_s(run)
+    total_s = wall_s
     # run.json has only the time since the last resume, and may lack the progress of a failed run.
     if progress and (run["status"] != "finished" or run.get("resumed_from_samples")):
         total_s = max(total_s, progress[-1]["elapsed_s"])
     if progress and run["status"] != "finished":
         samples = max(samples, progress[-1]["samples"])
 
-    dataset = f" on {Path(settings['data']).name}" if settings.get("data") else ""
-    report = ReportDocument(f"{settings.get('model', 'a model')}{dataset}, {run['algorithm']}")
+    subject = settings.get("model", "a model")
+    if settings.get("data"):
+        subject = f"{subject} on {Path(settings['data']).name}"
+    report = ReportDocument(f"{subject}, {run['algorithm']}")
     ranks = format_count(run["world_size"], "rank")
-    error = f": {run['error']}" if run.get("error") else ""
-    report.add(
-        "text",
-        f"{run['status'].capitalize()}, with {ranks}, after {format_seconds(total_s)}{error}.",
-    )
+    outcome = f"{run['status'].capitalize()}, with {ranks}, after {format_seconds(total_s)}"
+    if run.get("error"):
+        outcome += f": {run['error']}"
+    report.add("text", f"{outcome}.")
     report.add("warnings", *run_warnings(run))
     report.add("tables", _results_table(run, samples, total_s))
     report.add(
@@ -67,17 +72,19 @@ def build_run_report(folder: Path) -> ReportDocument:
     return report
 
 
+def _ratio(numerator: float, denominator: float) -> float | None:
+    return numerator / denominator if denominator else None
+
+
 def _results_table(run: Mapping[str, Any], samples: int, total_s: float) -> ReportTable:
     final = run.get("final") or {}
     rows = {
         "samples": format_number(samples),
-        "samples/s": format_number(samples / total_s if total_s else None),
+        "samples/s": format_number(_ratio(samples, total_s)),
         "top-1": format_percent(final.get("top1")),
         "validation loss": format_number(final.get("loss"), ".4f"),
         "fragments": format_number(run.get("fragments")),
-        "replicas identical": {True: "yes", False: "no", None: "not compared"}[
-            run.get("replicas_identical")
-        ],
+        "replicas identical": _IDENTICAL_LABELS[run.get("replicas_identical")],
     }
     return ReportTable.from_pairs(
         "result", [(name, value) for name, value in rows.items() if value != "-"]
@@ -89,12 +96,10 @@ def _rank_row(rank: Mapping[str, Any], wall_s: float, total_s: float) -> dict[st
     return {
         "rank": str(rank["rank"]),
         "local steps": format_number(rank["local_steps"]),
-        "steps/s": format_number(rank["local_steps"] / total_s if total_s else None, ".1f"),
+        "steps/s": format_number(_ratio(rank["local_steps"], total_s), ".1f"),
         "samples": format_number(rank["samples"]),
         "rounds": format_number(rank["rounds"]),
-        "waited": (
-            f"{format_seconds(waited_s)} ({format_percent(waited_s / wall_s if wall_s else None)})"
-        ),
+        "waited": f"{format_seconds(waited_s)} ({format_percent(_ratio(waited_s, wall_s))})",
         "staleness, steps": format_number(rank["staleness_steps"]["mean"], ".1f"),
         "max": format_number(rank["staleness_steps"]["max"]),
         "sent": format_bytes(rank["bytes_sent"]),

@@ -1,4 +1,4 @@
-"""Builds the tables of a comparison report: time to target, throughput, traffic, learning rates and settings."""
+"""Builds the tables of a comparison report: time to target, throughput, traffic and settings."""
 
 from __future__ import annotations
 
@@ -12,44 +12,51 @@ from lasgd.lab.report.document import ReportTable
 
 
 def _format_range(runs: Iterable[ComparedRun], key: str, formatter: Callable[[float], str]) -> str:
-    """Formats the mean and range of a statistic over several runs, such as `12.3 s (11.8 s to 13.0 s)`."""
-    if (summary := mean_min_max(run.stats[key] for run in runs)) is None:
+    """Formats a statistic's mean and range over runs, such as `12.3 s (11.8 s to 13.0 s)`."""
+    summary = mean_min_max(run.stats[key] for run in runs)
+    if summary is None:
         return "-"
     average, low, high = map(formatter, summary)
     return average if low == high else f"{average} ({low} to {high})"
 
 
 def time_to_target_table(data: ComparisonData, condition: str) -> ReportTable:
-    """Returns a table of each algorithm's time to the target accuracy under one cluster condition, fastest first."""
+    """Returns a table of each entry's time to the target under one condition, fastest first."""
     rows = []
     sort_keys = {}
     for label in data.labels(condition):
         runs = data.finished_runs(condition, label)
         planned = data.planned_runs(condition, label)
         times = data.times_to_target(condition, label)
-        sort_keys[label] = -len(times) / len(planned), finite_mean(times.values()) or 0.0
-        factor, seeds = data.speedup(condition, label)
-        speedup = f"{factor:.2f} x" + (
-            "" if seeds == len(planned) else f" ({seeds} of {len(planned)} seeds)"
-        )
+        # Entries that reached the target with more of their seeds come first.
+        sort_keys[label] = (-len(times) / len(planned), finite_mean(times.values()) or 0.0)
+        time_to_target = "not reached"
+        if times:
+            time_to_target = _format_range(runs, "seconds_to_target", format_seconds)
         row = {
             "algorithm": label,
             "lr": ", ".join(f"{lr:g}" for lr in sorted({run.stats["lr"] for run in planned})),
-            "time to target": _format_range(runs, "seconds_to_target", format_seconds)
-            if times
-            else "not reached",
+            "time to target": time_to_target,
             "seeds that reached it": f"{len(times)} of {len(planned)}",
-            f"speedup over {data.reference}": "-"
-            if not seeds
-            else "1"
-            if label == data.reference
-            else speedup,
+            f"speedup over {data.reference}": _format_speedup(data, condition, label),
             "samples to target": _format_range(runs, "samples_to_target", format_number),
             "final top-1": _format_range(runs, "final_top1", format_percent),
             "final loss": _format_range(runs, "final_loss", lambda loss: f"{loss:.3f}"),
         }
         rows.append(row)
     return ReportTable(sorted(rows, key=lambda row: sort_keys[row["algorithm"]]))
+
+
+def _format_speedup(data: ComparisonData, condition: str, label: str) -> str:
+    factor, seeds = data.speedup(condition, label)
+    if not seeds:
+        return "-"
+    if label == data.reference:
+        return "1"
+    planned = len(data.planned_runs(condition, label))
+    if seeds == planned:
+        return f"{factor:.2f} x"
+    return f"{factor:.2f} x ({seeds} of {planned} seeds)"
 
 
 def throughput_table(data: ComparisonData) -> ReportTable:
@@ -74,18 +81,14 @@ def traffic_table(data: ComparisonData) -> ReportTable:
     rows = []
     for label, condition, runs in data.groups():
         staleness = [run.stats["staleness_steps"] for run in runs]
-        by_rank = mean_min_max(
-            [rank["staleness_steps"].get("mean") for run in runs for rank in run.ranks]
-        )
+        max_staleness = max((s["max"] for s in staleness if s["max"] is not None), default=None)
         fragments = sorted({run.stats["fragments"] for run in runs if run.stats.get("fragments")})
         row = {
             "algorithm": label,
             "condition": condition,
             "staleness, steps": format_number(finite_mean(s["mean"] for s in staleness), ".1f"),
-            "range over ranks": "-" if by_rank is None else f"{by_rank[1]:.1f} to {by_rank[2]:.1f}",
-            "max": format_number(
-                max((s["max"] for s in staleness if s["max"] is not None), default=None)
-            ),
+            "range over ranks": _format_staleness_range(runs),
+            "max": format_number(max_staleness),
             "fragments": ", ".join(map(str, fragments)) or "-",
             "sent by a rank": format_bytes(finite_mean(run.stats["bytes_sent"] for run in runs)),
             "sent by all, per 1,000 samples": format_bytes(
@@ -96,14 +99,27 @@ def traffic_table(data: ComparisonData) -> ReportTable:
     return ReportTable(rows)
 
 
+def _format_staleness_range(runs: Iterable[ComparedRun]) -> str:
+    """Formats the lowest and the highest mean staleness of any rank in `runs`."""
+    means = []
+    for run in runs:
+        means += [rank["staleness_steps"].get("mean") for rank in run.ranks]
+    summary = mean_min_max(means)
+    if summary is None:
+        return "-"
+    _, low, high = summary
+    return f"{low:.1f} to {high:.1f}"
+
+
 def _bytes_per_1000(run: ComparedRun) -> float | None:
     samples = run.stats["samples"]
-    ranks = run.ranks
-    return 1000 * sum(rank["bytes_sent"] for rank in ranks) / samples if samples and ranks else None
+    if not samples or not run.ranks:
+        return None
+    return 1000 * sum(rank["bytes_sent"] for rank in run.ranks) / samples
 
 
 def lr_grid_table(data: ComparisonData) -> ReportTable:
-    """Returns a table of the final loss by learning rate, with the result of the chosen rate in brackets."""
+    """Returns a table of the final loss by learning rate, with the chosen rate's in brackets."""
     values = sorted({trial["lr"] for trial in data.lr_trials})
     cells: dict[tuple[str, str], dict[float, Mapping[str, Any]]] = {}
     for trial in data.lr_trials:
@@ -120,21 +136,21 @@ def _format_trial(trial: Mapping[str, Any] | None) -> str:
     if trial is None:
         return "-"
     if trial["final_loss"] is None:
-        return trial["status"] if trial["status"] != "finished" else "NaN"
+        if trial["status"] == "finished":
+            return "NaN"  # JSON has no NaN, so the loss of a diverged run is stored as null
+        return trial["status"]
     loss = f"{trial['final_loss']:.3f}"
     return f"[{loss}]" if trial["chosen"] else loss
 
 
 def runs_table(data: ComparisonData) -> ReportTable:
-    """Returns a table of all runs of a comparison, in which unfinished runs are highlighted and show their error."""
+    """Returns a table of all runs, with unfinished ones highlighted and their errors shown."""
     rows = []
     for run in data.runs:
         stats = run.stats
-        status = (
-            stats["status"]
-            if run.is_finished
-            else f"{stats['status']}: {stats['error'] or 'not run yet'}"
-        )
+        status = stats["status"]
+        if not run.is_finished:
+            status += f": {stats['error'] or 'not run yet'}"
         row = {
             "algorithm": run.label,
             "condition": run.condition,
@@ -187,11 +203,21 @@ def machine_table(data: ComparisonData) -> ReportTable:
 
 
 def _merge_section(data: ComparisonData, section: str) -> Iterator[tuple[str, str]]:
-    """Yields the names and formatted values in a section of results.json, joining values that differ by folder."""
-    for name in dict.fromkeys(name for results in data.results for name in results[section]):
+    """Yields the names and values in a section of results.json, joining those that differ."""
+    names = {}  # a dictionary keeps the order
+    for results in data.results:
+        names |= dict.fromkeys(results[section])
+    for name in names:
         values = [_format_value(results[section].get(name)) for results in data.results]
-        yield name, values[0] if len(set(values)) == 1 else " / ".join(values)
+        if len(set(values)) == 1:
+            yield name, values[0]
+        else:
+            yield name, " / ".join(values)
 
 
 def _format_value(value: Any) -> str:
-    return "-" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
+    if value is None:
+        return "-"
+    if isinstance(value, float):
+        return f"{value:g}"
+    return str(value)

@@ -1,4 +1,4 @@
-"""Draws an SVG timeline of when each rank computed, waited and averaged, for ten seconds in the middle of a run.
+"""Draws an SVG timeline of when each rank computed, waited and averaged in the middle of a run.
 
 The timeline has a fixed number of columns, each of which shows the fraction of its time spent
 computing and waiting. The image is therefore small and accurate for steps of a millisecond as well
@@ -26,6 +26,10 @@ BAR_HEIGHT = 11
 ROUND_HEIGHT = 4
 MARGIN = 44
 BOUNDARY_COLUMNS = 5  # local steps of at least this length have a mark at their end
+MIN_GAP_COLUMNS = 0.75  # rounds with a narrower gap are drawn as one
+MIN_VISIBLE_WAIT = 0.02  # the fraction of a column from which a wait is always drawn
+MAX_TICKS = 10
+TICK_STEPS_S = (0.1, 0.2, 0.5, 1.0, 2.0)
 
 _COMPUTE_KINDS = frozenset({"compute", "update"})
 _ROUND_KINDS = frozenset({"round", "exchange"})
@@ -46,7 +50,7 @@ class TimelineRow:
 def build_rows(
     events: Iterable[Mapping[str, Any]], begin_s: float, end_s: float
 ) -> list[TimelineRow]:
-    """Converts the Chrome trace intervals between `begin_s` and `end_s` into one chart row per rank."""
+    """Converts the Chrome trace intervals from `begin_s` to `end_s` into one chart row per rank."""
     per_s = COLUMNS / max(1e-9, end_s - begin_s)
     intervals: dict[int, list[tuple[str, float, float]]] = {}
     for event in events:
@@ -62,14 +66,19 @@ def build_rows(
 
 
 def _build_row(rank: int, intervals: Sequence[tuple[str, float, float]]) -> TimelineRow:
-    computing = [(begin, end) for kind, begin, end in intervals if kind in _COMPUTE_KINDS]
-    waiting = [(begin, end) for kind, begin, end in intervals if kind == "wait"]
-    ends = [
-        end
-        for kind, begin, end in intervals
-        if kind == "compute" and end - begin >= BOUNDARY_COLUMNS
-    ]
-    rounds = [(begin, end) for kind, begin, end in intervals if kind in _ROUND_KINDS]
+    computing = []
+    waiting = []
+    rounds = []
+    ends = []
+    for kind, begin, end in intervals:
+        if kind in _COMPUTE_KINDS:
+            computing.append((begin, end))
+        elif kind == "wait":
+            waiting.append((begin, end))
+        elif kind in _ROUND_KINDS:
+            rounds.append((begin, end))
+        if kind == "compute" and end - begin >= BOUNDARY_COLUMNS:
+            ends.append(end)
     return TimelineRow(
         rank,
         column_coverage(computing),
@@ -80,7 +89,7 @@ def _build_row(rank: int, intervals: Sequence[tuple[str, float, float]]) -> Time
 
 
 def column_coverage(intervals: Sequence[tuple[float, float]], columns: int = COLUMNS) -> np.ndarray:
-    """Returns the fraction of each chart column that the time spans `intervals`, measured in columns, cover."""
+    """Returns the fraction of each column that `intervals`, measured in columns, cover."""
     total = np.zeros(columns + 1)
     edges = np.arange(columns + 1, dtype=float)
     for begin, end in intervals:
@@ -89,9 +98,9 @@ def column_coverage(intervals: Sequence[tuple[float, float]], columns: int = COL
             continue
         first = int(begin)
         last = min(int(np.ceil(end)), columns)
-        total[first:last] += np.minimum(edges[first + 1 : last + 1], end) - np.maximum(
-            edges[first:last], begin
-        )
+        left = np.maximum(edges[first:last], begin)
+        right = np.minimum(edges[first + 1 : last + 1], end)
+        total[first:last] += right - left
     return np.clip(total[:columns], 0.0, 1.0)
 
 
@@ -99,7 +108,7 @@ def _merge_close(rounds: Sequence[tuple[float, float]]) -> list[tuple[float, flo
     """Merges sorted intervals whose gap would be too narrow to be visible in the chart."""
     merged: list[tuple[float, float]] = []
     for begin, end in rounds:
-        if merged and begin - merged[-1][1] < 0.75:
+        if merged and begin - merged[-1][1] < MIN_GAP_COLUMNS:
             merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
         else:
             merged.append((begin, end))
@@ -107,7 +116,7 @@ def _merge_close(rounds: Sequence[tuple[float, float]]) -> list[tuple[float, flo
 
 
 def plot_timeline(folder: Path, wall_s: float | None) -> str | None:
-    """Returns the SVG timeline of the run in `folder`, which took `wall_s`, or None if its trace is unreadable."""
+    """Returns the SVG timeline of a run that took `wall_s`, or None if its trace is unreadable."""
     try:
         events = [
             event for event in read_chrome_trace(folder / "timeline.json.gz") if event["ph"] == "X"
@@ -125,7 +134,8 @@ def plot_timeline(folder: Path, wall_s: float | None) -> str | None:
     elements.append(_draw_axis(begin_s, end_s, len(rows) * ROW_HEIGHT))
     return (
         f'<svg class="timeline" viewBox="0 0 {MARGIN + COLUMNS + 16} {height}" role="img" '
-        f'aria-label="Timeline of each rank from {begin_s:.1f} s to {end_s:.1f} s.">{"".join(elements)}</svg>'
+        f'aria-label="Timeline of each rank from {begin_s:.1f} s to {end_s:.1f} s.">'
+        f"{''.join(elements)}</svg>"
     )
 
 
@@ -133,11 +143,10 @@ def _draw_row(row: TimelineRow, top: int) -> str:
     compute = np.round(row.compute * LEVELS).astype(int)
     wait = np.minimum(np.round(row.wait * LEVELS).astype(int), LEVELS - compute)
     # A short wait is drawn too, as an eighth, unless the whole column is drawn as computing.
-    wait = np.where((wait == 0) & (row.wait > 0.02) & (compute < LEVELS), 1, wait)
+    wait = np.where((wait == 0) & (row.wait > MIN_VISIBLE_WAIT) & (compute < LEVELS), 1, wait)
     base = top + 2 + BAR_HEIGHT
-    elements = [
-        f'<text x="{MARGIN - 6}" y="{top + BAR_HEIGHT + 1}" text-anchor="end">rank {row.rank}</text>'
-    ]
+    label_position = f'x="{MARGIN - 6}" y="{top + BAR_HEIGHT + 1}"'
+    elements = [f'<text {label_position} text-anchor="end">rank {row.rank}</text>']
     elements.append(_draw_bars(compute, np.zeros_like(compute), base, kind="compute"))
     elements.append(_draw_bars(wait, compute, base, kind="wait"))
     if row.boundaries:
@@ -153,7 +162,7 @@ def _draw_row(row: TimelineRow, top: int) -> str:
 
 
 def _draw_bars(levels: np.ndarray, below: np.ndarray, base: float, kind: str) -> str:
-    """Returns an SVG path of bars of height `levels` stacked on `below`, merging adjacent bars of equal size."""
+    """Returns an SVG path of bars of height `levels` on `below`, merging equal neighbours."""
     marks = []
     x = 0
     for (level, start), group in groupby(zip(levels.tolist(), below.tolist(), strict=True)):
@@ -168,7 +177,9 @@ def _draw_bars(levels: np.ndarray, below: np.ndarray, base: float, kind: str) ->
 
 def _draw_axis(begin_s: float, end_s: float, top: int) -> str:
     per_s = COLUMNS / (end_s - begin_s)
-    step = next((s for s in (0.1, 0.2, 0.5, 1.0, 2.0) if (end_s - begin_s) / s <= 10), 2.0)
+    fitting_steps = [step for step in TICK_STEPS_S if (end_s - begin_s) / step <= MAX_TICKS]
+    step = min(fitting_steps, default=TICK_STEPS_S[-1])
+    # The tolerance keeps a tick at either end from being lost to a rounding error.
     first = int(np.ceil(begin_s / step - 1e-9))
     elements = []
     for index in range(first, int(np.floor(end_s / step + 1e-9)) + 1):

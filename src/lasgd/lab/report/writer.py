@@ -1,4 +1,4 @@
-"""Assembles the report of an algorithm comparison, and writes reports to report.html and report.md."""
+"""Assembles the report of a comparison, and writes reports to report.html and report.md."""
 
 from __future__ import annotations
 
@@ -46,71 +46,83 @@ def write_report(folders: Sequence[Path], out: Path) -> list[Path]:
 
 
 def build_comparison_report(data: ComparisonData) -> ReportDocument:
-    """Returns the report of an algorithm comparison: a summary, a section per cluster condition, and tables."""
-    settings, grid, host = (data.results[0][key] for key in ("settings", "grid", "environment"))
+    """Returns the report of a comparison: a summary, a section per condition, and tables."""
+    settings = data.results[0]["settings"]
     dataset = Path(settings["data"]).name
     report = ReportDocument(
         f"{settings['model']} on {dataset}: {len(data.entries)} algorithms compared"
     )
-    report.add("text", summary.describe_setup(data), summary.describe_targets(data))
-    report.add(
-        "note",
-        "{} cores, {}; torch {}, lasgd {}".format(
-            *map(host.get, ("cpu_count", "cpu", "torch", "lasgd"))
-        ),
-    )
-    report.add(
-        "list", *(f"{name}: {summary.describe_ranking(data, name)}" for name in data.conditions)
-    )
-    report.add("warnings", *summary.find_warnings(data))
+    _add_summary(report, data)
     styles = charts.assign_styles(data.entries)
     for condition in data.conditions:
-        _add_condition(
-            report, data, condition, {label: styles[label] for label in data.labels(condition)}
-        )
+        present_styles = {label: styles[label] for label in data.labels(condition)}
+        _add_condition(report, data, condition, present_styles)
+    _add_throughput(report, data, styles)
+    _add_traffic(report, data)
+    if data.lr_trials:
+        _add_learning_rates(report, data)
+    _add_settings(report, data)
+    report.add("heading", "All runs")
+    report.add("tables", tables.runs_table(data))
+    return report
+
+
+def _add_summary(report: ReportDocument, data: ComparisonData) -> None:
+    report.add("text", summary.describe_setup(data), summary.describe_targets(data))
+    host = data.results[0]["environment"]
+    hardware = f"{host.get('cpu_count')} cores, {host.get('cpu')}"
+    report.add("note", f"{hardware}; torch {host.get('torch')}, lasgd {host.get('lasgd')}")
+    rankings = [f"{name}: {summary.describe_ranking(data, name)}" for name in data.conditions]
+    report.add("list", *rankings)
+    report.add("warnings", *summary.find_warnings(data))
+
+
+def _add_throughput(report: ReportDocument, data: ComparisonData, styles: charts.Styles) -> None:
     report.add("heading", "Throughput and waiting")
     report.add("note", _RETENTION_NOTE)
-    report.add("charts", charts.plot_bars(data, styles, "retention", "retention"), legend=styles)
-    report.add(
-        "charts",
-        charts.plot_bars(data, styles, "wait_fraction", "fraction of time waited"),
-        legend=styles,
-    )
+    retention = charts.plot_bars(data, styles, "retention", "retention")
+    report.add("charts", retention, legend=styles)
+    waiting = charts.plot_bars(data, styles, "wait_fraction", "fraction of time waited")
+    report.add("charts", waiting, legend=styles)
     report.add("tables", tables.throughput_table(data))
+
+
+def _add_traffic(report: ReportDocument, data: ComparisonData) -> None:
     report.add("heading", "Staleness and traffic")
     report.add(
         "note",
         "Staleness is the number of local steps between the snapshot for an average and its merge.",
     )
     report.add("tables", tables.traffic_table(data))
-    if data.lr_trials:
-        method = (
-            f"in {'simulated' if grid['tune'] == 'virtual' else 'real'} runs with seed "
-            f"{grid['seed']}"
-        )
-        report.add("heading", "Learning rates")
-        report.add(
-            "note",
-            f"Final loss by learning rate, {method}. The best rate (in brackets) was used for all "
-            "seeds.",
-        )
-        report.add("tables", tables.lr_grid_table(data))
+
+
+def _add_learning_rates(report: ReportDocument, data: ComparisonData) -> None:
+    grid = data.results[0]["grid"]
+    kind = "simulated" if grid["tune"] == "virtual" else "real"
+    report.add("heading", "Learning rates")
+    report.add(
+        "note",
+        f"Final loss by learning rate, in {kind} runs with seed {grid['seed']}. The best rate (in "
+        "brackets) was used for all seeds.",
+    )
+    report.add("tables", tables.lr_grid_table(data))
+
+
+def _add_settings(report: ReportDocument, data: ComparisonData) -> None:
     report.add("heading", "Settings and machine")
     report.add("commands", *(results.get("command") for results in data.results))
     report.add("tables", tables.overrides_table(data))
     report.add("tables", tables.settings_table(data), tables.machine_table(data))
-    report.add("heading", "All runs")
-    report.add("tables", tables.runs_table(data))
-    return report
 
 
 def _add_condition(
     report: ReportDocument, data: ComparisonData, condition: str, styles: charts.Styles
 ) -> None:
-    """Adds the section of one cluster condition to a report: time to target, accuracy curves and timelines."""
+    """Adds the section of one condition: time to target, accuracy curves and timelines."""
     report.add("heading", condition)
     with contextlib.suppress(ConfigurationError):
         expanded = parse_condition(condition).canonical
+        # The expansion is shown only if it adds something, as it does for a named condition.
         if set(expanded.split("+")) != set(condition.split("+")):
             report.add("note", expanded)
     report.add("tables", tables.time_to_target_table(data, condition))
@@ -123,18 +135,15 @@ def _add_condition(
         legend=styles,
         caption="Lines are means over seeds, and bands show the range.",
     )
-    examples = [run for label in styles for run in data.finished_runs(condition, label)[:1]]
-    report.add(
-        "timelines",
-        *((run.label, plot_timeline(run.path, run.stats["wall_s"])) for run in examples),
-    )
+    timelines = []
+    for label in styles:
+        runs = data.finished_runs(condition, label)
+        if runs:
+            timelines.append((label, plot_timeline(runs[0].path, runs[0].stats["wall_s"])))
+    report.add("timelines", *timelines)
     plots = {
         "staleness": charts.plot_staleness(data, condition, styles),
         "consensus distance": charts.plot_consensus(data, condition, styles),
     }
-    report.add(
-        "charts",
-        *plots.values(),
-        legend=styles,
-        heading=" and ".join(filter(plots.get, plots)).capitalize(),
-    )
+    heading = " and ".join(name for name, chart in plots.items() if chart).capitalize()
+    report.add("charts", *plots.values(), legend=styles, heading=heading)
