@@ -189,7 +189,7 @@ def checkpoint_file_seeds() -> list[bytes]:
 @contextlib.contextmanager
 def checkpoint_selection() -> Process:
     """The messages are the other rank's list of checkpoints, and its verdict on each candidate."""
-    averaging = SimpleNamespace(
+    runtime = SimpleNamespace(
         config=SimpleNamespace(start_timeout_s=0.0),
         replica=SimpleNamespace(layout=SimpleNamespace(names=lambda model: ())),
         algorithm=SimpleNamespace(name="sgp", shares_run_state=False),
@@ -203,7 +203,7 @@ def checkpoint_selection() -> Process:
 
     def process(data: bytes) -> None:
         selector = selection.CheckpointSelector(
-            folder, folder, group_of(data), averaging, {"model": None}
+            folder, folder, group_of(data), runtime, {"model": None}
         )
         selector.wait_selected()
         assert_printable("".join(selector.warnings))

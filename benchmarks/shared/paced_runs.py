@@ -136,9 +136,14 @@ def train_lasgd(rank: PacedRank) -> None:
         while not run.finished:
             last_step_s = time.monotonic()  # the step in which the run ends also waits for the end
             rank.step(rank.model, optimizer, run.progress)
-            if run.run_state.round > rounds[-1][0]:
+            if run.runtime.run_state.round > rounds[-1][0]:
                 rounds.append(
-                    (run.run_state.round, len(rank.step_ratios), time.monotonic(), run.bytes_sent)
+                    (
+                        run.runtime.run_state.round,
+                        len(rank.step_ratios),
+                        time.monotonic(),
+                        run.runtime.bytes_sent,
+                    )
                 )
         stats = run.stats()
     del rank.step_ratios[-1]

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from lasgd.library.runtime.nodes.intra_node_sync import NodeSyncIntervalTuner
 from torch import nn
 
 from lasgd.library.common.errors import ConfigurationError
@@ -19,6 +18,7 @@ from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.replica_health import Health, NodeHealth
 from lasgd.library.core.status_header import HEADER_COLUMNS
 from lasgd.library.runtime.nodes.multi_gpu_node import _check_equal_sizes, _local_shards
+from lasgd.library.runtime.nodes.node_sync import NodeSyncIntervalTuner
 from ports import free_port
 from warm_python import server
 

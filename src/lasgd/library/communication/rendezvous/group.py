@@ -52,9 +52,6 @@ class RankGroup:
         except BaseException:
             self.leave()
             raise
-        self.attach_callbacks: list[Callable[..., None]] = []
-        """`attach` calls them with its result before the first round, which on a joining rank
-        precedes its return."""
 
     @classmethod
     def from_transport(
