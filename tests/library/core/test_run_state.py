@@ -15,13 +15,13 @@ from lasgd.library.core.communication_controller import MAX_FRAGMENTS, Communica
 from lasgd.library.core.rank_counters import RankCounters, StalenessStats
 from lasgd.library.core.run_state import (
     INITIAL_ROUND_INTERVAL_S,
-    MAX_FIRST_STEP_S,
     MAX_ROUND_INTERVAL_S,
     EndReason,
     HealthIncident,
     SharedRunState,
 )
 from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status_table import MAX_FIRST_STEP_S
 
 
 def counters(samples=0, step_s=0.0, **flags) -> RankCounters:

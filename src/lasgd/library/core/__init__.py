@@ -1,1 +1,20 @@
-"""The state and arithmetic of model averaging, without I/O or threads of its own."""
+"""The state and arithmetic of model averaging, without I/O or threads of its own.
+
+Real and simulated ranks run the same code. Read these modules first:
+
+    algorithm_requests   what an algorithm can ask of the runtime or the simulator
+    replica              one rank's model: snapshots, corrections and merges
+    run_state            the progress and schedule that all ranks share
+
+The other modules serve those, and can be read by topic:
+
+    the flat vector      flat_layout, fragment_views, fragment_state, copy_schedule, stream_fences
+    a round's status     rank_counters, status_header, status_table, timeouts
+    the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector
+    compression          codecs, compressed_all_reduce, communication_controller, upload_shares,
+                         update_scales
+    faults               replica_health, membership_transition
+    data                 ranges, sample_schedule, sample_cursor, shard_weighting
+    external writes      write_detector, write_reporter, tensor_survey, write_constraint
+    analysis             replica_distance, stability_analysis
+"""

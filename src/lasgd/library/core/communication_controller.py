@@ -1,4 +1,4 @@
-"""Chooses the wire format, the sparsity and the fragment count from the measured duration of rounds.
+"""Chooses the wire format, the sparsity and the fragment count from the duration of rounds.
 
 A round's load is its payload as a fraction of the uncompressed model. A round takes
 
@@ -13,9 +13,9 @@ the controller the same measurements, so they all choose the same.
     above                               sparse, with the sparsity at which the payload takes p steps
 
 Dense formats use the fragment count F that minimizes staleness. With a format that needs b' for the
-model, an element is averaged every F t steps and its mean arrives t steps late. Its average age F t
-/ 2 + t is minimal at F = sqrt(2 b' / a). More than a + b' fragments gain nothing, because a mean is
-applied only at a step boundary.
+model, an element is averaged every F t steps and its mean arrives t steps late. Its average age
+F t / 2 + t is minimal at F = sqrt(2 b' / a). More than a + b' fragments gain nothing, because a
+mean is applied only at a step boundary.
 
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
 updates by a + p steps. The controller balances these costs with p = max(0.8, 4 min(a, sqrt(a))),
@@ -48,10 +48,14 @@ most memory."""
 QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no
 measurable benefit (docs/experiments.md)."""
-_INT8_LIMITS = {"fp32": (QUANTIZE_STEPS, 0.67), "int8": (2.0, 0.4), "trial": (QUANTIZE_STEPS, 2.0)}
-"""By previous decision, the a + b and the b / (a F) from which int8 is used. The second pair is
-hysteresis. A trial uses fp32 if the payload of a round in int8 is too short to be measured beside
-the latency."""
+_INT8_LIMITS = {
+    "fp32": (QUANTIZE_STEPS, 0.67),
+    # Lower limits for keeping int8 than for choosing it provide hysteresis.
+    "int8": (2.0, 0.4),
+    # A trial uses fp32 if an int8 payload is too short to be measured beside the latency.
+    "trial": (QUANTIZE_STEPS, 2.0),
+}
+"""The a + b and the b / (a F) from which int8 is used, by previous decision."""
 SPARSE_STEPS = 32.0
 DENSE_STEPS = 20.0
 """The b / max(1, a) from which the sparse format is used, and below which it is given up."""
@@ -86,8 +90,11 @@ FAILED_TRIAL_STEPS = 5.0
 
 MIN_ROUNDS = 3
 RECENT_ROUNDS = 9
+"""An estimate needs MIN_ROUNDS rounds of one load, and uses RECENT_ROUNDS or two cycles of them."""
 MIN_LOAD_RATIO = 1.5
 """The factor by which the load must change before latency can be distinguished from noise."""
+RELIABLE_LOAD_RATIO = 2.0
+"""Loads that differ by less amplify the noise, so the new latency is averaged with the old."""
 MAX_LATENCY_RATIO = 2.0
 """A larger change in the duration of rounds is attributed to bandwidth. The change of load shows if
 that is wrong."""
@@ -135,6 +142,8 @@ def find_controller_defect(state: ControllerState) -> str | None:
     earlier = times["_earlier"]
     if len(fit) == 1 or len(earlier) == 1:
         return "an estimate of the round time is incomplete"
+
+    # The controller divides by each of these values.
     divisors = [*times["_recent"], *earlier[:2]]
     if fit:
         divisors.append(sum(fit))
@@ -142,72 +151,105 @@ def find_controller_defect(state: ControllerState) -> str | None:
         divisors.append(times["load"])
     if times["latency"] or times["transfer"]:
         divisors.append(times["latency"] + times["transfer"])
-    return "a round has no duration or no load" if min(divisors, default=1.0) < 1e-20 else None
+    if min(divisors, default=1.0) < 1e-20:
+        return "a round has no duration or no load"
+    return None
 
 
 def fewest_fragments(min_fragments: int, elements: int) -> int:
-    """Returns the count with which `fragments="auto"` begins, for an algorithm that needs `min_fragments`."""
-    return min_fragments if elements <= MAX_UNDIVIDED_ELEMENTS else max(2, min_fragments)
+    """Returns the first count of `fragments="auto"` for an algorithm that needs `min_fragments`."""
+    if elements > MAX_UNDIVIDED_ELEMENTS:
+        return max(2, min_fragments)
+    return min_fragments
 
 
 class RoundTimeModel:
-    """Estimates the latency a and the transfer time b from the durations of rounds.
-
-    It uses medians of recent ones.
-    """
+    """Estimates the latency a and the transfer time b from the median duration of recent rounds."""
 
     def __init__(self) -> None:
-        self.latency = self.transfer = 0.0
-        """a and b, in local steps."""
+        self.latency = 0.0
+        """a, in local steps."""
+        self.transfer = 0.0
+        """b, in local steps."""
         self.load = 0.0
+        """The load of the latest round."""
         self.rounds = 0
-        """The load of the latest round, and the number of rounds in a row that had it."""
+        """The number of rounds in a row that had this load."""
         self.fit: list[float] = []
         """a and b when they were last measured separately; empty before that."""
         self._recent: list[float] = []
         self._earlier: list[float] = []  # the previous load, its duration, and a if it was known
 
     def record(self, load: float, steps: float, min_rounds: int) -> bool:
-        """Adds a round, and returns whether there are new estimates.
+        """Adds a round that took `steps`, and returns whether there are new estimates.
 
-        They need `min_rounds`, or a changed link.
+        New estimates need `min_rounds` rounds of this load, or fewer if the link has changed.
         """
         if load != self.load:
-            if len(self._recent) > 1:
-                self._earlier = [self.load, statistics.median(self._recent), *self.fit[:1]]
-            self.load = load
-            self.rounds = 0
-            self._recent = []
+            self._begin_load(load)
         self.rounds += 1
-        self._recent = [*self._recent, steps][-max(RECENT_ROUNDS, 2 * min_rounds) :]
-        newest = statistics.median(self._recent[-MIN_ROUNDS:])
-        if (
-            len(self._recent) >= MIN_ROUNDS
-            and _ratio(newest, self.duration(load) or newest) > CHANGED_RATIO
-        ):
-            self._earlier = self._earlier[:2] if self.rounds == MIN_ROUNDS else []
+        window = max(RECENT_ROUNDS, 2 * min_rounds)
+        self._recent = [*self._recent, steps][-window:]
+
+        if self._has_link_changed():
+            if self.rounds == MIN_ROUNDS:
+                # These are the first rounds of their load, so only the estimated latency may be
+                # wrong. The previous load's duration still serves to measure it again.
+                self._earlier = self._earlier[:2]
+            else:
+                self._earlier = []
             self._recent = self._recent[-MIN_ROUNDS:]
             min_rounds = MIN_ROUNDS
         if len(self._recent) < min_rounds:
             return False
+
         duration = statistics.median(self._recent)
         if self._earlier and _ratio(self._earlier[0], load) >= MIN_LOAD_RATIO:
-            earlier_load, earlier_duration, *earlier_latency = self._earlier
-            slope = max(0.0, (duration - earlier_duration) / (load - earlier_load))
-            latency = max(0.0, duration - slope * load)
-            # similar loads amplify the noise
-            if earlier_latency and _ratio(earlier_load, load) < 2:
-                latency = min(duration, (latency + earlier_latency[0]) / 2)
-            self.fit = [latency, (duration - latency) / load]
+            self._fit_two_loads(duration)
         if self.rounds >= RECENT_ROUNDS:
             self._earlier = []
-        latency, transfer = self.fit or (0.0, 1.0)
-        growth = duration / (latency + transfer * load)
-        self.latency = (
-            latency * growth if _ratio(growth, 1.0) < MAX_LATENCY_RATIO else min(latency, duration)
-        )
-        self.transfer = max(0.0, duration - self.latency) / load
+        self._update_estimates(duration)
         return True
+
+    def assume_latency(self, steps: float) -> None:
+        """Takes `steps` as the latency, unless that has been measured already."""
+        if not self.fit:
+            self.fit = [steps, 0.0]
+
+    def _begin_load(self, load: float) -> None:
+        if len(self._recent) > 1:
+            self._earlier = [self.load, statistics.median(self._recent), *self.fit[:1]]
+        self.load = load
+        self.rounds = 0
+        self._recent = []
+
+    def _has_link_changed(self) -> bool:
+        expected = self.duration(self.load)
+        if len(self._recent) < MIN_ROUNDS or not expected:
+            return False
+        newest = statistics.median(self._recent[-MIN_ROUNDS:])
+        return _ratio(newest, expected) > CHANGED_RATIO
+
+    def _fit_two_loads(self, duration: float) -> None:
+        """Separates a from b with a line through the durations of this load and the earlier one."""
+        load = self.load
+        earlier_load, earlier_duration, *earlier_latency = self._earlier
+        slope = max(0.0, (duration - earlier_duration) / (load - earlier_load))
+        latency = max(0.0, duration - slope * load)
+        if earlier_latency and _ratio(earlier_load, load) < RELIABLE_LOAD_RATIO:
+            latency = min(duration, (latency + earlier_latency[0]) / 2)
+        self.fit = [latency, (duration - latency) / load]
+
+    def _update_estimates(self, duration: float) -> None:
+        """Adjusts the fitted a and b so that they predict `duration` for the current load."""
+        # Without a fit, the whole duration counts as transfer time.
+        latency, transfer = self.fit or (0.0, 1.0)
+        growth = duration / (latency + transfer * self.load)
+        if _ratio(growth, 1.0) < MAX_LATENCY_RATIO:
+            self.latency = latency * growth
+        else:
+            self.latency = min(latency, duration)
+        self.transfer = max(0.0, duration - self.latency) / self.load
 
     @property
     def min_transfer(self) -> float:
@@ -218,12 +260,12 @@ class RoundTimeModel:
         return (min(self._recent[-MIN_ROUNDS:]) - self.latency) / self.load
 
     def duration(self, load: float) -> float:
-        """Returns the expected duration of a round in local steps, or 0 before the first estimate."""
+        """Returns the expected local steps of a round, or 0 before the first estimate."""
         return self.latency + self.transfer * load
 
 
 class CommunicationController:
-    """Keeps rounds one or a few local steps long, with the least compression that the link allows."""
+    """Keeps rounds one or a few local steps long, with as little compression as possible."""
 
     def __init__(
         self,
@@ -233,7 +275,10 @@ class CommunicationController:
         elements: int,
         itemsize: int,
     ):
-        """Tunes whichever of `wire` and `fragments` is "auto", for a model with `elements` of `itemsize` bytes each."""
+        """Tunes whichever of `wire` and `fragments` is "auto".
+
+        The model has `elements` values of `itemsize` bytes each.
+        """
         self._requested_wire = wire
         self._tunes_fragments = fragments == "auto"
         self._min_fragments = fewest_fragments(min_fragments, elements)
@@ -260,126 +305,157 @@ class CommunicationController:
     @property
     def codec(self) -> Codec | None:
         """The chosen codec, or None for fp32."""
-        is_forced = self.needs_codec and self.wire == "fp32" and self._requested_wire == "auto"
-        return find_codec("int8" if is_forced else self.wire, self.index_bits)
+        if self.needs_codec and self.wire == "fp32" and self._requested_wire == "auto":
+            return find_codec("int8")
+        return find_codec(self.wire, self.index_bits)
 
     @property
     def _may_be_sparse(self) -> bool:
-        return self._requested_wire == "sparse" or (
-            self._requested_wire == "auto" and self._elements >= MIN_SPARSE_ELEMENTS
-        )
+        if self._requested_wire == "auto":
+            return self._elements >= MIN_SPARSE_ELEMENTS
+        return self._requested_wire == "sparse"
+
+    def require_codec(self, is_required: bool) -> None:
+        """Sets whether rounds must be compressed, because some ranks have a thin uplink."""
+        self.needs_codec = is_required
 
     def probe(self) -> None:
-        """Forgets the link, and begins with small rounds if the options and the size of the model allow it."""
+        """Forgets the link, and begins with small rounds if the sparse format is allowed."""
         self.times = RoundTimeModel()
         self._rounds_to_trial = 0
         if self._may_be_sparse:
             self.wire = "sparse"
             self.is_probing = True
-            self.index_bits = self._nearest_bits(
-                FIRST_ROUND_BYTES / max(1, self._elements * self._itemsize)
-            )
+            model_bytes = max(1, self._elements * self._itemsize)
+            self.index_bits = self._nearest_bits(FIRST_ROUND_BYTES / model_bytes)
 
     def size_ratio(self, codec: Codec | None) -> float:
         """Returns the size of the codec's output relative to its input."""
-        return 1.0 if codec is None else codec.block_bytes / (codec.block * self._itemsize)
+        if codec is None:
+            return 1.0
+        return codec.block_bytes / (codec.block * self._itemsize)
 
     def record(
         self, size_ratio: float, fragments: int, steps: float, min_steps: float = 1.0
     ) -> None:
-        """Adapts to a round with one of `fragments` that took `steps`.
+        """Adapts to a round that took `steps` local steps for one of `fragments` fragments.
 
-        Rounds are at least `min_steps` apart.
-
-        Its format and fragment count may differ from the chosen ones, because its duration is
-        reported one round later, and a new fragment count takes effect only once the whole model
-        has been averaged.
+        Rounds are at least `min_steps` apart. The round's format and fragment count may differ from
+        the chosen ones, because its duration is reported one round later, and a new fragment count
+        takes effect only once the whole model has been averaged.
         """
         if not self._tunes_fragments and self._requested_wire not in ("auto", "sparse"):
             return
-        times = self.times
         load = size_ratio / fragments
-        is_sparse = self.wire == "sparse"
-        min_rounds = MIN_ROUNDS if is_sparse else max(MIN_ROUNDS, fragments)
-        is_chosen = size_ratio == self.size_ratio(self.codec)
-        if (
-            self._may_be_sparse
-            and load > times.load
-            and steps > FAILED_TRIAL_STEPS * max(min_steps, times.latency)
-        ):
-            min_rounds = 1
+        was_sparse = self.wire == "sparse"
+        has_chosen_format = size_ratio == self.size_ratio(self.codec)
+        min_rounds = self._rounds_for_estimate(load, fragments, steps, min_steps)
         self._rounds_to_trial -= 1
-        if self.is_probing and not times.fit:
-            times.fit = [steps, 0.0]  # the first round is so small that its duration is all latency
-        if not times.record(load, steps, 1 if self.is_probing else min_rounds) or not is_chosen:
+        if self.is_probing:
+            # The first round is so small that its duration is all latency.
+            self.times.assume_latency(steps)
+        has_estimates = self.times.record(load, steps, min_rounds)
+        if not has_estimates or not has_chosen_format:
             return
+
         if self._requested_wire == "auto":
             self.wire = self._choose_wire(load * self._elements * self._itemsize, min_steps)
         if self.wire == "sparse":
-            self._choose_sparsity(min_steps, load if is_sparse else math.inf)
+            # The load of a dense round does not limit that of the first sparse one.
+            sparse_load = load if was_sparse else math.inf
+            self._choose_sparsity(min_steps, sparse_load)
         else:
             self.is_probing = False
-            self._choose_dense_fragments(fragments, is_trial=is_sparse)
+            self._choose_dense_fragments(fragments, is_trial=was_sparse)
+
+    def _rounds_for_estimate(
+        self, load: float, fragments: int, steps: float, min_steps: float
+    ) -> int:
+        """Returns how many rounds of this load must be measured before the next decision."""
+        if self.is_probing:
+            return 1
+        is_long = steps > FAILED_TRIAL_STEPS * max(min_steps, self.times.latency)
+        if self._may_be_sparse and load > self.times.load and is_long:
+            return 1  # a denser format has failed, and further rounds of it would be long too
+        if self.wire == "sparse":
+            return MIN_ROUNDS
+        return max(MIN_ROUNDS, fragments)
 
     def _choose_wire(self, payload_bytes: float, min_steps: float) -> str:
         latency = self.times.latency
         transfer = self.times.transfer
-        unit = max(min_steps, latency)
+        shortest_round = max(min_steps, latency)
         if self.wire == "sparse":
-            uncertainty = UNCERTAIN_LATENCIES * latency if self._rounds_to_trial <= 0 else 0.0
-            is_fast = self.times.min_transfer < DENSE_STEPS * unit + uncertainty
-            self.burst_bytes = self.burst_bytes + payload_bytes if is_fast else 0.0
-            if self.index_bits > MIN_INDEX_BITS or self.burst_bytes < min(
-                BURST_BYTES, self._elements / 2
-            ):
-                return "sparse"
-            self._begin_trial()
-            return "int8"
-        if self._may_be_sparse and transfer > SPARSE_STEPS * unit:
+            return self._choose_after_sparse(payload_bytes, shortest_round)
+        if self._may_be_sparse and transfer > SPARSE_STEPS * shortest_round:
             self._rounds_to_trial = self._trial_interval
             return "sparse"
-        if (
-            self.wire == "int8"
-            and self._rounds_to_trial <= 0
-            and self.times.rounds >= MIN_TRIAL_INTERVAL
-        ):
+
+        is_trial_due = self._rounds_to_trial <= 0 and self.times.rounds >= MIN_TRIAL_INTERVAL
+        if self.wire == "int8" and is_trial_due:
             self._begin_trial()
-        steps, latencies = _INT8_LIMITS[self._decision]
-        latencies *= self.fragments
-        self._decision = (
-            "int8" if latency + transfer >= steps and transfer > latencies * latency else "fp32"
-        )
+        min_duration, min_latencies = _INT8_LIMITS[self._decision]
+        is_slow = latency + transfer >= min_duration
+        # Quantization shortens only the transfer, so it does not help if latency dominates.
+        is_bandwidth_bound = transfer > min_latencies * self.fragments * latency
+        self._decision = "int8" if is_slow and is_bandwidth_bound else "fp32"
         return self._decision
 
+    def _choose_after_sparse(self, payload_bytes: float, shortest_round: float) -> str:
+        """Returns "int8" if the link has looked fast for long enough to try it, else "sparse"."""
+        max_transfer = DENSE_STEPS * shortest_round
+        if self._rounds_to_trial <= 0:
+            # A trial is due, so a link that sparse rounds cannot measure counts as fast too.
+            max_transfer += UNCERTAIN_LATENCIES * self.times.latency
+        if self.times.min_transfer < max_transfer:
+            self.burst_bytes += payload_bytes
+        else:
+            self.burst_bytes = 0.0
+
+        may_be_burst = self.burst_bytes < min(BURST_BYTES, self._elements / 2)
+        has_denser_sparse_format = self.index_bits > MIN_INDEX_BITS
+        if may_be_burst or has_denser_sparse_format:
+            return "sparse"
+        self._begin_trial()
+        return "int8"
+
     def _begin_trial(self) -> None:
-        self._trial_interval = self._rounds_to_trial = min(
-            MAX_TRIAL_INTERVAL, 2 * self._trial_interval
-        )
+        self._trial_interval = min(MAX_TRIAL_INTERVAL, 2 * self._trial_interval)
+        self._rounds_to_trial = self._trial_interval
         self._decision = "trial"
         self.burst_bytes = 0.0
 
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times
-        payload_steps = max(
-            MIN_PAYLOAD_STEPS * min_steps, PAYLOAD_FACTOR * min(times.latency, times.latency**0.5)
-        )
-        target = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
+        latency_steps = PAYLOAD_FACTOR * min(times.latency, times.latency**0.5)
+        payload_steps = max(MIN_PAYLOAD_STEPS * min_steps, latency_steps)
+        target_load = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
         if self._tunes_fragments:
-            self.fragments = self._sparse_fragments(target)
-        if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target <= MAX_RELATIVE_LOAD:
-            self.index_bits = self._nearest_bits(target)
+            self.fragments = self._sparse_fragments(target_load)
+        if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target_load <= MAX_RELATIVE_LOAD:
+            self.index_bits = self._nearest_bits(target_load)
+
+        # Only a change of the load measures the latency again, so it never stays the same for long.
         if times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
-            # to measure the latency again
-            self.index_bits += -1 if self.index_bits > MIN_INDEX_BITS else 2
-        self.is_probing &= times.rounds < MIN_ROUNDS or bool(self.burst_bytes)
+            if self.index_bits > MIN_INDEX_BITS:
+                self.index_bits -= 1
+            else:
+                self.index_bits += 2
+
+        # Probing ends once the load has settled, unless a rate limiter may be passing a burst.
+        if times.rounds >= MIN_ROUNDS and not self.burst_bytes:
+            self.is_probing = False
 
     def _sparse_fragments(self, target: float) -> int:
-        """Returns 1 if even the densest sparse format would otherwise stay far below the `target` load."""
+        """Returns the fragment count of sparse rounds for a `target` load."""
         if self._min_fragments > 1 or self.is_probing:
             return SPARSE_FRAGMENTS
+        # A single fragment is used if the densest sparse format of the whole model fits the target.
         whole_load = self.size_ratio(find_codec("sparse"))
         hysteresis = MIN_RELATIVE_LOAD if self.fragments == 1 else 1.0
-        return 1 if target >= hysteresis * whole_load else SPARSE_FRAGMENTS
+        if target >= hysteresis * whole_load:
+            return 1
+        return SPARSE_FRAGMENTS
 
     def _load(self, index_bits: int) -> float:
         return self.size_ratio(find_codec("sparse", index_bits)) / self.fragments
@@ -395,23 +471,24 @@ class CommunicationController:
             return
         latency = self.times.latency
         transfer = self.times.transfer * self.size_ratio(self.codec)
-        optimum = min(
-            latency + transfer, math.sqrt(2 * transfer / latency) if latency else math.inf
-        )
-        # too many fragments take long to undo at high latency
+        optimum = latency + transfer
+        if latency:
+            optimum = min(optimum, math.sqrt(2 * transfer / latency))
+        # While the latency is unknown, the count at most doubles. Too many fragments would take
+        # long to undo at high latency.
         if not self.times.fit and actual > 1:
             optimum = min(optimum, 2.0 * actual)
         # Hysteresis, so that noise does not cause repeated repartitioning.
-        if not (is_trial or self.fragments * 0.8 - 1 <= optimum <= self.fragments * 1.1 + 0.2):
+        is_near_optimum = self.fragments * 0.8 - 1 <= optimum <= self.fragments * 1.1 + 0.2
+        if not is_trial and not is_near_optimum:
             self.fragments = min(MAX_FRAGMENTS, math.ceil(optimum - 1e-9))
         self.fragments = max(self._min_fragments, self.fragments)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state in a JSON-serializable form, for a joining rank."""
         state = {name: getattr(self, name) for name in ControllerState.__annotations__}
-        return state | {
-            "times": {name: getattr(self.times, name) for name in _TimesState.__annotations__}
-        }
+        state["times"] = {name: getattr(self.times, name) for name in _TimesState.__annotations__}
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores another rank's `state_dict`, which has been decoded as a `ControllerState`."""

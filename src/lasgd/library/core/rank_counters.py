@@ -1,4 +1,4 @@
-"""Per-rank step counts, sample counts and step times, which training updates and each round sends to all ranks."""
+"""One rank's step counts, sample counts and step times, which every round sends to all ranks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RECENT_MERGES = 10
 
 @dataclass(slots=True)
 class StalenessStats:
-    """Statistics of staleness: the number of local steps between sending weights and applying their average."""
+    """Statistics of staleness: the local steps between a snapshot and the merge of its mean."""
 
     merges: int = 0
     total_steps: int = 0
@@ -27,7 +27,7 @@ class StalenessStats:
     """Maps each staleness, in local steps, to the number of merges that had it."""
 
     def add(self, steps: int) -> None:
-        """Records that an averaging correction was applied `steps` local steps after the weights were read."""
+        """Records a merge that took place `steps` local steps after its snapshot."""
         self.histogram[steps] = self.histogram.get(steps, 0) + 1
         self.recent_steps += (steps - self.recent_steps) / min(self.merges + 1, RECENT_MERGES)
         self.merges += 1
@@ -36,13 +36,13 @@ class StalenessStats:
 
     @property
     def mean_steps(self) -> float:
-        """The mean delay, in local steps, with which averaging corrections were applied, or 0 before the first."""
+        """The mean staleness in local steps, or 0 before the first merge."""
         return self.total_steps / self.merges if self.merges else 0.0
 
 
 @dataclass(slots=True)
 class RankCounters:
-    """One rank's step and sample counts, timings and status flags, which any thread may read without a lock."""
+    """One rank's counts, timings and requests, which any thread may read without a lock."""
 
     batch_size: int
     rank: int = 0
@@ -52,8 +52,7 @@ class RankCounters:
     """Seconds for which the training thread has waited for the network, a lock or another rank."""
     staleness: StalenessStats = field(default_factory=StalenessStats)
     exchanges: int = 0
-    """The number of point-to-point averaging exchanges. Written by the thread that performs them.
-    """
+    """The number of point-to-point exchanges. Written by the thread that performs them."""
     loss: float = math.nan
     """The mean of the losses that this rank logged recently, or NaN before the first one."""
     has_left: bool = False
@@ -67,8 +66,7 @@ class RankCounters:
     """True if this rank requests that the run ends as if its budget were used, as in early
     stopping."""
     wants_change: bool = False
-    """True if this rank requests a membership change because some rank is waiting to join or leave.
-    """
+    """True if this rank requests a membership change, because a rank waits to join or leave."""
     wants_extension: bool = False
     """True if this rank trains parameters that are not averaged yet."""
     lacks_mean: bool = False
@@ -116,8 +114,7 @@ class RankCounters:
     recent_s: array[float] = field(
         default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False
     )
-    """A ring buffer of the durations of recent local steps, in seconds; 0 for steps not yet taken.
-    """
+    """A ring buffer of the seconds that recent local steps took; 0 for steps not yet taken."""
 
     def count_step(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
@@ -131,7 +128,10 @@ class RankCounters:
         """The median duration of recent local steps in seconds, or 0 before the first step."""
         ordered = sorted(self.recent_s)
         if not ordered[0]:
-            ordered = [seconds for seconds in ordered if seconds] or [0.0]
+            # The ring buffer is not full yet.
+            ordered = [seconds for seconds in ordered if seconds]
+        if not ordered:
+            return 0.0
         return ordered[(len(ordered) - 1) // 2]
 
     def start_clock(self, now_s: float) -> None:
@@ -143,14 +143,14 @@ class RankCounters:
     @property
     def elapsed_s(self) -> float:
         """Seconds from the start of the run to the latest step boundary."""
-        return self.earlier_s + (
-            0.0 if self.started_s is None else self.boundary_s - self.started_s
-        )
+        if self.started_s is None:
+            return float(self.earlier_s)
+        return self.earlier_s + (self.boundary_s - self.started_s)
 
     def resume(
         self, local_steps: int, samples: int, checkpoint: int, elapsed_s: float = 0.0
     ) -> None:
-        """Restores the rank's step count, sample count, checkpoint number and elapsed time from a checkpoint."""
+        """Restores the rank's counts, checkpoint number and elapsed time from a checkpoint."""
         self.local_steps = local_steps
         self.samples = samples
         self.saved_checkpoint = checkpoint
@@ -163,7 +163,7 @@ time."""
 
 
 class StepTimer:
-    """Splits the training thread's time into "compute", "wait" and "update" intervals, and totals the waiting time."""
+    """Splits the training thread's time into "compute", "wait" and "update" intervals."""
 
     __slots__ = ("_record", "_since_s", "counters", "has_gradient")
 
@@ -177,9 +177,7 @@ class StepTimer:
     def record_wait(
         self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False
     ) -> None:
-        """Records the time from `begin_s` to `end_s` as waiting.
-
-        A wait between two steps belongs to neither.
+        """Records the time from `begin_s` to `end_s` as waiting, and adds it to `waited_s`.
 
         `before` overrides the kind of the preceding timeline interval, which is "compute" before a
         step's first wait and "update" after it. `drops_step` means that the current local step will
@@ -192,6 +190,7 @@ class StepTimer:
         if self._record is not None:
             self._record("wait", begin_s, end_s)
         if drops_step or not self.has_gradient:
+            # A wait between two steps belongs to neither, so the next step begins now.
             self.has_gradient = False
             self._since_s = None
             self.counters.start_clock(end_s)

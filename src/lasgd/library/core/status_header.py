@@ -1,4 +1,8 @@
-"""The columns of the header: a table with one row of status values per rank, all-reduced in every round."""
+"""The columns of the status header, which every round all-reduces.
+
+The header is a table with one row per rank. It is float64, because float32 cannot represent sample
+counts above 2^24 exactly.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,13 @@ from lasgd.library.core.sample_schedule import SamplerReport
 
 
 class RankStatusField(IntEnum):
-    """The columns of the per-rank status header, from which all ranks derive the run's progress and schedule."""
+    """The columns from which all ranks derive the run's progress and schedule."""
 
     SAMPLES = 0  # samples processed since the start of the run
     LOCAL_STEPS = 1  # local steps taken since the start of the run
     STEP_S = 2  # seconds per local step; 0: not known yet
-    # seconds of the latest round, from when it was due (else from joining) to its end; 0: not known
-    # yet
+    # Seconds to the end of the latest round from when it was due, or else from when the rank
+    # entered it; 0: not known yet
     ROUND_S = 3
     FRAGMENTS = 4  # number of fragments in that latest round
     WEIGHT = 5  # weight of this rank's contribution to this round
@@ -35,7 +39,7 @@ class RankStatusField(IntEnum):
 
 
 class RankRequestFlags(IntFlag):
-    """Bit flags with which one rank requests an action from all ranks through the status header of a round."""
+    """The flags in the REQUESTS column, with which one rank requests an action from all."""
 
     END = 1  # stop the run early
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
@@ -55,10 +59,7 @@ class RankRequestFlags(IntFlag):
 
 
 class RankMetricField(IntEnum):
-    """Monitoring columns of the per-rank status header.
-
-    They never affect training; simulated ranks omit them.
-    """
+    """The columns for monitoring. They never affect training, and simulated ranks omit them."""
 
     # local steps between snapshot and merge, average of the latest merges
     STALENESS_STEPS = len(RankStatusField)
@@ -119,8 +120,12 @@ _RANGES = {
     "SCALAR_VALUE": _ANY,
     "DATASET_SIZE": _COUNT,
     "DATASET_HASH": _COUNT,
-    **dict.fromkeys(SamplerReport._fields, _COUNT)
-    | {"step_s": _STEP_SECONDS, "paused_s": _Range(0, MAX_SECONDS)},
+    # The fields of SamplerReport
+    "trained": _COUNT,
+    "reserved": _COUNT,
+    "batch_size": _COUNT,
+    "step_s": _STEP_SECONDS,
+    "paused_s": _Range(0, MAX_SECONDS),
     "UPLOAD_S": _Range(0, 1e40),
 }
 """The valid values of each column, in their order."""
@@ -129,7 +134,10 @@ _IS_UNCHECKED = np.isinf(_HIGHEST)
 
 
 def check_header(table: np.ndarray, members: Sequence[int]) -> None:
-    """Raises MalformedMessageError, which names the rank, if the summed `table` (members, columns) is out of range."""
+    """Raises MalformedMessageError, which names the rank, if a value is out of range.
+
+    `table` is the summed header, of shape (members, columns).
+    """
     is_in_range = (table >= _LOWEST) & (table <= _HIGHEST)
     is_too_small = (table > 0) & (table < _SMALLEST)
     is_valid = (is_in_range & ~is_too_small) | _IS_UNCHECKED
@@ -144,13 +152,33 @@ def check_header(table: np.ndarray, members: Sequence[int]) -> None:
 
 def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
     """Returns for each row of the status `table` whether its rank has set `flag`."""
-    return table[:, RankStatusField.REQUESTS].astype(np.int64) & int(flag) != 0
+    requests = table[:, RankStatusField.REQUESTS].astype(np.int64)
+    return (requests & int(flag)) != 0
+
+
+def _request_flags(counters: RankCounters) -> int:
+    requests = (
+        (RankRequestFlags.END, counters.wants_stop),
+        (RankRequestFlags.FINISH, counters.wants_finish),
+        (RankRequestFlags.CHANGE, counters.wants_change),
+        (RankRequestFlags.EXTEND, counters.wants_extension),
+        (RankRequestFlags.FULL_PRECISION, counters.lacks_mean),
+        (RankRequestFlags.WEIGHT_BY_SHARD, counters.wants_weighting),
+        (RankRequestFlags.CORRECT_DRIFT, counters.can_correct_drift),
+        (RankRequestFlags.NO_UPDATE, not counters.has_update),
+        (RankRequestFlags.SURVEY, counters.wants_survey),
+        (RankRequestFlags.WRITES, counters.has_writes),
+        (RankRequestFlags.RESET, counters.is_ready_for_reset),
+        (RankRequestFlags.NO_PAUSE, counters.is_leaving),
+        (RankRequestFlags.ABORT, counters.wants_abort),
+    )
+    return sum(flag for flag, is_set in requests if is_set)
 
 
 def header_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the status header that each round all-reduces, in the order of `RankStatusField`."""
+    """Returns one rank's values for the columns of `RankStatusField`, in their order."""
     return (
         counters.samples,
         counters.local_steps,
@@ -160,19 +188,7 @@ def header_row(
         weight,
         health,
         counters.has_left,
-        RankRequestFlags.END * counters.wants_stop
-        + RankRequestFlags.FINISH * counters.wants_finish
-        + RankRequestFlags.CHANGE * counters.wants_change
-        + RankRequestFlags.EXTEND * counters.wants_extension
-        + RankRequestFlags.FULL_PRECISION * counters.lacks_mean
-        + RankRequestFlags.WEIGHT_BY_SHARD * counters.wants_weighting
-        + RankRequestFlags.CORRECT_DRIFT * counters.can_correct_drift
-        + RankRequestFlags.NO_UPDATE * (not counters.has_update)
-        + RankRequestFlags.SURVEY * counters.wants_survey
-        + RankRequestFlags.WRITES * counters.has_writes
-        + RankRequestFlags.RESET * counters.is_ready_for_reset
-        + RankRequestFlags.NO_PAUSE * counters.is_leaving
-        + RankRequestFlags.ABORT * counters.wants_abort,
+        _request_flags(counters),
         counters.saved_checkpoint,
         counters.elapsed_s,
     )
@@ -181,7 +197,7 @@ def header_row(
 def full_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
-    """Returns one rank's row of the all-reduced status header, followed by the monitoring columns."""
+    """Returns a real rank's row: `header_row`, then the monitoring, sampler and upload columns."""
     sampler = counters.sampler_report or NO_SAMPLER
     stats = (
         counters.staleness.recent_steps,

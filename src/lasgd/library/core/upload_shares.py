@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 THIN_RATIO = 3.0
 RECOVERED_RATIO = 1.75
-"""A rank becomes thin when its uploads take this many times as long as allowed, and stays so down
-to the second."""
+"""A rank becomes thin when its uploads take THIN_RATIO times as long as allowed. It stays thin
+until that ratio falls below RECOVERED_RATIO."""
 TOLERANCE = 1.3
 """A period is kept while it is within this factor of the measured ratio."""
 HOLD_S = 2.5
@@ -55,7 +55,7 @@ class UploadShares:
         return [(rank, period, self._changed_s[rank]) for rank, period in self.periods.items()]
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Forgets the ranks that have left, and makes all shares equal if most of the others are thin."""
+        """Forgets the ranks that have left. If most others are thin, all shares become equal."""
         periods = {rank: period for rank, period in self.periods.items() if rank in members}
         self.periods = periods if 2 * len(periods) <= len(members) else {}
 
@@ -64,19 +64,23 @@ class UploadShares:
 
         A rank may take as long as the median rank, or `harmless_s` if that is longer.
         """
-        median_s = statistics.median_low(
-            math.inf if rank in self.periods else s for rank, s in uploads_s.items()
-        )
+        # Thin ranks count as infinitely slow, so the median is that of a rank that is not thin.
+        comparable_s = dict(uploads_s)
+        for rank in self.periods.keys() & uploads_s.keys():
+            comparable_s[rank] = math.inf
+        allowed_s = max(statistics.median_low(comparable_s.values()), harmless_s)
+
         periods = {}
         for rank, upload_s in uploads_s.items():
-            ratio = min(MAX_PERIOD, upload_s / max(median_s, harmless_s))
+            ratio = min(MAX_PERIOD, upload_s / allowed_s)
             period = self.periods.get(rank, 1)
             may_shrink = period > 1 and now_s >= self._changed_s[rank] + HOLD_S
             if ratio > max(THIN_RATIO, TOLERANCE * period):
                 period = round(ratio)
                 self._changed_s[rank] = now_s
             elif may_shrink and ratio < max(RECOVERED_RATIO, period / TOLERANCE):
-                period = max(period // 2, round(ratio) if ratio >= RECOVERED_RATIO else 1)
+                target = round(ratio) if ratio >= RECOVERED_RATIO else 1
+                period = max(period // 2, target)
                 self._changed_s[rank] = now_s
             if period > 1:
                 periods[rank] = period
