@@ -5,7 +5,7 @@ Each encodes a block of elements as one row of bytes.
     codec    elements per block   bytes per block          bits per element
     bf16     256                  512                      16
     int8     256                  260                      8.1
-    sparse   32 s                 2 + 4 (1 + log2(s + 1))  0.64 for s = 7, 0.37 for s = 15, 0.011 for s = 1,023
+    sparse   32 s                 2 + 4 (1 + log2(s + 1))  0.64 for s = 7, 0.011 for s = 1,023
 
 A row of zero bytes stands for a block of zeros. Decoding gives the same bits on every machine.
 """
@@ -25,8 +25,7 @@ NAMES = ("auto", "fp32", "bf16", "int8", "sparse")
 
 MIN_INDEX_BITS = 3
 MAX_INDEX_BITS = 15
-"""The sparse codecs send one element in 2^bits - 1. Denser ones would take much longer to encode.
-"""
+"""The sparse codecs send one element in 2^bits - 1. Denser ones would encode much more slowly."""
 
 CPU_TILE_SIZE = 1 << 18
 GPU_TILE_SIZE = 1 << 22
@@ -49,15 +48,18 @@ class Codec(Protocol):
         ...
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        """Adds several encoded tensors, `codes` (len(factors), blocks, block_bytes), to `total`, each times its factor.
+        """Adds several encoded tensors to `total`, each multiplied by its factor.
 
-        Decoding them in one call matters for small models, whose rounds consist mostly of the
-        overhead of operations.
+        `codes` has the shape (len(factors), blocks, block_bytes). Decoding them in one call matters
+        for small models, whose rounds consist mostly of the overhead of operations.
         """
         ...
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        """Returns why `codes` (tensors, blocks, block_bytes) cannot encode this many finite values each, or None."""
+        """Returns why `codes` are invalid, or None if each encodes `elements` finite values.
+
+        `codes` has the shape (tensors, blocks, block_bytes).
+        """
         ...
 
 
@@ -69,22 +71,28 @@ class _BFloat16(Codec):
     block_bytes = 512
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
-        values.copy_(codes.view(-1).view(torch.bfloat16)[: values.numel()].copy_(values))
+        rounded = codes.view(-1).view(torch.bfloat16)[: values.numel()]
+        rounded.copy_(values)
+        values.copy_(rounded)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // self.block):
-            for decoded, factor in zip(
-                rows.view(torch.bfloat16)[..., : blocks.shape[1]], factors, strict=True
-            ):
-                blocks.add_(decoded, alpha=factor)
+            decoded = rows.view(torch.bfloat16)[..., : blocks.shape[1]]
+            for addend, factor in zip(decoded, factors, strict=True):
+                blocks.add_(addend, alpha=factor)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
         values = codes.flatten(1).view(torch.bfloat16)[:, :elements]
-        return None if _is_finite(values) else "a value that is not finite"
+        if not _is_finite(values):
+            return "a value that is not finite"
+        return None
 
 
 class _Int8(Codec):
-    """Encodes each element as int8, with one float32 absmax scale per block."""
+    """Encodes each element as int8, with one float32 absmax scale per block.
+
+    A row holds the 4 bytes of the scale, followed by one byte per element.
+    """
 
     name = "int8"
     block = 256
@@ -102,29 +110,28 @@ class _Int8(Codec):
             blocks.mul_(divisors)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        for blocks, rows in _tiles(
-            total, codes, self.block, _tile_size(total) // (len(codes) * self.block)
-        ):
+        max_blocks = _tile_size(total) // (len(codes) * self.block)
+        for blocks, rows in _tiles(total, codes, self.block, max_blocks):
             decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
             # A fused multiply-add would round differently on different machines.
             decoded.mul_(rows[..., :4].view(torch.float32).to(total.dtype))
-            for each, factor in zip(decoded, factors, strict=True):
-                blocks.add_(each, alpha=factor)
+            for addend, factor in zip(decoded, factors, strict=True):
+                blocks.add_(addend, alpha=factor)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        scales = codes[:, : -(-elements // self.block), :4].view(torch.float32)
-        return None if _is_finite(scales) else "a scale that is not finite"
+        scales = codes[:, : ceil_div(elements, self.block), :4].view(torch.float32)
+        if not _is_finite(scales):
+            return "a scale that is not finite"
+        return None
 
 
 class _Sparse(Codec):
     """Sends the sign of the largest of every s elements, with one bfloat16 scale per block.
 
-    A block is a matrix of s rows and 32 columns. Each column yields one entry, 2 * row + sign, with
-    rows counted from
-    1. The scale is the root mean square of the selected elements. Entry 0 stands for no element, so
-       that zeros and
-    elements below half the scale stay unchanged. A short last block has fewer columns and thus the
-    same density.
+    A block is a matrix of s rows and 32 columns. Each column yields one entry, 2 * row + sign, in
+    which the first row has the number 1. The scale is the root mean square of the selected
+    elements. Entry 0 stands for no element, so that zeros and elements below half the scale stay
+    unchanged. A short last block has fewer columns and thus the same density.
 
     Selecting within columns needs no sorting, gives messages of a fixed size, and spends no more
     bits on indices than an entropy-coded top-k. Sources: A. F. Aji, K. Heafield, "Sparse
@@ -139,99 +146,99 @@ class _Sparse(Codec):
         self.sparsity = 2**index_bits - 1
         """The number s of elements of which one is sent."""
         self._entry_bits = index_bits + 1
-        self.block, self.block_bytes = (
-            self.COLUMNS * self.sparsity,
-            2 + self.COLUMNS // 8 * self._entry_bits,
-        )
+        self.block = self.COLUMNS * self.sparsity
+        # The 2 bytes of the scale, followed by the packed entries.
+        self.block_bytes = 2 + self.COLUMNS // 8 * self._entry_bits
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
-        row_numbers = torch.arange(
-            self.sparsity, dtype=torch.int32, device=values.device
-        ).unsqueeze(1)
+        row_numbers = torch.arange(self.sparsity, dtype=torch.int32, device=values.device)
+        row_numbers = row_numbers.unsqueeze(1)  # (s, 1)
         for blocks, rows in _tiles(values, codes, self.block, _tile_size(values) // self.block):
-            matrices = self._as_matrices(blocks)
+            matrices = self._as_matrices(blocks)  # (blocks, s, columns)
+
             # The bits of a magnitude order like an integer. With the row in the lowest of them, a
             # vectorized maximum replaces argmax, which is several times slower.
             keys = matrices.to(torch.float32).view(torch.int32) & (0x7FFFFFFF - self.sparsity)
-            selected = (
-                keys.bitwise_or_(row_numbers)
-                .amax(1, keepdim=True)
-                .bitwise_and_(self.sparsity)
-                .long()
-            )
+            keys.bitwise_or_(row_numbers)
+            selected = keys.amax(1, keepdim=True).bitwise_and_(self.sparsity).long()
             largest = matrices.gather(1, selected)  # (blocks, 1, columns)
+
+            # Dividing by each block's peak prevents the squares from overflowing.
             magnitudes = largest.abs()
-            # dividing by them prevents overflow
             peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)
-            # (blocks, 1)
-            scales = ((magnitudes / peaks).square_().mean(2).sqrt_() * peaks[:, 0]).to(
-                torch.bfloat16
-            )
+            relative_rms = (magnitudes / peaks).square_().mean(2).sqrt_()
+            scales = (relative_rms * peaks[:, 0]).to(torch.bfloat16)  # (blocks, 1)
+
             is_sent = 2 * magnitudes > scales.unsqueeze(1)
             entries = (2 * selected + 2 + (largest < 0)) * is_sent
+            missing_columns = self.COLUMNS - entries.shape[2]
             rows[:, :2].view(torch.bfloat16).copy_(scales)
-            self._pack(
-                torch.nn.functional.pad(entries.squeeze(1), (0, self.COLUMNS - entries.shape[2])),
-                rows,
-            )
-            matrices.zero_().scatter_(
-                1, selected, largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1))
-            )
+            self._pack(torch.nn.functional.pad(entries.squeeze(1), (0, missing_columns)), rows)
+
+            decoded = largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1))
+            matrices.zero_().scatter_(1, selected, decoded)
             self._write_back(matrices, blocks)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         weights = total.new_tensor(factors).view(-1, 1, 1)
         # Only the entries are processed, and each of them takes several int64.
-        for blocks, rows in _tiles(
-            total, codes, self.block, _tile_size(total) // (4 * len(codes) * self.COLUMNS)
-        ):
+        max_blocks = _tile_size(total) // (4 * len(codes) * self.COLUMNS)
+        for blocks, rows in _tiles(total, codes, self.block, max_blocks):
             matrices = self._as_matrices(blocks)
             entries = self._unpack(rows)[..., : matrices.shape[2]]  # (tensors, blocks, columns)
-            values = (1 - 2 * (entries & 1)).mul_(entries > 1) * (
-                rows[..., :2].view(torch.bfloat16) * weights
-            )
-            matrices.scatter_add_(
-                1, (entries >> 1).sub_(1).clamp_min_(0).transpose(0, 1), values.transpose(0, 1)
-            )
+            # An entry that stands for no element adds zero to the first row.
+            signs = (1 - 2 * (entries & 1)).mul_(entries > 1)
+            values = signs * (rows[..., :2].view(torch.bfloat16) * weights)
+            row_indices = (entries >> 1).sub_(1).clamp_min_(0)
+            matrices.scatter_add_(1, row_indices.transpose(0, 1), values.transpose(0, 1))
             self._write_back(matrices, blocks)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        if not _is_finite(codes[:, : -(-elements // self.block), :2].view(torch.bfloat16)):
+        scales = codes[:, : ceil_div(elements, self.block), :2].view(torch.bfloat16)
+        if not _is_finite(scales):
             return "a scale that is not finite"
-        if remainder := elements % self.block:  # in a full block, every index is valid
-            columns = -(-remainder // self.sparsity)
-            if any(
-                entry and (k >= columns or (entry // 2 - 1) * columns + k >= remainder)
-                for entries in self._unpack(codes[:, elements // self.block]).tolist()
-                for k, entry in enumerate(entries)
-            ):
-                return "an index that is out of range"
+
+        # In a full block every index is valid, so only a short last block is checked.
+        full_blocks, remainder = divmod(elements, self.block)
+        if not remainder:
+            return None
+        columns = ceil_div(remainder, self.sparsity)
+        for entries in self._unpack(codes[:, full_blocks]).tolist():
+            for column, entry in enumerate(entries):
+                row = entry // 2 - 1
+                if entry and (column >= columns or row * columns + column >= remainder):
+                    return "an index that is out of range"
         return None
 
     def _as_matrices(self, blocks: Tensor) -> Tensor:
-        """Returns `blocks` in the shape (blocks, s, columns): a view, or a copy that is padded with zeros."""
+        """Returns `blocks` in the shape (blocks, s, columns), as a view or a zero-padded copy."""
         if padding := -blocks.shape[1] % self.sparsity:
             blocks = torch.nn.functional.pad(blocks, (0, padding))
         return blocks.view(len(blocks), self.sparsity, -1)
 
     def _write_back(self, matrices: Tensor, blocks: Tensor) -> None:
+        """Copies the result of `_as_matrices` back into `blocks`, unless it is a view of them."""
         if matrices.numel() != blocks.numel():
             blocks.copy_(matrices.view(1, -1)[:, : blocks.shape[1]])
 
     def _digits(self, rows: Tensor) -> Iterator[tuple[int, int, Tensor, Tensor]]:
-        """Splits entries into digits of up to 7 bits, of which eight fill as many bytes of one int64."""
+        """Splits entries into digits of up to 7 bits, so that eight digits fit into one int64.
+
+        For each digit, it yields its lowest bit in an entry, its mask, the shifts of eight digits
+        within their int64, and the bytes of `rows` that hold it.
+        """
         for low in range(0, self._entry_bits, 7):
             width = min(7, self._entry_bits - low)
-            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)].unflatten(
-                -1, (self.COLUMNS // 8, width)
-            )
-            yield low, 2**width - 1, torch.arange(0, 8 * width, width, device=rows.device), packed
+            # One bit of all 32 entries takes 4 bytes.
+            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)]
+            packed = packed.unflatten(-1, (self.COLUMNS // 8, width))
+            shifts = torch.arange(0, 8 * width, width, device=rows.device)
+            yield low, 2**width - 1, shifts, packed
 
     def _pack(self, entries: Tensor, rows: Tensor) -> None:
         for low, mask, shifts, packed in self._digits(rows):
-            words = (((entries >> low) & mask).view(len(rows), -1, 8) << shifts).sum(
-                2, keepdim=True
-            )
+            digits = ((entries >> low) & mask).view(len(rows), -1, 8)
+            words = (digits << shifts).sum(2, keepdim=True)
             packed.copy_(words.view(torch.uint8)[:, :, : packed.shape[2]])
 
     def _unpack(self, rows: Tensor) -> Tensor:
@@ -245,7 +252,10 @@ class _Sparse(Codec):
 def _tiles(
     values: Tensor, codes: Tensor, block: int, max_blocks: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yields 2-D views of up to `max_blocks` full blocks of `values`, then of a short last block, with their codes."""
+    """Yields views of `values` in the shape (blocks, elements), each with its rows of `codes`.
+
+    A view has up to `max_blocks` full blocks. A short last block comes in a view of its own.
+    """
     full = values.numel() // block
     max_blocks = max(1, max_blocks)
     for begin in range(0, full, max_blocks):
@@ -253,6 +263,11 @@ def _tiles(
         yield values[begin * block : end * block].view(-1, block), codes[..., begin:end, :]
     if values.numel() % block:
         yield values[full * block :].view(1, -1), codes[..., full : full + 1, :]
+
+
+def ceil_div(dividend: int, divisor: int) -> int:
+    """Returns the quotient of two integers, rounded up."""
+    return -(-dividend // divisor)
 
 
 def _tile_size(values: Tensor) -> int:
@@ -278,4 +293,6 @@ def find_codec(name: str, index_bits: int = MIN_INDEX_BITS) -> Codec | None:
 
     Only "sparse" uses `index_bits`.
     """
-    return _SPARSE[index_bits] if name == "sparse" else _DENSE.get(name)
+    if name == "sparse":
+        return _SPARSE[index_bits]
+    return _DENSE.get(name)

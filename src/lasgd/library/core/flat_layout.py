@@ -18,6 +18,7 @@ from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -39,6 +40,15 @@ class TensorCategory(IntEnum):
     BUFFER = 2
 
 
+class _ModelTensor(NamedTuple):
+    """A parameter or buffer, and where the model keeps it."""
+
+    name: str
+    owner: nn.Module
+    key: str  # its name within `owner`
+    tensor: Tensor
+
+
 @dataclass(frozen=True, eq=False)
 class FlatTensorEntry:
     """One parameter or buffer of the model and its range of offsets in the flat vector."""
@@ -49,7 +59,8 @@ class FlatTensorEntry:
     section: TensorCategory
     begin: int
     end: int
-    # of `values` when the layout was made. The communicator must not ask the model for it.
+    # The next four describe `values` when the layout was made. They are stored, because the
+    # communicator must not read the model.
     shape: torch.Size
     dtype: torch.dtype
     device: torch.device
@@ -59,10 +70,8 @@ class FlatTensorEntry:
     is_optimized: bool = True
 
     def tensor(self) -> Tensor:
-        """Returns the parameter or buffer, looked up on each call because the module may have reassigned it.
-
-        Raises ConfigurationError if it has been removed.
-        """
+        """Returns the parameter or buffer. Raises ConfigurationError if it has been removed."""
+        # It is looked up on each call, because the module may have reassigned it.
         for tensors in (self.owner._parameters, self.owner._buffers):
             if (tensor := tensors.get(self.key)) is not None:
                 return tensor
@@ -73,9 +82,7 @@ class FlatTensorEntry:
         )
 
     def values(self) -> Tensor:
-        """Returns the real-valued view of `tensor` that is averaged.
-
-        Only the training thread may access it.
+        """Returns the real-valued view of `tensor` that is averaged. Training thread only.
 
         For a buffer that `is_local`, it returns a placeholder. Raises ConfigurationError for a
         resized parameter.
@@ -97,11 +104,16 @@ class FlatTensorEntry:
         A complex one is a copy.
         """
         values = vector[self.begin : self.end].view(self.shape)
-        return torch.complex(*values.unbind(-1)) if self.tensor().is_complex() else values
+        if self.tensor().is_complex():
+            return torch.complex(*values.unbind(-1))
+        return values
 
     @property
     def is_local(self) -> bool:
-        """Whether the tensor is no longer averaged, because it was excluded or resized, as quantization scales are."""
+        """Whether the tensor is no longer averaged, because it was excluded or resized.
+
+        Quantization scales, for example, are resized.
+        """
         return self.name in self.excluded or real_view(self.tensor()).shape != self.shape
 
     @property
@@ -128,20 +140,24 @@ class TensorRowRange:
     @property
     def shape(self) -> tuple[int, ...]:
         """The shape of this row range."""
-        return tuple(self.slot.shape) if self.is_whole else (self.n_rows, *self.slot.shape[1:])
+        if self.is_whole:
+            return tuple(self.slot.shape)
+        return (self.n_rows, *self.slot.shape[1:])
 
     def live(self) -> Tensor:
         """Returns a view of this row range in the model's current tensor."""
         return self.view(self.slot.values())
 
     def view(self, tensor: Tensor) -> Tensor:
-        """Returns a view of this row range in `tensor`, which has the shape of the model's tensor."""
-        return tensor if self.is_whole else tensor.narrow(0, self.first_row, self.n_rows)
+        """Returns a view of this row range in `tensor`, which is shaped like the model's."""
+        if self.is_whole:
+            return tensor
+        return tensor.narrow(0, self.first_row, self.n_rows)
 
 
 @dataclass(frozen=True, eq=False)
 class ModelFragment:
-    """A contiguous range of the flattened model, elements `begin` to `end`, that is averaged in one round."""
+    """The range `begin` to `end` of the flat vector, which is averaged in one round."""
 
     index: int
     begin: int
@@ -154,7 +170,7 @@ class ModelFragment:
         return self.end - self.begin
 
     def overlaps(self, other: ModelFragment) -> bool:
-        """Returns whether this fragment shares elements with `other`, a fragment of a different partition."""
+        """Returns whether this fragment shares elements with one of another partition."""
         return self.begin < other.end and other.begin < self.end
 
 
@@ -167,37 +183,36 @@ class FlatLayout:
         optimized: Iterable[Tensor] | None = None,
         broadcast_buffers: bool = True,
     ):
-        """Places the buffers and the trainable parameters, of which only the `optimized` ones count if given."""
+        """Places the buffers and the trainable parameters, or only those that are `optimized`."""
         self.local = local_names(model, broadcast_buffers)
         """The names of the tensors of which every rank keeps its own values."""
         self._parameters, self._buffers = _model_tensors(model, self.local)
-        keys = None if optimized is None else set(map(memory_key, optimized))
-        parameters = [p for p in self._parameters if keys is None or memory_key(p[3]) in keys]
-        # Some loops freeze everything, and set requires_grad only for the duration of each backward
-        # pass.
-        parameters = [p for p in parameters if p[3].requires_grad] or (parameters if keys else [])
+        parameters = _trained_parameters(self._parameters, optimized)
         if not parameters:
             raise ConfigurationError(
                 "the model has no trainable floating-point parameter; there is nothing to average"
             )
-        has_double = any(p[3].dtype in (torch.float64, torch.complex128) for p in parameters)
+        has_double = any(p.tensor.dtype in (torch.float64, torch.complex128) for p in parameters)
         self.dtype = torch.float64 if has_double else torch.float32
         self.excluded: set[str] = set()
         """The buffers that keep their place in the flat vector, but whose mean would be
         meaningless."""
         self._initial_shapes: dict[str, torch.Size] = {}
-        self._initial_names = {p[0] for p in parameters}
+        self._initial_names = {p.name for p in parameters}
         self._previous: FlatLayout | None = None
         self._place({})
 
     def _place(self, added: Mapping[str, bool]) -> None:
         self.added = dict(added)
-        """The parameters that were not averaged from the start, by name, and whether an optimizer
-        trains each."""
+        """The parameters that were added after the start, and whether an optimizer trains each."""
         names = self._initial_names | added.keys()
-        parameters = [
-            (*p[:3], p[1]._parameters.get(p[2], p[3])) for p in self._parameters if p[0] in names
-        ]
+        parameters = []
+        for parameter in self._parameters:
+            if parameter.name in names:
+                # The module may have reassigned the parameter since the first layout was made.
+                current = parameter.owner._parameters.get(parameter.key, parameter.tensor)
+                parameters.append(parameter._replace(tensor=current))
+
         _check_parameters(parameters)
         _check_no_overlap(parameters + self._buffers)
         self.device = _common_device(parameters + self._buffers)
@@ -205,50 +220,57 @@ class FlatLayout:
             raise ConfigurationError(
                 f"the model is on device {self.device}; lasgd averages models on cpu or cuda"
             )
-        self.frozen: dict[str, Tensor] = {p[0]: p[3] for p in self._parameters if p[0] not in names}
+
+        self.frozen = {p.name: p.tensor for p in self._parameters if p.name not in names}
         """The parameters that are not averaged, by name."""
+        self.slots = self._create_slots(parameters)
+        self.slot_names = [slot.name for slot in self.slots]
+        self.size = self.slots[-1].end
+        """The number of elements in the flat vector, written D in shapes."""
+
+    def _create_slots(self, parameters: list[_ModelTensor]) -> tuple[FlatTensorEntry, ...]:
+        """Assigns consecutive offsets to the `parameters` and the buffers, section by section."""
+        exact = [p for p in parameters if p.tensor.dtype.to_real() == self.dtype]
+        low_precision = [p for p in parameters if p.tensor.dtype.to_real() != self.dtype]
+        sections = {
+            TensorCategory.EXACT: exact,
+            TensorCategory.LOW_PRECISION: low_precision,
+            TensorCategory.BUFFER: self._buffers,
+        }
         slots = []
         offset = 0
-        for section, members in (
-            (TensorCategory.EXACT, [p for p in parameters if p[3].dtype.to_real() == self.dtype]),
-            (
-                TensorCategory.LOW_PRECISION,
-                [p for p in parameters if p[3].dtype.to_real() != self.dtype],
-            ),
-            (TensorCategory.BUFFER, self._buffers),
-        ):
-            for name, owner, key, tensor in members:
+        for section, tensors in sections.items():
+            for name, owner, key, tensor in tensors:
                 values = real_view(tensor)
                 # A buffer keeps its place in a later layout, even if it has been resized since.
                 shape = self._initial_shapes.setdefault(name, values.shape)
-                end = offset + shape.numel()
-                properties = (
-                    shape,
-                    values.dtype,
-                    values.device,
-                    values.is_contiguous(),
-                    self.excluded,
+                slot = FlatTensorEntry(
+                    name=name,
+                    owner=owner,
+                    key=key,
+                    section=section,
+                    begin=offset,
+                    end=offset + shape.numel(),
+                    shape=shape,
+                    dtype=values.dtype,
+                    device=values.device,
+                    is_contiguous=values.is_contiguous(),
+                    excluded=self.excluded,
+                    is_optimized=self.added.get(name, True),
                 )
-                slots.append(
-                    FlatTensorEntry(
-                        name, owner, key, section, offset, end, *properties, added.get(name, True)
-                    )
-                )
-                offset = end
-        self.slots: tuple[FlatTensorEntry, ...] = tuple(slots)
-        self.slot_names = [slot.name for slot in slots]
-        self.size = offset
-        """The number of elements in the flat vector, written D in shapes."""
+                slots.append(slot)
+                offset = slot.end
+        return tuple(slots)
 
     def with_added(self, added: Mapping[str, bool]) -> FlatLayout:
-        """Returns the layout that has the parameters `added` besides those that were averaged from the start."""
+        """Returns a layout with the parameters `added`, besides those averaged from the start."""
         layout = copy.copy(self)
         layout._previous = self
         layout._place(added)
         return layout
 
     def of(self, vector: Tensor) -> FlatLayout:
-        """Returns the layout of a flat `vector`: this one, or one from which it was derived by `with_added`."""
+        """Returns the layout of a flat `vector`: this one, or a predecessor of `with_added`."""
         if vector.numel() == self.size:
             return self
         assert self._previous is not None, "the vector holds other parameters than this layout"
@@ -271,7 +293,7 @@ class FlatLayout:
         return out
 
     def cut(self, fragments: int) -> list[ModelFragment]:
-        """Partitions the flat vector into `fragments` ranges of similar size, or fewer if rows are too long."""
+        """Partitions the vector into `fragments` ranges of similar size, or fewer for long rows."""
         if fragments < 1:
             raise ConfigurationError(f"fragments must be at least 1, got {fragments}")
         boundaries = [0]
@@ -291,7 +313,7 @@ class FlatLayout:
         return slot.begin + round((offset - slot.begin) / row) * row
 
     def rows_within(self, begin: int, end: int) -> Iterator[TensorRowRange]:
-        """Yields each tensor's row range between two offsets of the flat vector, which must be row boundaries."""
+        """Yields each tensor's row range between two offsets, which must be row boundaries."""
         for slot in self.slots:
             first = max(begin, slot.begin)
             last = min(end, slot.end)
@@ -310,26 +332,27 @@ class FlatLayout:
     def state_dict(
         self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
     ) -> dict[str, Tensor]:
-        """Returns a copy of the model's state dict, with the averaged tensors taken from the flat `vector` if given.
+        """Returns a copy of the model's state dict, with the averaged tensors from a flat `vector`.
 
-        Frozen parameters, which may be large, are copied only with `copies_frozen`. Otherwise they
-        alias the model's and must not be modified.
+        Without a `vector`, all values are the model's. Frozen parameters, which may be large, are
+        copied only with `copies_frozen`. Otherwise they alias the model's and must not be modified.
         """
-        averaged = {
-            memory_key(slot.tensor()): slot
-            for slot in (self if vector is None else self.of(vector)).slots
-        }
-        aliased = (
-            set() if copies_frozen else set(map(memory_key, self.frozen.values())) - averaged.keys()
-        )
-        copies: dict[Hashable, Tensor] = {}  # tied tensors stay tied
+        layout = self if vector is None else self.of(vector)
+        averaged = {memory_key(slot.tensor()): slot for slot in layout.slots}
+        aliased = set()
+        if not copies_frozen:
+            aliased = set(map(memory_key, self.frozen.values())) - averaged.keys()
+
+        copies: dict[Hashable, Tensor] = {}  # so that tied tensors stay tied
         state = {}
         for name, tensor in model.state_dict(keep_vars=True).items():
             if not isinstance(tensor, Tensor):
                 continue
             key = memory_key(tensor)
             if key not in copies:
-                values = tensor.detach() if key in aliased else tensor.detach().clone()
+                values = tensor.detach()
+                if key not in aliased:
+                    values = values.clone()
                 slot = averaged.get(key)
                 if vector is not None and slot is not None and not slot.is_local:
                     local_tensor(values).copy_(slot.view_in(vector))
@@ -362,29 +385,24 @@ class FlatLayout:
         return hashlib.sha256(json.dumps(self.describe()).encode()).hexdigest()
 
     def content_digest(self) -> str:
-        """Returns the SHA-256 of the averaged values, each tensor in its own dtype and logical order."""
+        """Returns the SHA-256 of the averaged tensors, each in its dtype and logical order."""
         sha = hashlib.sha256()
         for slot in self.slots:
             # A copy, because `numpy` would make the tensor's storage unresizable.
-            values = (
-                slot.tensor().detach().to("cpu", memory_format=torch.contiguous_format, copy=True)
-            )
+            tensor = slot.tensor().detach()
+            values = tensor.to("cpu", memory_format=torch.contiguous_format, copy=True)
             sha.update(values.view(-1).view(torch.uint8).numpy().data)
         return sha.hexdigest()
 
 
 def local_names(model: nn.Module, broadcast_buffers: bool = True) -> set[str]:
-    """Returns the names of the tensors that DistributedDataParallel would not synchronize, not even at the start."""
-    names = (
-        set()
-        if broadcast_buffers
-        else {name for name, _ in model.named_buffers(remove_duplicate=False)}
-    )
+    """Returns the names of the tensors that DistributedDataParallel would never synchronize."""
+    names = set()
+    if not broadcast_buffers:
+        names.update(name for name, _ in model.named_buffers(remove_duplicate=False))
     for prefix, module in model.named_modules():
-        names.update(
-            f"{prefix}.{name}".lstrip(".")
-            for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
-        )
+        for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ()):
+            names.add(f"{prefix}.{name}".lstrip("."))
     return names
 
 
@@ -395,21 +413,20 @@ def check_not_lazy(model: nn.Module) -> None:
             raise ConfigurationError(f"{name!r} is lazy; run one forward pass before attach")
 
 
-def _model_tensors(model: nn.Module, local: Container[str]):
-    """Returns the parameters and the persistent floating-point buffers to average, without the `local` ones.
+def _model_tensors(
+    model: nn.Module, local: Container[str]
+) -> tuple[list[_ModelTensor], list[_ModelTensor]]:
+    """Returns the parameters and the persistent floating-point buffers, except the `local` ones.
 
-    Both are lists of (name, owner, key, tensor), in which tied tensors come once.
+    Tied tensors come once, under their first name.
     """
     check_not_lazy(model)
     parameters = []
     buffers = []
     seen = set()
     for prefix, owner in model.named_modules():
-        persistent = {
-            key: b
-            for key, b in owner._buffers.items()
-            if key not in owner._non_persistent_buffers_set
-        }
+        transient = owner._non_persistent_buffers_set
+        persistent = {key: b for key, b in owner._buffers.items() if key not in transient}
         for key, tensor in [*owner._parameters.items(), *persistent.items()]:
             name = f"{prefix}.{key}" if prefix else key
             if tensor is None:
@@ -418,13 +435,26 @@ def _model_tensors(model: nn.Module, local: Container[str]):
                 continue
             seen.add(memory_key(tensor))
             if key not in persistent:
-                parameters.append((name, owner, key, tensor))
+                parameters.append(_ModelTensor(name, owner, key, tensor))
             elif tensor.is_floating_point() and not _has_infinity(tensor):
-                buffers.append((name, owner, key, tensor))
+                buffers.append(_ModelTensor(name, owner, key, tensor))
     return parameters, buffers
 
 
-def _check_parameters(parameters) -> None:
+def _trained_parameters(
+    parameters: list[_ModelTensor], optimized: Iterable[Tensor] | None
+) -> list[_ModelTensor]:
+    """Returns the `parameters` that require a gradient, and are `optimized` if that is given."""
+    if optimized is None:
+        return [p for p in parameters if p.tensor.requires_grad]
+    keys = set(map(memory_key, optimized))
+    candidates = [p for p in parameters if memory_key(p.tensor) in keys]
+    trainable = [p for p in candidates if p.tensor.requires_grad]
+    # Some loops freeze everything, and set requires_grad only during each backward pass.
+    return trainable or candidates
+
+
+def _check_parameters(parameters: list[_ModelTensor]) -> None:
     for name, _, _, tensor in parameters:
         if not (tensor.is_floating_point() or tensor.is_complex()):
             raise ConfigurationError(
@@ -450,23 +480,25 @@ def local_tensor(tensor: Tensor) -> Tensor:
 
 
 def real_view(tensor: Tensor) -> Tensor:
-    """Returns a real tensor unchanged, and a view of a complex one with a last dimension of size 2."""
-    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor
+    """Returns a real tensor unchanged, and a complex one as a view with a last dimension of 2."""
+    if tensor.is_complex():
+        return torch.view_as_real(tensor.detach())
+    return tensor
 
 
 def memory_key(tensor: Tensor) -> Hashable:
-    """Returns a key that is equal for tied tensors: different objects with the same elements in memory."""
+    """Returns a key that is equal for tied tensors, whose elements are the same memory."""
     tensor = local_tensor(tensor)
+    # Tensor subclasses and tensors without memory have no address that identifies them.
     if type(tensor.data) is not Tensor or tensor.data_ptr() == 0:
         return id(tensor)
     return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
 
 
 def check_not_expanded(name: str, tensor: Tensor) -> None:
-    """Raises ConfigurationError for an expanded tensor, several elements of which are the same memory."""
-    if any(
-        size > 1 and stride == 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
-    ):
+    """Raises ConfigurationError for an expanded tensor, in which elements share memory."""
+    dimensions = zip(tensor.shape, tensor.stride(), strict=True)
+    if any(size > 1 and stride == 0 for size, stride in dimensions):
         raise ConfigurationError(
             f"{name!r} {tuple(tensor.shape)} is expanded: several of its elements are the same "
             "memory, and cannot be averaged one by one. Store a copy (.clone()), or register it "
@@ -474,11 +506,11 @@ def check_not_expanded(name: str, tensor: Tensor) -> None:
         )
 
 
-def _check_no_overlap(tensors) -> None:
-    """Raises ConfigurationError for tensors that overlap in memory, because the overlap would be corrected twice."""
+def _check_no_overlap(tensors: list[_ModelTensor]) -> None:
+    """Raises ConfigurationError if tensors share memory, which would be corrected twice."""
     end = 0
     previous_name = ""
-    for name, _, _, tensor in sorted(tensors, key=lambda averaged: averaged[3].data_ptr()):
+    for name, _, _, tensor in sorted(tensors, key=lambda averaged: averaged.tensor.data_ptr()):
         check_not_expanded(name, tensor)
         begin = tensor.data_ptr()
         if begin < end:
@@ -486,15 +518,14 @@ def _check_no_overlap(tensors) -> None:
                 f"{previous_name!r} and {name!r} share a part of their memory, which would be "
                 "averaged twice. Tie whole tensors, or give each its own memory"
             )
-        last = sum(
-            (size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
-        )
-        if begin:
+        dimensions = zip(tensor.shape, tensor.stride(), strict=True)
+        last = sum((size - 1) * stride for size, stride in dimensions)
+        if begin:  # a meta tensor has the address 0
             end = begin + (last + 1) * tensor.element_size()
             previous_name = name
 
 
-def _common_device(tensors) -> torch.device:
+def _common_device(tensors: list[_ModelTensor]) -> torch.device:
     devices = {tensor.device for _, _, _, tensor in tensors}
     if len(devices) > 1:
         raise ConfigurationError(

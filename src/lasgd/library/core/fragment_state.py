@@ -1,7 +1,9 @@
-"""The state machine and the arithmetic of one fragment's residual (averaging corrections not yet applied).
+"""The state machine and the arithmetic of one fragment's residual.
+
+The residual holds the corrections from averaging that have not been applied to the model yet.
 
                  correct                 apply
-    empty     ────────────> correction ─────────> empty, or remainder if low-precision parameters cannot absorb all of r
+    empty     ────────────> correction ─────────> empty, or remainder if x cannot absorb all of r
     remainder ────────────> correction
     any       ──replace───> replacement ─apply──> empty
 
@@ -30,7 +32,7 @@ from lasgd.library.core.write_constraint import WriteConstraint
 
 
 class WeightMergeMode(Enum):
-    """What a fragment's residual (unapplied update) holds: nothing, a correction, rounding error or new weights."""
+    """What a fragment's residual holds: nothing, a correction, a remainder or new weights."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
     CORRECTION = "z = x + r, and the latest correction has not been applied to x yet"
@@ -64,16 +66,14 @@ class FragmentState:
 
     views: FragmentViews
     copies: Mapping[str, Tensor] | None = None
-    """The tensors that hold the copy of x by name, or None if the memory of the residual holds it.
-    """
+    """The tensors that hold the copy of x, by name, or None if the residual's memory holds it."""
     state: WeightMergeMode = WeightMergeMode.EMPTY
     copied_step: int | None = None
     """The local step count at which x was copied, or None if there is no valid copy."""
     sent_step: int = 0
     """The local step count of the weights in the latest snapshot."""
     pending_since_step: int = 0
-    """The local step count at the snapshot of the oldest correction that has not been applied yet.
-    """
+    """The local step count at the snapshot of the oldest correction that is not applied yet."""
     awaits_mean: bool = False
     """True while the rank is recovering and has not yet received the other ranks' mean of this
     fragment."""
@@ -86,7 +86,7 @@ class FragmentState:
 
     @property
     def is_pending(self) -> bool:
-        """True if averaging has produced an update that can be applied to the model after the next optimizer step."""
+        """True if the residual has an update to apply at the next step boundary."""
         return self.state in _PENDING
 
     @property
@@ -115,7 +115,7 @@ class FragmentState:
     # Training thread
 
     def copy_model(self, step: int) -> None:
-        """Copies x after `step` local steps, unless the residual occupies the memory or z does not depend on x."""
+        """Copies x after `step` local steps, if there is room for it and z depends on x."""
         is_occupied = self.copies is None and self.state is not WeightMergeMode.EMPTY
         if is_occupied or self.state is WeightMergeMode.REPLACEMENT:
             return
@@ -134,20 +134,22 @@ class FragmentState:
     def absorb_model(self, constrained: Container[str]) -> None:
         """Stores z in the residual, so that x is no longer needed.
 
-        The send buffer may be in use and is left alone.
-
         The parameters that are named in `constrained` keep their zeros and their bounds from now
         on.
         """
         if self.state is WeightMergeMode.REPLACEMENT:
             return
         for group in self.views.groups:
+            is_buffer = bool(group.floors)
             for index, (rows, residual) in enumerate(zip(group.rows, group.residual, strict=True)):
+                # The send buffer may be in use, so each tensor gets a temporary copy.
                 values = rows.live().to(residual, copy=True)
-                if rows.slot.name in constrained and not group.floors:
-                    self.constraints.append((WriteConstraint(rows.slot.values(), values), residual))
-                if self.state is not WeightMergeMode.EMPTY and not group.floors:
-                    values.add_(residual)
+                if not is_buffer:
+                    if rows.slot.name in constrained:
+                        constraint = WriteConstraint(rows.slot.values(), values)
+                        self.constraints.append((constraint, residual))
+                    if self.state is not WeightMergeMode.EMPTY:
+                        values.add_(residual)
                 elif self.state is WeightMergeMode.CORRECTION:
                     add_to_buffers([values], [residual], [group.floors[index].to(residual)])
                 residual.copy_(values)
@@ -164,9 +166,12 @@ class FragmentState:
 
         A correction omits tensors that `skips` selects.
         """
-        replace = self.state is WeightMergeMode.REPLACEMENT
-        has_remainder = self.views.write_model(replace=replace, skips=None if replace else skips)
-        self.move("apply partially" if has_remainder else "apply")
+        if self.state is WeightMergeMode.REPLACEMENT:
+            has_remainder = self.views.write_model(replace=True)
+        else:
+            has_remainder = self.views.write_model(replace=False, skips=skips)
+        event = "apply partially" if has_remainder else "apply"
+        self.move(event)
 
     # Communicator thread
 
@@ -193,6 +198,7 @@ class FragmentState:
         elif self.state is not WeightMergeMode.EMPTY:
             views.sent_parameters.add_(views.residual_parameters)
         if self.state is WeightMergeMode.CORRECTION and views.buffer_groups:
+            # `add_to_buffers` overwrites the floors, which the merge still needs.
             floors = views.scratch_floors.copy_(views.floors)
             add_to_buffers([views.sent_buffers], [views.residual_buffers], [floors])
 
@@ -203,6 +209,7 @@ class FragmentState:
         """
         views = self.views
         if not has_buffers and not self.is_pending:
+            # This memory may hold a copy of x or an applied correction.
             views.residual_buffers.zero_()
         end = len(mean) if has_buffers else views.parameter_end
         residual = views.residual[:end]
@@ -210,7 +217,7 @@ class FragmentState:
         if self.state is WeightMergeMode.EMPTY:
             torch.sub(mean[:end], sent, out=residual)
         elif self.state is WeightMergeMode.REPLACEMENT:
-            # in this order, a rank that is alone gets no rounding error
+            # In this order, a rank that is alone gets no rounding error.
             residual.sub_(sent.sub_(mean[:end]))
             self._apply_constraints()
         else:
@@ -220,17 +227,17 @@ class FragmentState:
         self.move("correct")
 
     def replace(self, mean: Tensor) -> None:
-        """Stores `mean` in the residual (the pending update), to overwrite the model's values when applied."""
+        """Stores `mean` in the residual, so that the next merge overwrites the model with it."""
         self.constraints.clear()  # which were those of the values that it replaces
         self.views.residual.copy_(mean)
         self.move("replace")
 
     def catch_up(self, mean: Tensor, previous_mean: Tensor, fraction: float) -> None:
-        """Moves a returning rank to the current `mean`, plus a `fraction` of its progress since `previous_mean`.
+        """Moves a returning rank to the current `mean`, plus a `fraction` of its own progress.
 
         The weights z, with pending corrections, become mean + fraction (z - previous_mean). Outer
-        momentum beta amplifies every change of the mean by 1 / (1 - beta), so a fraction of 1 -
-        beta makes the progress made while disconnected count exactly once (docs/experiments.md).
+        momentum beta amplifies every change of the mean by 1 / (1 - beta), so with a fraction of
+        1 - beta the progress made while disconnected counts exactly once (docs/experiments.md).
         Steps that have not been handed over are kept whole.
         """
         views = self.views
@@ -254,19 +261,20 @@ class FragmentState:
         )
         self.state = next(state for state in order if state in states)
         self.lacks_mean = any(old.lacks_mean for old in previous)
-        self.pending_since_step = min(
-            (old.pending_since_step for old in previous if old.is_pending), default=0
-        )
+        pending_since = [old.pending_since_step for old in previous if old.is_pending]
+        self.pending_since_step = min(pending_since, default=0)
         self.sent_step = min(old.sent_step for old in previous)
-        steps = [
-            old.copied_step
-            for old in previous
-            if old.copied_step is not None and old.copies is self.copies
-        ]
-        self.copied_step = min(steps) if len(steps) == len(previous) else None
+
+        # The copy of x stays valid only if all its parts are valid, and are in the same memory.
+        copied_steps = []
+        for old in previous:
+            if old.copied_step is not None and old.copies is self.copies:
+                copied_steps.append(old.copied_step)
+        is_complete = len(copied_steps) == len(previous)
+        self.copied_step = min(copied_steps) if is_complete else None
 
     def clear_unused(self, within: ModelFragment) -> None:
-        """Zeroes the memory of an empty residual where it overlaps with a fragment of another partition."""
+        """Zeroes an empty residual's memory within a fragment of another partition."""
         own = self.views.fragment
         if self.state is WeightMergeMode.EMPTY:
             self.views.residual[max(0, within.begin - own.begin) : within.end - own.begin].zero_()

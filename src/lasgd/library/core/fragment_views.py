@@ -1,4 +1,4 @@
-"""Views of one fragment in the model, the residual (unapplied corrections) and the send buffer, and their copies."""
+"""Views of one fragment in the model, the residual and the send buffer, and copies among them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,16 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import ModelFragment, TensorCategory, TensorRowRange
+from lasgd.library.core.flat_layout import (
+    FlatTensorEntry,
+    ModelFragment,
+    TensorCategory,
+    TensorRowRange,
+)
 
 
 class ForeachGroup(NamedTuple):
-    """Model tensors that one `torch._foreach_*` call handles together, with matching views of the flat buffers."""
+    """The tensors of one `torch._foreach_*` call, with their views of the flat buffers."""
 
     section: TensorCategory
     rows: list[TensorRowRange]
@@ -33,12 +38,12 @@ class ForeachGroup(NamedTuple):
         return [rows.live() for rows in self.rows]
 
     def views_in(self, tensors: Mapping[str, Tensor]) -> list[Tensor]:
-        """Returns the views of this group in `tensors`, which have the names and shapes of the model's."""
+        """Returns this group's views of `tensors`, which are named and shaped like the model's."""
         return [rows.view(tensors[rows.slot.name]) for rows in self.rows]
 
 
 class FragmentViews:
-    """Views of one fragment in the model, the unapplied corrections and the send buffer."""
+    """Views of one fragment in the model, the residual and the send buffer."""
 
     def __init__(
         self,
@@ -50,36 +55,39 @@ class FragmentViews:
     ):
         """Builds the views.
 
-        A `residual` (unapplied corrections) on the host is applied through `device_buffer`.
-
-        `floors` has one element for each element of the model's buffers, which come last in the
-        flat vector.
+        A `residual` on the host is applied through `device_buffer`. `floors` has one element for
+        each element of the model's buffers, which come last in the flat vector.
         """
         self.fragment = fragment
         self.residual = residual[fragment.begin : fragment.end]
         self.sent = send_buffer[: fragment.size]
-        self._device_residual = (
-            self.residual if device_buffer is None else device_buffer[: fragment.size]
-        )
-        sizes = {
-            s: sum(rows.end - rows.begin for rows in fragment.rows if rows.slot.section is s)
-            for s in TensorCategory
-        }
+        self._device_residual = self.residual
+        if device_buffer is not None:
+            self._device_residual = device_buffer[: fragment.size]
+
+        # A fragment holds exact parameters, then low-precision parameters, and then buffers.
+        sizes = dict.fromkeys(TensorCategory, 0)
+        for rows in fragment.rows:
+            sizes[rows.slot.section] += rows.end - rows.begin
+        buffer_size = sizes[TensorCategory.BUFFER]
         self._exact_end = sizes[TensorCategory.EXACT]
-        self.parameter_end = end = fragment.size - sizes[TensorCategory.BUFFER]
-        self.has_low_precision = self._exact_end < end
-        self.residual_parameters, self.residual_buffers = self.residual[:end], self.residual[end:]
-        self.sent_parameters, self.sent_buffers = self.sent[:end], self.sent[end:]
-        first_floor = max(0, fragment.begin - (residual.numel() - floors.numel()))
-        self.floors = floors[first_floor : first_floor + fragment.size - end]
+        self.parameter_end = fragment.size - buffer_size
+        self.has_low_precision = self._exact_end < self.parameter_end
+        self.residual_parameters = self.residual[: self.parameter_end]
+        self.residual_buffers = self.residual[self.parameter_end :]
+        self.sent_parameters = self.sent[: self.parameter_end]
+        self.sent_buffers = self.sent[self.parameter_end :]
+
+        model_buffers_begin = residual.numel() - floors.numel()
+        first_floor = max(0, fragment.begin - model_buffers_begin)
+        self.floors = floors[first_floor : first_floor + buffer_size]
 
         # On CUDA, `_foreach_copy_` mishandled mixed destination dtypes (pytorch#173531), and one
         # channels_last tensor makes a whole foreach call fall back to one kernel per tensor.
         grouped: dict[object, list[TensorRowRange]] = {}
         for rows in fragment.rows:
-            grouped.setdefault(
-                (rows.slot.section, rows.slot.dtype, rows.slot.is_contiguous), []
-            ).append(rows)
+            key = (rows.slot.section, rows.slot.dtype, rows.slot.is_contiguous)
+            grouped.setdefault(key, []).append(rows)
         self.groups = [self._create_group(rows) for rows in grouped.values()]
         self.parameter_groups = [
             group for group in self.groups if group.section is not TensorCategory.BUFFER
@@ -96,9 +104,9 @@ class FragmentViews:
 
         section = ranges[0].slot.section
         residual = views(self.residual)
-        on_device = (
-            residual if self._device_residual is self.residual else views(self._device_residual)
-        )
+        on_device = residual
+        if self._device_residual is not self.residual:
+            on_device = views(self._device_residual)
         floors = []
         if section is TensorCategory.BUFFER:
             floors = views(self.floors, self.fragment.begin + self.parameter_end)
@@ -106,7 +114,7 @@ class FragmentViews:
 
     @cached_property
     def scratch_floors(self) -> Tensor:
-        """Memory for a copy of the floors beside the send buffer, which only the communicator may use."""
+        """Memory for a copy of the floors, on the send buffer's device. Communicator only."""
         return torch.empty_like(self.sent_buffers)
 
     def read_model(self, groups: Sequence[ForeachGroup]) -> None:
@@ -115,63 +123,77 @@ class FragmentViews:
             torch._foreach_copy_(group.sent, group.tensors())
 
     def set_floors(self, mean: Tensor) -> None:
-        """Derives the lower bounds for `add_to_buffers` from the `mean` of the fragment's buffers."""
+        """Derives the floors for `add_to_buffers` from the `mean` of the fragment's buffers."""
         is_offloaded = self.floors.device != mean.device
         floors = mean / 2 if is_offloaded else torch.mul(mean, 0.5, out=self.floors)
+        # An element with a negative mean is not a variance, so it gets no floor.
         torch.threshold_(floors, -torch.finfo(floors.dtype).tiny, -math.inf)
         if is_offloaded:
             self.floors.copy_(floors)
 
     def write_model(self, *, replace: bool, skips: Callable[[Tensor], bool] | None = None) -> bool:
-        """Adds the pending update r to the model's tensors x in place, or overwrites them with it.
+        """Adds the residual r to the model's tensors x in place, or overwrites them with it.
 
-        Low-precision parameters leave their rounding error in r:  x <- round(x + r) ; r <- (x + r)
-        - round(x + r). Parameters that `skips` selects leave all of r. Returns whether r holds such
-        a remainder. If not, r is not zeroed.
+        Low-precision parameters leave their rounding error in r, and the parameters that `skips`
+        selects leave all of r. Returns whether r holds such a remainder. If not, r is not zeroed.
         """
-        skipped = skips and {rows.slot for rows in self.fragment.rows if skips(rows.slot.tensor())}
+        skipped = None
+        if skips is not None:
+            skipped = {rows.slot for rows in self.fragment.rows if skips(rows.slot.tensor())}
         is_offloaded = self._device_residual is not self.residual
         if is_offloaded:
             self._device_residual.copy_(self.residual, non_blocking=True)
+
         for group in self.groups:
-            tensors = group.tensors()
-            residuals = group.device_residual
-            floors = group.floors
-            if skipped:
-                is_free = [rows.slot not in skipped for rows in group.rows]
-                tensors, residuals, floors = (
-                    list(compress(each, is_free)) for each in (tensors, residuals, floors)
-                )
-            if not tensors:
-                continue
-            if replace:
-                torch._foreach_copy_(tensors, residuals)
-            elif group.section is TensorCategory.BUFFER:
-                add_to_buffers(tensors, residuals, floors)
-            elif group.section is TensorCategory.EXACT:
-                torch._foreach_add_(tensors, residuals)
-                if skipped:
-                    torch._foreach_zero_(residuals)
-            else:
-                torch._foreach_add_(residuals, tensors)
-                torch._foreach_copy_(tensors, residuals)
-                torch._foreach_sub_(residuals, tensors)
+            _write_group(group, replace, skipped)
         if self.buffer_groups:
             # The floors now depend on x, which may hold NaN, and a correction without buffers does
             # not renew them.
             self.floors.fill_(-math.inf)
-        has_remainder = bool(skipped) or (self.has_low_precision and not replace)
-        if has_remainder:
-            self._device_residual[self.parameter_end :].zero_()
-        if has_remainder and not skipped:
+
+        has_rounding_error = self.has_low_precision and not replace
+        if not skipped and not has_rounding_error:
+            return False
+        # The residual stays in use, so the parts that have been applied must be zero.
+        self._device_residual[self.parameter_end :].zero_()
+        if not skipped:
             self._device_residual[: self._exact_end].zero_()
-        if has_remainder and is_offloaded:
+        if is_offloaded:
             self.residual.copy_(self._device_residual, non_blocking=True)
-        return has_remainder
+        return True
+
+
+def _write_group(group: ForeachGroup, replace: bool, skipped: set[FlatTensorEntry] | None) -> None:
+    """Applies the residual to one group's tensors, except the `skipped` ones."""
+    tensors = group.tensors()
+    residuals = group.device_residual
+    floors = group.floors
+    if skipped:
+        is_written = [rows.slot not in skipped for rows in group.rows]
+        tensors = list(compress(tensors, is_written))
+        residuals = list(compress(residuals, is_written))
+        floors = list(compress(floors, is_written))
+    if not tensors:
+        return
+
+    if replace:
+        torch._foreach_copy_(tensors, residuals)
+    elif group.section is TensorCategory.BUFFER:
+        add_to_buffers(tensors, residuals, floors)
+    elif group.section is TensorCategory.EXACT:
+        torch._foreach_add_(tensors, residuals)
+        if skipped:
+            # Skipped tensors lie in between, so the caller cannot zero this section as a whole.
+            torch._foreach_zero_(residuals)
+    else:
+        # x <- round(x + r) ; r <- (x + r) - round(x + r)
+        torch._foreach_add_(residuals, tensors)
+        torch._foreach_copy_(tensors, residuals)
+        torch._foreach_sub_(residuals, tensors)
 
 
 def add_to_buffers(buffers: list[Tensor], corrections: list[Tensor], floors: list[Tensor]) -> None:
-    """Corrects `buffers` in place, but does not lower them below their `floors`, which it overwrites.
+    """Corrects `buffers` in place, but not to below their `floors`, which it overwrites.
 
         x <- max(x + r, min(x, floor))
 

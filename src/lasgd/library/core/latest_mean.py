@@ -1,15 +1,13 @@
-"""The latest all-rank mean of every parameter, from which the mean's updates and each rank's drift are measured.
+"""The latest mean of every parameter, from which updates of the mean and drift are measured.
 
 m is the mean of a fragment that has just arrived, and m' the previous one. Outer momentum, the
-boost (an extra whitened step of the mean) and divergence detection are inactive while m' is
-unknown.
+boost and divergence detection are inactive while m' is unknown.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -56,26 +54,32 @@ class LatestMean:
         return self._values
 
     def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
-        """Resizes the scratch buffers for a new partition into `fragments` of at most `largest` elements."""
+        """Resizes the scratch buffers for new `fragments` of at most `largest` elements."""
         is_complete = self._is_complete()
         self._fragments = fragments
         self._boost = None
-        self._known = set(range(len(fragments))) if is_complete else set()
-        self._previous = None if self._previous is None else self._values.new_empty(largest)
+        # Fragment indices change their meaning, so only a complete mean stays known.
+        known_fragments = len(fragments) if is_complete else 0
+        self._known = set(range(known_fragments))
+        if self._previous is not None:
+            self._previous = self._values.new_empty(largest)
         self._scratch = self._values.new_empty(min(largest, self._chunk_size))
 
     def relocate(self, convert: Callable[[Tensor], Tensor]) -> None:
-        """Replaces the storage by `convert(storage)` for a new layout, in which no previous mean is known."""
+        """Replaces the storage by `convert(storage)`, for a new layout without a previous mean."""
         self._values = convert(self._values)
         self._known = set()
 
     def share(self, largest: int) -> Tensor:
-        """Returns the storage, for an averager that writes each new mean (at most `largest` elements) into it."""
+        """Returns the storage, for an averager that writes each new mean into it.
+
+        Such a mean has at most `largest` elements.
+        """
         self._previous = self._values.new_empty(largest)
         return self._values
 
     def save_previous(self, views: FragmentViews) -> None:
-        """Saves a fragment's previous mean at the start of a round, if the averager is going to overwrite it."""
+        """Saves a fragment's previous mean before a round, if the averager will overwrite it."""
         if self._previous is not None:
             self._previous[: views.parameter_end].copy_(self._slice(views))
 
@@ -89,9 +93,7 @@ class LatestMean:
         momentum: float,
         excluded: Container[str] = (),
     ) -> Tensor:
-        """Adds the boost (an extra whitened step) to the new and previous mean and returns the new one.
-
-        Needs no lock.
+        """Adds the boost to the new and the previous mean, and returns the new one. Needs no lock.
 
         `mean` is modified in place unless simulated ranks share it. A `strength` of 0 resets the
         boost's history, so that ranks that missed rounds compute the same boost as the others
@@ -103,11 +105,15 @@ class LatestMean:
             return mean
         previous = self.previous(views)
         if shared and "boost" in shared:
+            # Another simulated rank has computed the same boost already.
             self._boost, mean, boosted_previous = shared["boost"]
             previous.copy_(boosted_previous)
             return mean
-        self._boost = self._boost or BoostPreconditioner(self._fragments, mean.device, excluded)
-        mean = mean if shared is None else mean.clone()
+
+        if self._boost is None:
+            self._boost = BoostPreconditioner(self._fragments, mean.device, excluded)
+        if shared is not None:
+            mean = mean.clone()
         self._boost.add(views.fragment, mean, previous, strength=strength, momentum=momentum)
         if shared is not None:
             shared["boost"] = self._boost, mean, previous.clone()
@@ -120,19 +126,18 @@ class LatestMean:
 
         Overwrites `sent`.
         """
-        for (begin, _), (end, beta) in (
-            pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ()
-        ):
-            update = torch.sub(
-                mean[begin:end], self.previous(views)[begin:end], out=views.sent[begin:end]
-            )
-            views.residual_parameters[begin:end].add_(update, alpha=beta)
+        if self.is_known(views):
+            previous = self.previous(views)
+            for run, beta in _momentum_runs(momenta):
+                update = torch.sub(mean[run], previous[run], out=views.sent[run])
+                views.residual_parameters[run].add_(update, alpha=beta)
+        # An averager that shares the storage has stored the mean itself.
         if self._previous is None:
             self._values[views.fragment.begin : views.fragment.end].copy_(mean)
         self._known.add(views.fragment.index)
 
     def overwrite(self, begin: int, mean: Tensor) -> None:
-        """Replaces the elements from offset `begin` on, so that the change does not count as an update of the mean."""
+        """Replaces the elements from offset `begin` on. This does not count as an update."""
         self._values[begin : begin + mean.numel()].copy_(mean)
         self._boost = None
 
@@ -143,54 +148,54 @@ class LatestMean:
     def without_gain(
         self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]
     ) -> Tensor:
-        """Returns a copy of `mean` as it would be if a sparse round had not amplified its update."""
+        """Returns a copy of `mean` as if a sparse round had not amplified its update."""
         mean = mean.clone()
-        for (begin, _), (end, beta) in (
-            pairwise([(0, 0.0), *momenta]) if self.is_known(views) else ()
-        ):
-            mean[begin:end].lerp_(self.previous(views)[begin:end], beta)
+        if self.is_known(views):
+            previous = self.previous(views)
+            for run, beta in _momentum_runs(momenta):
+                mean[run].lerp_(previous[run], beta)
         return mean
 
     def is_known(self, views: FragmentViews) -> bool:
-        """Returns whether this fragment has been averaged before, so that its previous mean is available."""
+        """Returns whether a fragment has been averaged before, and thus has a previous mean."""
         return views.fragment.index in self._known
 
     def previous(self, views: FragmentViews) -> Tensor:
-        """Returns a view of the previous mean of the parameters that are being averaged in the current round."""
-        return (
-            self._slice(views) if self._previous is None else self._previous[: views.parameter_end]
-        )
+        """Returns a view of the previous mean of the parameters in the current round."""
+        if self._previous is None:
+            return self._slice(views)
+        return self._previous[: views.parameter_end]
 
     def drift(self, views: FragmentViews) -> float:
-        """Returns the L2 distance of a model slice's sent weights from its previous mean, or NaN without one."""
+        """Returns the L2 distance of a fragment's snapshot from its previous mean, or NaN."""
         if not self.is_known(views):
             return math.nan
         latest = self._slice(views)
         length = self._scratch.numel()
+        # Chunks keep the scratch memory small. The sum stays a tensor, so a GPU synchronizes once.
         squares = 0.0
         for begin in range(0, views.parameter_end, length):
             end = min(begin + length, views.parameter_end)
-            difference = torch.sub(
-                views.sent[begin:end], latest[begin:end], out=self._scratch[: end - begin]
-            )
+            scratch = self._scratch[: end - begin]
+            difference = torch.sub(views.sent[begin:end], latest[begin:end], out=scratch)
             squares = squares + torch.dot(difference, difference)
         return math.sqrt(squares)
 
     def norm(self, views: FragmentViews) -> float:
-        """Returns the L2 norm of a model slice's previous mean."""
+        """Returns the L2 norm of a fragment's previous mean."""
         return float(self._slice(views).norm())
 
     def view(self) -> Tensor | None:
-        """Returns the flat vector itself, which must not be modified, or None until every fragment has a mean."""
-        return self._values if self._is_complete() else None
+        """Returns the flat vector, which is read-only, or None until every fragment has a mean."""
+        if not self._is_complete():
+            return None
+        return self._values
 
     def copy(self) -> Tensor:
-        """Returns a flat CPU copy of the latest mean, filled with NaN until every fragment has been averaged."""
-        return (
-            self._values.to("cpu", copy=True)
-            if self._is_complete()
-            else torch.full(self._values.shape, math.nan)
-        )
+        """Returns a flat CPU copy, which is filled with NaN until every fragment has a mean."""
+        if not self._is_complete():
+            return torch.full(self._values.shape, math.nan)
+        return self._values.to("cpu", copy=True)
 
     def load(self, latest: Tensor) -> None:
         """Restores the latest mean from a checkpointed `copy` that is not NaN.
@@ -206,3 +211,11 @@ class LatestMean:
     def _slice(self, views: FragmentViews) -> Tensor:
         begin = views.fragment.begin
         return self._values[begin : begin + views.parameter_end]
+
+
+def _momentum_runs(momenta: Sequence[tuple[int, float]]) -> Iterator[tuple[slice, float]]:
+    """Yields the slice and the outer momentum of each run in `AllReduceInput.momenta`."""
+    begin = 0
+    for end, beta in momenta:
+        yield slice(begin, end), beta
+        begin = end

@@ -1,4 +1,4 @@
-"""Converts hyperparameters tuned for synchronous training into local hyperparameters and outer momentum.
+"""Converts the hyperparameters of synchronous training into local ones and outer momentum.
 
 The user's hyperparameters suit one optimizer that follows the mean gradient of n ranks, as in
 DistributedDataParallel. With `lasgd`, each rank's optimizer follows its own gradient, and the mean
@@ -7,7 +7,7 @@ with these values:
 
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
     SGD with a boost     momentum       0
-                         lr             lr (1 - beta) / (2 (1 - momentum)), which is lr for the usual beta
+                         lr             lr (1 - beta) / (2 (1 - momentum)), which is usually lr
     Adam, Muon, variants beta1          at most 0.5
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
@@ -78,8 +78,9 @@ MIN_RANKS_FOR_BOOST = 5
 without it."""
 
 DEFAULT_BOOST = 3.0
-"""The strength that `boost="auto"` uses for an outer momentum of up to 0.8 (docs/experiments.md).
-"""
+REFERENCE_MOMENTUM = 0.8
+"""The strength that `boost="auto"` uses, and the outer momentum up to which it does
+(docs/experiments.md)."""
 
 BoostStrength = float | Literal["auto"]
 """The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the
@@ -92,7 +93,7 @@ Hyperparameters = Mapping[str, Any]
 def default_outer_momentum(
     groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]
 ) -> float:
-    """Returns the largest outer momentum that suits one of these parameter groups, for a world size and fragment count.
+    """Returns the largest outer momentum that suits one of these parameter groups.
 
     It is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS fragments, or
     with one rank.
@@ -115,67 +116,72 @@ def default_outer_settings(
 ) -> dict[str, Any]:
     """Returns `outer_momentum` and `boost` for these optimizer parameter groups.
 
-    Values in `given` take precedence.
-
-    The boost (an extra whitened step of the mean) is off for Adam-like optimizers, which already
+    Values in `given` take precedence. The boost is off for Adam-like optimizers, which already
     normalize their steps, and if the outer momentum is low or set by the user.
 
     >>> default_outer_settings([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
     {'outer_momentum': 0.8, 'boost': 'auto'}
     """
     given = given or {}
-    outer_momentum = default_outer_momentum(groups, ranks, fragments)
-    lowest = min(
-        (default_outer_momentum([group], ranks, fragments) for group in groups), default=0.0
-    )
-    use_boost = (
-        lowest >= MAX_LOCAL_MOMENTUM
-        and all(map(_sgd_momentum, groups))
-        and "outer_momentum" not in given
-    )
-    outer_momentum = lowest if use_boost else outer_momentum
-    return {"outer_momentum": outer_momentum, "boost": "auto" if use_boost else 0.0, **given}
+    by_group = [default_outer_momentum([group], ranks, fragments) for group in groups]
+    lowest = min(by_group, default=0.0)
+    is_sgd = all(map(_sgd_momentum, groups))
+    if is_sgd and lowest >= MAX_LOCAL_MOMENTUM and "outer_momentum" not in given:
+        return {"outer_momentum": lowest, "boost": "auto", **given}
+    return {"outer_momentum": max(by_group, default=0.0), "boost": 0.0, **given}
 
 
 def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) -> float:
-    """Resolves "auto" for the strength of the boost, an extra step of the mean.
+    """Returns the strength of the boost, and chooses it if `requested` is "auto".
 
-    More outer momentum makes it weaker.
-
-    >>> boost_strength("auto", 4, 0.8), boost_strength("auto", 16, 0.8), boost_strength("auto", 16,
-    0.9) (0.0, 3.0, 1.5)
+    >>> boost_strength("auto", 4, 0.8)
+    0.0
+    >>> boost_strength("auto", 16, 0.8), boost_strength("auto", 16, 0.9)
+    (3.0, 1.5)
     """
     if requested != "auto":
         return requested
-    return (
-        round(DEFAULT_BOOST * min(1.0, (1 - outer_momentum) / (1 - 0.8)), 9)
-        if ranks >= MIN_RANKS_FOR_BOOST and outer_momentum
-        else 0.0
-    )
+    if ranks < MIN_RANKS_FOR_BOOST or not outer_momentum:
+        return 0.0
+    # Outer momentum amplifies the boost too, so more of it needs a weaker boost.
+    damping = (1 - outer_momentum) / (1 - REFERENCE_MOMENTUM)
+    return round(DEFAULT_BOOST * min(1.0, damping), 9)
 
 
 def max_outer_momentum(group: Hyperparameters, ranks: int) -> float:
     """Returns the largest default outer momentum for the parameters of one group."""
-    parameters = [p for p in group.get("params", ()) if p.requires_grad] or group.get("params", ())
-    is_coarse = 2 * sum(p.numel() for p in parameters if p.element_size() < 4) > sum(
-        p.numel() for p in parameters
-    )
+    # Outer momentum shortens the local steps, and short steps round to nothing in 16 bits.
+    is_low_precision = _is_low_precision(group)
     if is_normalized(group):
-        limit = round(1 - ranks**-ADAM_LR_EXPONENT, 9) if is_coarse else 1.0
-        return min(
-            group["betas"][0] if "betas" in group else group["momentum"],
-            MAX_OUTER_MOMENTUM_WITH_ADAM,
-            limit,
-        )
-    momentum = 0.0 if is_coarse else _sgd_momentum(group)
-    return round(1 - (1 - momentum) / (1 - min(momentum, MAX_LOCAL_MOMENTUM)), 9)
+        momentum = group["betas"][0] if "betas" in group else group["momentum"]
+        outer_momentum = min(momentum, MAX_OUTER_MOMENTUM_WITH_ADAM)
+        if is_low_precision:
+            return min(outer_momentum, round(1 - ranks**-ADAM_LR_EXPONENT, 9))
+        return outer_momentum
+
+    if is_low_precision:
+        return 0.0
+    momentum = _sgd_momentum(group)
+    local_momentum = min(momentum, MAX_LOCAL_MOMENTUM)
+    return round(1 - (1 - momentum) / (1 - local_momentum), 9)
+
+
+def _is_low_precision(group: Hyperparameters) -> bool:
+    """Returns whether most of a group's trainable elements have fewer than 32 bits."""
+    parameters = group.get("params", ())
+    # Some loops set requires_grad only for the duration of each backward pass.
+    trainable = [p for p in parameters if p.requires_grad] or parameters
+    elements = sum(p.numel() for p in trainable)
+    low_precision_elements = sum(p.numel() for p in trainable if p.element_size() < 4)
+    return 2 * low_precision_elements > elements
 
 
 def is_normalized(group: Hyperparameters) -> bool:
-    """Returns whether a group's steps have about the same size for any gradient, as with Adam and Muon."""
-    return "betas" in group or (
-        "momentum" in group and ("ns_steps" in group or bool(group.get("use_muon")))
-    )
+    """Returns whether a group's step size barely depends on the gradient, as with Adam and Muon."""
+    if "betas" in group:
+        return True
+    is_muon = "ns_steps" in group or bool(group.get("use_muon"))
+    return is_muon and "momentum" in group
 
 
 def is_adaptive(group: Hyperparameters) -> bool:
@@ -192,7 +198,7 @@ def _is_rmsprop(group: Hyperparameters) -> bool:
 
 
 def rare_row_hyperparameters(local: Hyperparameters, ranks: int) -> dict[str, Any]:
-    """Returns the `local` values of an adaptive optimizer for a table of which each batch touches few rows."""
+    """Adapts an adaptive optimizer's `local` values to a table whose rows are rarely used."""
     scale = ranks**RARE_ROWS_LR_EXPONENT
     values = {**local, "lr": local["lr"] * scale}
     if "weight_decay" in local:  # only decoupled weight decay is overridden
@@ -201,7 +207,7 @@ def rare_row_hyperparameters(local: Hyperparameters, ranks: int) -> dict[str, An
 
 
 def sparse_lr_scale(probability: float, ranks: int) -> float:
-    """Returns the additional learning rate factor for a parameter that a rank's batch uses with this `probability`.
+    """Returns the extra learning rate factor of a parameter that batches use with `probability`.
 
     DDP takes a full normalized step if any rank has a gradient, but the mean of the replicas moves
     by k / n of a step if k ranks have one. With n / k to compensate, and k^(3/8) in place of
@@ -229,15 +235,15 @@ def sparse_hyperparameters(
 
 
 def _sgd_momentum(group: Hyperparameters) -> float:
-    """Returns a parameter group's SGD momentum, or 0 for optimizers such as Muon whose momentum amplifies no step."""
+    """Returns a group's SGD momentum, or 0 for other optimizers."""
+    # Others, such as Muon, have a "momentum" too, but theirs does not amplify the steps.
     return group["momentum"] if "dampening" in group else 0.0
 
 
 def check_momentum(groups: Iterable[Hyperparameters], outer_momentum: float) -> None:
-    """Raises ConfigurationError if `outer_momentum` exceeds the SGD momentum that it is split off from."""
-    min_momentum = min(
-        (_sgd_momentum(group) for group in groups if not is_normalized(group)), default=1.0
-    )
+    """Raises ConfigurationError if `outer_momentum` exceeds the SGD momentum it is taken from."""
+    momenta = [_sgd_momentum(group) for group in groups if not is_normalized(group)]
+    min_momentum = min(momenta, default=1.0)
     if outer_momentum > min_momentum:
         raise ConfigurationError(
             f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, which "
@@ -253,7 +259,7 @@ def local_hyperparameters(
     is_decoupled: bool,
     boost: BoostStrength = 0.0,
 ) -> dict[str, Any]:
-    """Returns the hyperparameters to override in `group` during a local step, given world size and outer momentum.
+    """Returns the hyperparameters that override those of `group` during a local step.
 
     `is_decoupled` means that weight decay is applied separately from the gradient, as in AdamW.
     """
@@ -269,15 +275,14 @@ def local_hyperparameters(
         return {"lr": group["lr"] * ranks**0.5}
     if _is_rmsprop(group):
         return {"lr": group["lr"] * ranks**ADAM_LR_EXPONENT}
-    if outer_momentum and (momentum := _sgd_momentum(group)):
-        if boost_strength(boost, ranks, outer_momentum):
-            return {
-                "momentum": 0.0,
-                "lr": group["lr"]
-                * round((1 - MAX_LOCAL_MOMENTUM) * (1 - outer_momentum) / (1 - momentum), 9),
-            }
-        # a schedule has lowered it since the outer momentum was chosen
-        if momentum < outer_momentum:
-            return {"momentum": 0.0, "lr": group["lr"] * (1 - outer_momentum) / (1 - momentum)}
-        return {"momentum": round(1 - (1 - momentum) / (1 - outer_momentum), 9)}
-    return {}
+
+    momentum = _sgd_momentum(group)
+    if not outer_momentum or not momentum:
+        return {}
+    if boost_strength(boost, ranks, outer_momentum):
+        lr_scale = round((1 - MAX_LOCAL_MOMENTUM) * (1 - outer_momentum) / (1 - momentum), 9)
+        return {"momentum": 0.0, "lr": group["lr"] * lr_scale}
+    if momentum < outer_momentum:
+        # A schedule has lowered the momentum since the outer momentum was chosen.
+        return {"momentum": 0.0, "lr": group["lr"] * (1 - outer_momentum) / (1 - momentum)}
+    return {"momentum": round(1 - (1 - momentum) / (1 - outer_momentum), 9)}
