@@ -1,4 +1,4 @@
-"""The requests that an algorithm's coroutines yield to their driver, and the responses that they receive.
+"""The requests that an algorithm's coroutines yield to their driver, and the responses.
 
 An algorithm consists of up to three generator-based coroutines: `compute`, `communicate`, and
 `exchange` for point-to-point messages. A driver (the runtime, the simulator or a test) executes
@@ -50,9 +50,9 @@ class WaitHandOver:
 
 
 class RoundPurpose(Enum):
-    """What the values of a round are.
+    """The kind of values that a round averages.
 
-    Only ordinary rounds are compressed, and only they say how fast the link is.
+    Only ordinary rounds are compressed, and only their duration is used to measure the link.
     """
 
     ORDINARY = "a fragment of the weights, or the gradients"
@@ -164,7 +164,7 @@ class Send:
 
 @dataclass(frozen=True)
 class Receive:
-    """Requests the next message from `peer`, or from any rank if `peer` is None, as a ReceivedMessage."""
+    """Requests the next ReceivedMessage from `peer`, or from any rank if `peer` is None."""
 
     peer: int | None = None
     until_end: bool = False
@@ -210,7 +210,7 @@ class FailedResponse:
 
 @dataclass(frozen=True)
 class StopResponse:
-    """The response that makes a coroutine return, because the rank is shutting down or the run has ended."""
+    """The response that makes a coroutine return, at shutdown or at the end of the run."""
 
 
 Request = (

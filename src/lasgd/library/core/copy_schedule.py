@@ -1,4 +1,4 @@
-"""Decides how many fragments the training thread copies for the communicator at a step boundary."""
+"""Decides how many fragments the training thread copies for the communicator after a step."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ every step."""
 
 
 class CopySchedule:
-    """Predicts from the recent pace of rounds which fragments are sent before the next step boundary.
+    """Predicts from the pace of rounds which fragments are sent before the next step boundary.
 
     A wrong prediction is harmless: a fragment without a copy contributes no update, and sends it
     one cycle later.
@@ -29,9 +29,10 @@ class CopySchedule:
         self._steps_per_round = 1
 
     def fragments_due(self, step: int) -> int:
-        """Returns how many of the upcoming fragments to copy at the boundary after `step` local steps."""
+        """Returns how many upcoming fragments to copy at the boundary after `step` local steps."""
         if step != self._step:
-            self._step, self._due = step, self._advance()
+            self._due = self._advance()
+            self._step = step
         return self._due
 
     def _advance(self) -> int:
@@ -47,9 +48,12 @@ class CopySchedule:
             return upcoming
 
         self._idle_steps += 1
+        # During a long round, a copy after every step would mostly be overwritten unused.
         interval = max(self._steps_per_round, self._idle_steps) // COPIES_PER_ROUND
         if interval > 1 and self._idle_steps % interval:
             return 0
         # If rounds have stopped, this rank may have to rejoin the run at any fragment.
         has_stalled = self._idle_steps > 2 * self._steps_per_round + COPIES_PER_ROUND
-        return ALL_FRAGMENTS if has_stalled else upcoming
+        if has_stalled:
+            return ALL_FRAGMENTS
+        return upcoming

@@ -15,6 +15,8 @@ from lasgd.library.core.latest_mean import LatestMean
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.timeouts import NoProgressTimeout
 
+POLL_INTERVAL_S = 0.02
+
 
 @dataclass(frozen=True)
 class MeanSnapshot:
@@ -47,6 +49,12 @@ class _FragmentAssembler:
         self.filled += values.numel()
         self._next_begin = end % size
         return self.filled >= size
+
+    def convert(self, layout: FlatLayout) -> None:
+        """Converts the vector to a changed `layout`, and starts to count its elements anew."""
+        converted = torch.empty(layout.size, dtype=self.vector.dtype)
+        self.vector = layout.convert(self.vector, layout.of(self.vector), converted)
+        self.filled = 0
 
 
 class MeanCollector:
@@ -81,27 +89,29 @@ class MeanCollector:
         """
         with self._lock:
             self._size = layout.size
-            for each in filter(None, (self._latest, self._collecting)):
-                converted = torch.empty(layout.size, dtype=self._dtype)
-                each.vector = layout.convert(each.vector, layout.of(each.vector), converted)
-                each.filled = 0
+            for assembler in (self._latest, self._collecting):
+                if assembler is not None:
+                    assembler.convert(layout)
 
     def deliver_evaluations(self, callback: Callable[[MeanSnapshot], None]) -> None:
-        """Registers a callback that gets the averaged model on the communicator thread when an evaluation is due."""
+        """Registers a callback that gets the averaged model whenever an evaluation is due.
+
+        It is called on the communicator thread.
+        """
         self._callback = callback
 
     def resume_from(self, evaluation: int) -> None:
-        """Skips the evaluations up to number `evaluation`, which took place before this rank started."""
+        """Skips the evaluations up to number `evaluation`, which precede this rank's start."""
         self._evaluation = evaluation
 
     def is_wanted(self, run_state: SharedRunState) -> bool:
-        """Returns whether the current mean is needed, for `mean_weights` or for an evaluation that is due."""
+        """Returns whether `mean_weights` or an evaluation that is due needs the current mean."""
         if self._latest is not None or self._collecting is not None:
             return True
         return self._callback is not None and run_state.evaluation > self._evaluation
 
     def take(self, begin: int, values: Tensor, run_state: SharedRunState) -> None:
-        """Copies an averaged fragment that starts at offset `begin`, if it is needed for evaluation."""
+        """Copies an averaged fragment that starts at offset `begin`, if it is wanted."""
         self._fragments_received += 1
         if self._latest is not None:
             with self._lock:
@@ -127,13 +137,19 @@ class MeanCollector:
         """
         self.keep()
         idle_timer = NoProgressTimeout(timeout_s, self._fragments_received)
-        while (
-            vector := self._existing and self._existing.view()
-        ) is None and not self._is_complete.wait(0.02):
+        existing = self._existing
+        while True:
+            if existing is not None:
+                vector = existing.view()
+                if vector is not None:
+                    return vector
+            # With an existing mean, the event is never set, and this only pauses the loop.
+            if self._is_complete.wait(POLL_INTERVAL_S):
+                break
             if is_over() or idle_timer.has_expired(self._fragments_received):
-                return self._existing.values if self._existing and is_over() else None
-        if vector is not None:
-            return vector
+                if existing is not None and is_over():
+                    return existing.values
+                return None
         with self._lock:
             assert self._latest is not None
             return self._latest.vector.clone()

@@ -1,4 +1,4 @@
-"""The state transition at a membership change, as a pure function that real and simulated ranks share.
+"""Plans how ranks resynchronize after a membership change, on real and simulated ranks alike.
 
 The source is the rank whose model holds the most training, however many ranks have another one. A
 rank that has completed the same rounds as the source continues unchanged. Any other rank adopts the
@@ -95,12 +95,17 @@ def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition 
     rejoining = {}
     for member in members:
         has_same_rounds = (member.generation, member.round) == (source.generation, source.round)
-        if member is not source and not (has_same_rounds and shares_mean):
-            rejoining[member.rank] = Health.RETURNING if member.keeps_progress else Health.JOINING
-    health = {
-        member.rank: Health(member.health) for member in members if member.health >= Health.JOINING
-    } | rejoining
+        if member is source or (has_same_rounds and shares_mean):
+            continue
+        rejoining[member.rank] = Health.RETURNING if member.keeps_progress else Health.JOINING
+
+    health = {}
+    for member in members:
+        if member.health >= Health.JOINING:
+            health[member.rank] = Health(member.health)
+    health.update(rejoining)
     if not shares_mean:
+        # The run continues with the source's model, so the source has nothing to catch up on.
         health[source.rank] = Health.HEALTHY
     return MembershipTransition(source.rank, rejoining, health)
 
@@ -109,6 +114,7 @@ def _choose_source(candidates: Sequence[MemberSyncState]) -> MemberSyncState:
     """Returns the rank whose model the run continues with. Ties go to the first one listed."""
     set_sizes = Counter((member.generation, member.round) for member in candidates)
 
+    # The criteria are in descending order of importance.
     def preference(member: MemberSyncState) -> tuple[int, ...]:
         return (
             member.has_ended,  # some ranks may have parts of the final average already

@@ -1,4 +1,4 @@
-"""Operations on sequences of half-open integer ranges (begin, end), such as the sample positions of a rank."""
+"""Operations on sequences of half-open integer ranges (begin, end), such as sample positions."""
 
 from __future__ import annotations
 
@@ -37,22 +37,27 @@ def union(ranges: Iterable[Sequence[int]]) -> Ranges:
 
 
 def subtract(ranges: Iterable[Range], removed: Ranges) -> Ranges:
-    """Returns `ranges`, in their order, without the integers in `removed`, which must be sorted and disjoint."""
+    """Returns `ranges`, in their order, without the sorted and disjoint ranges `removed`."""
     result = []
     for begin, end in ranges:
-        index = bisect_right(removed, begin, key=lambda each: each[1])
+        # Skip the removed ranges that end at or before `begin`.
+        index = bisect_right(removed, begin, key=lambda span: span[1])
         while index < len(removed) and removed[index][0] < end:
-            if begin < removed[index][0]:
-                result.append((begin, removed[index][0]))
-            begin = removed[index][1]
-            index = index + 1
+            removed_begin, removed_end = removed[index]
+            if begin < removed_begin:
+                result.append((begin, removed_begin))
+            begin = removed_end
+            index += 1
         if begin < end:
             result.append((begin, end))
     return tuple(result)
 
 
 def covered_prefix(ranges: Ranges, covering: Ranges) -> int:
-    """Returns how many integers of `ranges` precede the first one that is not in the sorted, disjoint `covering`."""
+    """Returns how many integers of `ranges` precede the first one that is not in `covering`.
+
+    `covering` must be sorted and disjoint.
+    """
     n = 0
     for begin, end in ranges:
         if rest := subtract([(begin, end)], covering):

@@ -11,13 +11,18 @@ from torch import Tensor
 
 
 def mean_replica(replicas: Sequence[Any]) -> Tensor:
-    """Returns the mean parameter vector of the replicas without NaN or Inf, or the first replica's if all have some."""
+    """Returns the mean parameter vector of the replicas that are free of NaN and Inf.
+
+    If there is no such replica, it returns the parameters of the first one.
+    """
     finite = _finite_replicas(replicas)
-    return _mean(finite) if finite else replicas[0].parameters()
+    if not finite:
+        return replicas[0].parameters()
+    return _mean(finite)
 
 
 def consensus_distance(replicas: Sequence[Any]) -> float:
-    """Returns the RMS Euclidean distance of the finite replicas from their mean, or NaN if no replica is finite."""
+    """Returns the RMS distance of the finite replicas from their mean, or NaN if there is none."""
     finite = _finite_replicas(replicas)
     if not finite:
         return math.nan

@@ -32,12 +32,12 @@ class Health(IntEnum):
 
     @property
     def is_joining(self) -> bool:
-        """True if the rank is catching up because it missed rounds, rather than because it diverged."""
+        """True if the rank is catching up on missed rounds, and not because it has diverged."""
         return self >= Health.JOINING
 
     @property
     def description(self) -> str:
-        """A verb phrase for log messages that describes this state, as in "rank 3 held NaN or Inf"."""
+        """A verb phrase for log messages, as in "rank 3 held NaN or Inf"."""
         return {
             Health.HEALTHY: "was healthy",
             Health.NOT_FINITE: "held NaN or Inf",
@@ -48,7 +48,7 @@ class Health(IntEnum):
 
 
 class NodeHealth(Enum):
-    """The combined health of the ranks in a node, which train synchronously and must therefore recover together."""
+    """The combined health of a node's ranks, which train synchronously and recover together."""
 
     NONE = "the rank does not train synchronously with others"
     HEALTHY = "all ranks of the node are healthy"
@@ -60,9 +60,9 @@ class NodeHealth(Enum):
 
         An unhealthy rank waits until its node is ready.
         """
-        return self in (NodeHealth.NONE, NodeHealth.READY) or (
-            self is NodeHealth.HEALTHY and is_healthy
-        )
+        if self is NodeHealth.HEALTHY:
+            return is_healthy
+        return self in (NodeHealth.NONE, NodeHealth.READY)
 
 
 MAX_DRIFT_GROWTH = 4.0
@@ -108,7 +108,7 @@ class DivergenceDetector:
     def has_diverged(
         self, fragment: int, drift: float, local_steps: int, norm: Callable[[], float] = float
     ) -> bool:
-        """Records a fragment's distance from the previous mean and returns whether it has grown too fast.
+        """Records a fragment's distance from the previous mean, and checks it for divergence.
 
         A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence.
         `norm` returns the norm of the fragment's previous mean.
@@ -118,16 +118,19 @@ class DivergenceDetector:
         if fragment not in self._history:
             self._history[fragment] = (local_steps, 0.0, 0.0)
             return drift == math.inf
+
         steps_before, divisor, largest = self._history[fragment]
         steps = local_steps - steps_before
         min_divisor = DECAY * divisor
         divisor = max(1.0, steps, min_divisor)
-        drift /= divisor
+        drift /= divisor  # from here on, it is the drift per local step
         if drift == math.inf:
             return True
         # the first rounds of a resumed run may all precede its first step
         if not (steps or largest):
             return False
+
+        # The drifts of fragments add up in squares to that of the whole model.
         typical = self._typical_drift()
         root_count = math.sqrt(len(self._history))
         self._peak = max(self._peak, typical * root_count)
@@ -140,22 +143,20 @@ class DivergenceDetector:
             if not is_noise and drift * divisor > MAX_RELATIVE_DRIFT * norm():
                 return True
             drift = 2 * largest  # so that further growth is examined too
-        self._history[fragment] = (
-            local_steps,
-            divisor,
-            max(drift, DECAY * largest if steps >= min_divisor else largest),
-        )
+
+        if steps >= min_divisor:
+            largest = DECAY * largest
+        self._history[fragment] = (local_steps, divisor, max(drift, largest))
         return False
 
     def _typical_drift(self) -> float:
-        return math.sqrt(
-            math.fsum(largest**2 for _, _, largest in self._history.values()) / len(self._history)
-        )
+        squares = math.fsum(largest**2 for _, _, largest in self._history.values())
+        return math.sqrt(squares / len(self._history))
 
     def remap_fragments(
         self, before: Sequence[ModelFragment], after: Sequence[ModelFragment]
     ) -> None:
-        """Carries the drift history over from the fragments `before` a repartition to those `after` it."""
+        """Carries the drift history over to the fragments `after` a repartition."""
         history = self._history
         self._history = {}
         for fragment in after:
@@ -167,5 +168,5 @@ class DivergenceDetector:
                 self._history[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
 
     def reset(self) -> None:
-        """Clears the recent drift, because the rank continues from the other ranks' mean or trains other parameters."""
+        """Clears the recent drift, after a recovery or a change of the trained parameters."""
         self._history.clear()

@@ -29,7 +29,7 @@ ROUND_TIME_DECAY = 0.9
 
 
 class SampleCursor:
-    """Draws a rank's sample positions without waiting for rounds, and tracks which of them have been trained on."""
+    """Draws a rank's sample positions without waiting for rounds, and tracks their training."""
 
     def __init__(self, counters: RankCounters, schedule: Callable[[], SampleSchedule]):
         """`schedule` returns the schedule of the latest round."""
@@ -40,8 +40,7 @@ class SampleCursor:
         """Positions that this rank has trained on, sorted. It contains all that no round has
         confirmed yet."""
         self.agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
-        """Replaces the next positions with those of the leader, on the ranks of a multi-GPU node.
-        """
+        """On the ranks of a multi-GPU node, replaces the next positions with the leader's."""
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
@@ -50,7 +49,8 @@ class SampleCursor:
         self._extended: SampleSchedule | None = None
         self._reported_s = math.inf
         self._round_s = 0.0
-        self._max_step_samples = self._max_untrained = 0
+        self._max_step_samples = 0
+        self._max_untrained = 0
 
     # Training thread
 
@@ -60,33 +60,36 @@ class SampleCursor:
         return count(self._untrained)
 
     def untrained_after(self, positions: int) -> Ranges:
-        """Returns the positions that were drawn and are not marked as trained, except the oldest `positions`."""
+        """Returns the drawn and untrained positions, except the oldest `positions` of them."""
         return split(self._untrained, positions)[1]
 
     def next_position(self) -> int | None:
-        """Returns the position that `draw` would return first, or None if no sample is left for this rank."""
-        return first[0][0] if (first := self.peek(1)) else None
+        """Returns the position that `draw` would return first, or None if no sample is left."""
+        ranges = self.peek(1)
+        if not ranges:
+            return None
+        return ranges[0][0]
 
     def peek(self, samples: int, end: float = math.inf) -> Ranges:
-        """Returns the next `samples` positions of this rank, up to the first one that is not below `end`."""
+        """Returns this rank's next `samples` positions, but stops at one that is `end` or more."""
         self._refill(samples)
         ranges = split(self._available, samples)[0]
-        return self.agree(
-            ranges
-            if end == math.inf
-            else split(ranges, covered_prefix(ranges, ((0, int(end)),)))[0]
-        )
+        if end != math.inf:
+            below_end = covered_prefix(ranges, ((0, int(end)),))
+            ranges = split(ranges, below_end)[0]
+        return self.agree(ranges)
 
     def draw(self, samples: int, end: float = math.inf) -> Ranges:
         """Returns the same positions as `peek`, and takes them from the queue."""
         drawn = self.peek(samples, end)
         self._available = split(self._available, count(drawn))[1]
-        self._drawn, self._untrained = union(self._drawn + drawn), self._untrained + drawn
+        self._drawn = union(self._drawn + drawn)
+        self._untrained += drawn
         self._max_untrained = max(self._max_untrained, self.untrained)
         return drawn
 
     def expect_step(self, samples: int) -> None:
-        """Makes reservations allow for optimizer steps of `samples` positions, if that exceeds the batch size."""
+        """Makes reservations allow for optimizer steps of `samples`, if that exceeds a batch."""
         self._max_step_samples = max(self._max_step_samples, samples)
 
     def mark_trained(self, samples: int) -> None:
@@ -95,12 +98,10 @@ class SampleCursor:
         self.trained = union(self.trained + trained)
 
     def rewind(self, keep: int) -> None:
-        """Returns all untrained positions except the oldest `keep` to the queue, as their batches were discarded."""
+        """Requeues the untrained positions of discarded batches: all but the oldest `keep`."""
         self._untrained, returned = split(self._untrained, keep)
-        self._drawn, self._available = (
-            subtract(self._drawn, union(returned)),
-            returned + self._available,
-        )
+        self._drawn = subtract(self._drawn, union(returned))
+        self._available = returned + self._available
 
     def _refill(self, samples: int) -> None:
         # A rank that was dropped from the run continues with its old schedule until a round
@@ -111,12 +112,16 @@ class SampleCursor:
             self.trained = subtract(self.trained, latest.trained)
             self._drawn = union(self.trained + self._untrained)
             self._available = subtract(latest.queue(self._rank), self._drawn)
+
+        # If its queue is too short, the rank divides further epochs as the next round will.
         schedule = self._extended
-        while (missing := samples - count(self._available)) > 0 and self._rank in schedule.speeds:
-            if schedule.is_exhausted:
+        while self._rank in schedule.speeds and not schedule.is_exhausted:
+            missing = samples - count(self._available)
+            if missing <= 0:
                 break
             known = schedule.queue(self._rank)
-            schedule = self._extended = schedule.extended(self._rank, count(known) + missing)
+            schedule = schedule.extended(self._rank, count(known) + missing)
+            self._extended = schedule
             self._available += subtract(schedule.queue(self._rank)[len(known) :], self._drawn)
 
     # Communicator thread
@@ -126,30 +131,37 @@ class SampleCursor:
         counters = self._counters
         rank = self._rank
         schedule = self._latest()
+        # The training thread replaces these at any moment, so each is read once.
         trained = self.trained
         drawn = self._drawn
         size = counters.batch_size
         step_s = counters.step_s
+
         is_first = self._reported_s == math.inf
         self._round_s = max(now_s - self._reported_s, ROUND_TIME_DECAY * self._round_s)
         self._reported_s = now_s
+
+        # The rank may have drawn from epochs that the shared schedule has not divided yet.
         while drawn and schedule.frontier < drawn[-1][1] and rank in schedule.speeds:
             schedule = schedule.extended(rank, count(schedule.queue(rank)) + 1)
         queue = schedule.queue(rank)
         num_trained = covered_prefix(queue, trained)
-        reserved = covered_prefix(queue, drawn)
         if counters.has_left:
-            return SamplerReport(num_trained, num_trained)
-        if is_first:  # nothing tells how long this round takes, so it must not reassign anything
-            return SamplerReport(num_trained, count(queue), size)
+            return SamplerReport(trained=num_trained, reserved=num_trained)
+        if is_first:
+            # The duration of this round is unknown, so it must not reassign anything.
+            return SamplerReport(trained=num_trained, reserved=count(queue), batch_size=size)
+
         # A loader that prefetches draws many batches at once when an epoch begins.
-        reserved = max(reserved, num_trained + self._max_untrained)
-        is_idle = schedule.is_exhausted and num_trained == count(queue)
-        paused_s = (
-            max(0.0, now_s - counters.boundary_s - 2 * step_s) if step_s and not is_idle else 0.0
-        )
-        # an unfinished first step has lasted a round
+        reserved = max(covered_prefix(queue, drawn), num_trained + self._max_untrained)
+        # An unfinished first step has lasted a round.
         steps_per_round = self._round_s / step_s if step_s else 1.0
-        steps = math.ceil(RESERVED_ROUNDS * steps_per_round)
-        reserved += max(1, steps) * max(size, self._max_step_samples)
+        steps = max(1, math.ceil(RESERVED_ROUNDS * steps_per_round))
+        reserved += steps * max(size, self._max_step_samples)
+
+        # A rank that has run out of samples is not paused, because it could take more at once.
+        is_idle = schedule.is_exhausted and num_trained == count(queue)
+        paused_s = 0.0
+        if step_s and not is_idle:
+            paused_s = max(0.0, now_s - counters.boundary_s - 2 * step_s)
         return SamplerReport(num_trained, reserved, size, step_s, paused_s)

@@ -5,7 +5,7 @@ dataset. Each epoch is divided among the ranks so that all should finish it at t
 round then updates the schedule from the ranks' reports, with the same result on all ranks:
 
     trained samples             leave the rank's queue
-    a rank is nearly finished   it takes samples from the ends of the other queues, but none that are reserved
+    a rank is nearly finished   it takes unreserved samples from the ends of the other queues
     a rank is lost or has left  its queue is divided among the others
 
 A rank can compute its share of all future epochs by itself, so late or failed rounds never leave it
@@ -28,7 +28,7 @@ from msgspec import Meta
 
 from lasgd.library.common.errors import DataError, PeerError
 from lasgd.library.common.protocol import MAX_SECONDS, Count, PositiveCount, Rank
-from lasgd.library.core.ranges import Ranges, count, split, subtract, union
+from lasgd.library.core.ranges import Range, Ranges, count, split, subtract, union
 
 LOW_WATERMARK = 3
 """A rank gets more samples when it has no more than this multiple of its reservation left in an
@@ -43,6 +43,7 @@ MAX_WINDOWS_AHEAD = 2**13
 reports call for them."""
 
 _Ranges = list[tuple[Count, Count]]
+_StepSeconds = Annotated[float, Meta(ge=1e-12, le=MAX_SECONDS)]
 
 
 class ScheduleState(TypedDict):
@@ -51,9 +52,7 @@ class ScheduleState(TypedDict):
     dataset: tuple[Count, int]
     epoch: tuple[PositiveCount, PositiveCount]
     limit: Count | None
-    speeds: list[
-        tuple[Rank, tuple[PositiveCount, Annotated[float, Meta(ge=1e-12, le=MAX_SECONDS)]]]
-    ]
+    speeds: list[tuple[Rank, tuple[PositiveCount, _StepSeconds]]]
     queues: list[tuple[Rank, _Ranges]]
     unassigned: _Ranges
     frontier: Count
@@ -110,66 +109,85 @@ class SampleSchedule:
         trained: Ranges = (),
         window: int = 0,
     ) -> SampleSchedule:
-        """Returns the schedule of equally fast ranks, without the sorted positions that a checkpoint has `trained`."""
-        schedule = cls(
-            dataset,
-            epoch,
-            limit,
-            {rank: (size, 1.0) for rank, size in batch_sizes.items()},
-            window=window,
-        )
-        frontier = schedule._window_end(trained[-1][1] - 1) if trained else 0
+        """Returns the initial schedule, in which all ranks count as equally fast.
+
+        It leaves out the sorted positions that a checkpoint has `trained`.
+        """
+        speeds = {rank: (size, 1.0) for rank, size in batch_sizes.items()}
+        schedule = cls(dataset, epoch, limit, speeds, window=window)
+        frontier = 0
+        if trained:
+            last_trained = trained[-1][1] - 1
+            frontier = schedule._window_end(last_trained)
+
+        # The gaps between the trained positions are cut at the boundaries of windows.
         unassigned = []
         for begin, end in subtract([(0, frontier)], trained):
             while begin < end:
-                unassigned.append((begin, begin := min(end, schedule._window_end(begin))))
-        return replace(
-            schedule, unassigned=tuple(unassigned), frontier=frontier
-        )._with_unassigned_divided({})
+                cut = min(end, schedule._window_end(begin))
+                unassigned.append((begin, cut))
+                begin = cut
+        schedule = replace(schedule, unassigned=tuple(unassigned), frontier=frontier)
+        return schedule._with_unassigned_divided({})
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether the last epoch has been divided, so that a rank can get more samples only from other ranks."""
+        """Whether the last epoch has been divided, so that more samples only come from peers."""
         return self.frontier == self.limit
 
     @cached_property
     def trained(self) -> Ranges:
         """The positions that have been reported as trained, sorted."""
-        untrained = union(
-            [*self.unassigned, *(each for queue in self.queues.values() for each in queue)]
-        )
-        return subtract([(0, self.frontier)], untrained)
+        return subtract([(0, self.frontier)], union(self._untrained_ranges()))
+
+    def _untrained_ranges(self) -> list[Range]:
+        """Returns the untrained positions below `frontier`, in no particular order."""
+        ranges = list(self.unassigned)
+        for queue in self.queues.values():
+            ranges += queue
+        return ranges
 
     def queue(self, rank: int) -> Ranges:
         """Returns the untrained positions that are assigned to `rank`, in training order."""
         return self.queues.get(rank, ())
 
     def epoch_end(self, position: int) -> int:
-        """Returns the first position after the epoch that contains `position`, but at most the limit."""
+        """Returns the first position after the epoch that contains `position`, or the limit."""
+        end = self._epoch_begin(self._epoch_index(position) + 1)
+        if self.limit is None:
+            return end
+        return min(end, self.limit)
+
+    def _epoch_begin(self, index: int) -> int:
         numerator, denominator = self.epoch
-        end = (((position + 1) * denominator - 1) // numerator + 1) * numerator // denominator
-        return end if self.limit is None else min(end, self.limit)
+        return index * numerator // denominator
+
+    def _epoch_index(self, position: int) -> int:
+        """Returns the last index whose `_epoch_begin` is at most `position`."""
+        numerator, denominator = self.epoch
+        return ((position + 1) * denominator - 1) // numerator
 
     def _window_end(self, position: int) -> int:
-        """Returns the end of the part of an epoch that contains `position` and is divided at once."""
+        """Returns the end of the window that contains `position`. By default, that is its epoch."""
         if not self.window:
             return self.epoch_end(position)
-        numerator, denominator = self.epoch
-        offset = (
-            position - ((position + 1) * denominator - 1) // numerator * numerator // denominator
-        )
+        # Windows are counted from the beginning of their epoch.
+        offset = position - self._epoch_begin(self._epoch_index(position))
         return min(self.epoch_end(position), position + self.window - offset % self.window)
 
+    def _in_window_order(self, ranges: Ranges) -> Ranges:
+        """Returns `ranges` sorted by window. Those of one window keep their order."""
+        return tuple(sorted(ranges, key=lambda span: self._window_end(span[0])))
+
     def extended(self, rank: int, samples: int) -> SampleSchedule:
-        """Returns the schedule with as many more epochs divided as it takes to give `rank` a queue of `samples`."""
+        """Returns the schedule with enough further epochs divided to give `rank` `samples`."""
+        if rank not in self.speeds:
+            return self
         schedule = self
         windows = 0
-        while (
-            rank in self.speeds
-            and not schedule.is_exhausted
-            and count(schedule.queue(rank)) < samples
-        ):
-            if (windows := windows + 1) > MAX_WINDOWS_AHEAD:
+        while not schedule.is_exhausted and count(schedule.queue(rank)) < samples:
+            windows += 1
+            if windows > MAX_WINDOWS_AHEAD:
                 raise PeerError(
                     f"rank {rank} needs {samples:,} samples, which {MAX_WINDOWS_AHEAD:,} more "
                     "epochs or windows do not provide. A rank has reported a false speed or "
@@ -186,85 +204,90 @@ class SampleSchedule:
 
         A rank without a report has been lost.
         """
+        # Each rank has divided further epochs by itself, and its report refers to that queue.
         schedule = self
-        for rank, report in reports.items():  # repeats what each rank has computed by itself
+        for rank, report in reports.items():
             schedule = schedule.extended(rank, report.reserved)
-        queues = {
-            rank: split(q, reports.get(rank, SamplerReport()).trained)[1]
-            for rank, q in schedule.queues.items()
-        }
+
+        # Trained samples leave the queues. Ranks that take no more samples return the rest.
         active = {rank: report for rank, report in reports.items() if report.batch_size}
-        typical_s = statistics.median_low(
-            [report.step_s for report in active.values() if report.step_s] or [1.0]
-        )
-        returned = [each for rank, queue in queues.items() if rank not in active for each in queue]
+        queues = {}
+        unassigned = list(schedule.unassigned)
+        for rank, queue in schedule.queues.items():
+            report = reports.get(rank, SamplerReport())
+            _, untrained = split(queue, report.trained)
+            if rank in active:
+                queues[rank] = untrained
+            else:
+                unassigned += untrained
+
+        measured_s = [report.step_s for report in active.values() if report.step_s]
+        typical_s = statistics.median_low(measured_s or [1.0])
+        speeds = {}
+        remaining = {}  # the reports, with counts that refer to the shortened queues
+        for rank, report in active.items():
+            speeds[rank] = (report.batch_size, report.step_s or typical_s)
+            remaining[rank] = report._replace(trained=0, reserved=report.reserved - report.trained)
+
         schedule = replace(
-            schedule,
-            speeds={
-                rank: (report.batch_size, report.step_s or typical_s)
-                for rank, report in active.items()
-            },
-            queues={rank: queue for rank, queue in queues.items() if rank in active},
-            unassigned=tuple(sorted([*schedule.unassigned, *returned])),
+            schedule, speeds=speeds, queues=queues, unassigned=tuple(sorted(unassigned))
         )
-        active = {
-            rank: r._replace(trained=0, reserved=r.reserved - r.trained)
-            for rank, r in active.items()
-        }
-        schedule = schedule._with_unassigned_divided(active)
-        # no reservation rests on a measurement yet
-        if not any(report.step_s for report in active.values()):
+        schedule = schedule._with_unassigned_divided(remaining)
+        if not measured_s:
+            # No reservation rests on a measurement yet, so moving samples could repeat them.
             return schedule
-        return schedule._rebalanced(active)
+        return schedule._rebalanced(remaining)
 
     def _with_unassigned_divided(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
-        """Divides the samples of lost ranks, which then precede those of later epochs even if these are reserved."""
+        """Divides the samples that no rank has, such as those of lost ranks."""
+        if not self.unassigned or not self.speeds:
+            return self
         schedule = self
-        if not (self.unassigned and self.speeds):
-            return schedule
-        for end in sorted({self._window_end(begin) for begin, _ in self.unassigned}):
-            schedule = schedule._balanced(
-                schedule.unassigned[0][0], end, sorted(self.speeds), reports
-            )
-        queues = schedule.queues.items()
-        return replace(
-            schedule,
-            queues={r: tuple(sorted(q, key=lambda x: self._window_end(x[0]))) for r, q in queues},
-        )
+        window_ends = sorted({self._window_end(begin) for begin, _ in self.unassigned})
+        for end in window_ends:
+            begin = schedule.unassigned[0][0]
+            schedule = schedule._balanced(begin, end, sorted(self.speeds), reports)
+        # These samples precede those of later epochs, even if the later ones are reserved.
+        queues = {rank: self._in_window_order(queue) for rank, queue in schedule.queues.items()}
+        return replace(schedule, queues=queues)
 
     def _rebalanced(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
         """Moves samples to ranks that are about to finish an epoch.
 
         Otherwise queues stay as they are.
         """
-
-        def is_low(rank: int, end: int) -> bool:
-            left = count(each for each in schedule.queue(rank) if each[0] < end)
-            return left <= LOW_WATERMARK * reports[rank].reserved
+        window_ends = set()
+        for queue in self.queues.values():
+            window_ends.update(self._window_end(first) for first, _ in queue)
 
         schedule = self
         begin = 0
-        for end in sorted(
-            {self._window_end(first) for queue in self.queues.values() for first, _ in queue}
-        ):
+        for end in sorted(window_ends):
             # A rank that may have started a later epoch gets no more samples of this one.
-            reserved = {
-                rank: split(schedule.queue(rank), report.reserved)[0]
-                for rank, report in reports.items()
-            }
-            ranks = sorted(
-                rank for rank in reports if all(first < end for first, _ in reserved[rank])
-            )
-            if len(ranks) > 1 and any(is_low(rank, end) for rank in ranks):
+            ranks = []
+            for rank in sorted(reports):
+                reserved, _ = split(schedule.queue(rank), reports[rank].reserved)
+                if all(first < end for first, _ in reserved):
+                    ranks.append(rank)
+            if len(ranks) > 1 and any(schedule._is_low(r, end, reports[r]) for r in ranks):
                 schedule = schedule._balanced(begin, end, ranks, reports)
             begin = end
-        if self.is_exhausted and any(is_low(rank, self.frontier) for rank in reports):
-            reports = {
-                rank: r._replace(reserved=0) if r.paused_s > MAX_PAUSE_S else r
-                for rank, r in reports.items()
-            }
-            schedule = schedule._balanced(0, self.frontier, sorted(reports), reports)
+
+        # No later epoch keeps a rank busy at the end of the run, so all epochs are balanced as one.
+        if self.is_exhausted and any(
+            schedule._is_low(r, self.frontier, reports[r]) for r in reports
+        ):
+            final_reports = dict(reports)
+            for rank, report in reports.items():
+                if report.paused_s > MAX_PAUSE_S:
+                    final_reports[rank] = report._replace(reserved=0)
+            schedule = schedule._balanced(0, self.frontier, sorted(reports), final_reports)
         return schedule
+
+    def _is_low(self, rank: int, end: int, report: SamplerReport) -> bool:
+        """Returns whether `rank` is about to run out of positions below `end`."""
+        remaining = count(span for span in self.queue(rank) if span[0] < end)
+        return remaining <= LOW_WATERMARK * report.reserved
 
     def _balanced(
         self, begin: int, end: int, ranks: Sequence[int], reports: Mapping[int, SamplerReport]
@@ -273,65 +296,81 @@ class SampleSchedule:
 
         Each keeps the front of its queue.
         """
-        before = {}
-        within = {}
-        after = {}
-        starts_s = {}
+        # Each queue has three parts, of which only the middle one is divided anew.
+        before: dict[int, Ranges] = {}
+        within: dict[int, Ranges] = {}
+        after: dict[int, Ranges] = {}
+        starts_s = {}  # when each rank will reach its middle part
         for rank in ranks:
-            (size, step_s), report = self.speeds[rank], reports.get(rank, SamplerReport())
-            reserved = split(self.queue(rank), report.reserved)[0]
-            last_end = self._window_end(reserved[-1][0]) if reserved else 0
-            padding = (
-                -count(each for each in reserved if self._window_end(each[0]) == last_end) % size
-            )  # to whole steps
-            reserved, rest = split(self.queue(rank), report.reserved + padding)
-            before[rank] = reserved + tuple(each for each in rest if each[0] < begin)
-            within[rank] = tuple(each for each in rest if begin <= each[0] < end)
-            after[rank] = tuple(each for each in rest if each[0] >= end)
+            size, step_s = self.speeds[rank]
+            report = reports.get(rank, SamplerReport())
+            reserved, rest = self._split_reserved(rank, report.reserved)
+            before[rank] = reserved + tuple(span for span in rest if span[0] < begin)
+            within[rank] = tuple(span for span in rest if begin <= span[0] < end)
+            after[rank] = tuple(span for span in rest if span[0] >= end)
             starts_s[rank] = report.paused_s + count(before[rank]) / size * step_s
-        pool = tuple(each for each in self.unassigned if each[0] < end)
-        shares = _divide(count(pool) + sum(map(count, within.values())), starts_s, self.speeds)
+
+        pool = tuple(span for span in self.unassigned if span[0] < end)
+        samples = count(pool) + sum(map(count, within.values()))
+        shares = _divide(samples, starts_s, self.speeds)
+
+        # Ranks with more than their share put the excess into the pool, and the others take it.
         for rank in ranks:
             within[rank], excess = split(within[rank], shares[rank])
             pool += excess
         queues = dict(self.queues)
         for rank in ranks:
             taken, pool = split(pool, shares[rank] - count(within[rank]))
-            share = sorted(within[rank] + taken, key=lambda each: self._window_end(each[0]))
-            queues[rank] = (*before[rank], *share, *after[rank])
-        return replace(
-            self,
-            queues=queues,
-            unassigned=tuple(each for each in self.unassigned if each[0] >= end),
-        )
+            share = self._in_window_order(within[rank] + taken)
+            queues[rank] = before[rank] + share + after[rank]
+
+        unassigned = tuple(span for span in self.unassigned if span[0] >= end)
+        return replace(self, queues=queues, unassigned=unassigned)
+
+    def _split_reserved(self, rank: int, samples: int) -> tuple[Ranges, Ranges]:
+        """Splits a rank's queue after `samples`, rounded up to whole steps of their last window."""
+        reserved, _ = split(self.queue(rank), samples)
+        padding = 0
+        if reserved:
+            last_end = self._window_end(reserved[-1][0])
+            in_last_window = count(
+                span for span in reserved if self._window_end(span[0]) == last_end
+            )
+            batch_size, _ = self.speeds[rank]
+            padding = -in_last_window % batch_size
+        return split(self.queue(rank), samples + padding)
 
     def find_defect(self) -> str | None:
         """Returns why a schedule from another rank is inconsistent, or None."""
         if self.limit is not None and self.frontier > self.limit:
             return "it has divided more samples than the run has"
-        ranges = [*self.unassigned, *(each for queue in self.queues.values() for each in queue)]
-        if not all(
-            begin < end <= min(self.frontier, self._window_end(begin)) for begin, end in ranges
-        ):
-            return "a range of samples is empty or too long"
+        ranges = self._untrained_ranges()
+        for begin, end in ranges:
+            if not begin < end <= min(self.frontier, self._window_end(begin)):
+                return "a range of samples is empty or too long"
         if count(union(ranges)) != count(ranges):
             return "a sample is assigned twice"
         return None
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the schedule in a JSON-serializable form, for a joining rank."""
-        state = {each.name: getattr(self, each.name) for each in fields(self)}
+        state = {member.name: getattr(self, member.name) for member in fields(self)}
         return state | {"speeds": list(self.speeds.items()), "queues": list(self.queues.items())}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> SampleSchedule:
         """Returns the schedule whose `state_dict` is `state`."""
         values: Any = {name: _to_tuples(value) for name, value in state.items()}
-        return cls(**values | {name: dict(values[name]) for name in ("speeds", "queues")})
+        values["speeds"] = dict(values["speeds"])
+        values["queues"] = dict(values["queues"])
+        return cls(**values)
 
 
 def check_datasets(datasets: Mapping[str, tuple[int, int]]) -> None:
-    """Raises DataError unless all owners have the same (size, hash of the order). (0, 0) means no shared dataset."""
+    """Raises DataError unless all owners have the same dataset.
+
+    A dataset is given as its size and the hash of its order. (0, 0) means that it is not shared.
+    """
     (first, expected), *others = datasets.items()
     for owner, actual in others:
         if actual == expected:
@@ -349,8 +388,9 @@ def check_datasets(datasets: Mapping[str, tuple[int, int]]) -> None:
                 f"{first} and {owner} have different seeds, samplers, streams or numbers of epochs"
             )
         raise DataError(
-            f"{problem}. Ranks that divide one dataset need the same data in the same order. If each machine has its "
-            'own data, use no distributed sampler and pass weighting="shard"'
+            f"{problem}. Ranks that divide one dataset need the same data in the same order. If "
+            "each machine has its own data, use no distributed sampler and pass "
+            'weighting="shard"'
         )
 
 
@@ -362,6 +402,8 @@ def _divide(
     All shares but one are multiples of the rank's batch size. Floats are added one by one, because
     the result of `sum` depends on the version of Python.
     """
+    # The time at which all would finish if samples were divisible. Ranks that start later than
+    # that get nothing.
     rate = 0.0
     head_start = 0.0
     finish_s = math.inf
@@ -371,22 +413,30 @@ def _divide(
             rate = rate + size / step_s
             head_start = head_start + size / step_s * starts_s[rank]
             finish_s = (samples + head_start) / rate
+
+    # Each rank gets the whole steps that it completes until then.
     shares = {}
     next_ends = []
     for rank, start_s in starts_s.items():
         size, step_s = speeds[rank]
-        # one fewer, in case of rounding errors
+        # One step fewer, so that rounding errors cannot assign too many samples.
         steps = max(0, math.floor((finish_s - start_s) / step_s) - 1)
         shares[rank] = steps * size
         heapq.heappush(next_ends, (start_s + (steps + 1) * step_s, rank))
+
+    # The rest goes, one step at a time, to the rank that would complete that step first.
     samples -= sum(shares.values())
     while samples:
         end_s, rank = next_ends[0]
         size = min(samples, speeds[rank][0])
-        shares[rank], samples = shares[rank] + size, samples - size
+        shares[rank] += size
+        samples -= size
         heapq.heapreplace(next_ends, (end_s + speeds[rank][1], rank))
     return shares
 
 
 def _to_tuples(value: Any) -> Any:
-    return tuple(map(_to_tuples, value)) if isinstance(value, list | tuple) else value
+    """Converts nested lists, as JSON has them, to nested tuples."""
+    if isinstance(value, list | tuple):
+        return tuple(map(_to_tuples, value))
+    return value

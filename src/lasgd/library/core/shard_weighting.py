@@ -24,6 +24,8 @@ WINDOW_STEPS = 50
 MAX_SCALE = 4.0
 """The largest factor of a learning rate. If the slowest rank needs more, all factors are reduced in
 proportion."""
+STEPS_SMOOTHING = 0.1
+"""The weight of the latest round in the moving average `steps_per_round`."""
 MAX_SPEED_RATIO = 32.0
 """A slower or stalled rank counts as this many times slower than the fastest, so that the others
 keep learning."""
@@ -43,8 +45,7 @@ class ShardWeighting:
         self.speed_ratio = 1.0
         """How many times more recent steps the fastest rank has taken than the slowest."""
         self.steps_per_round = 0.0
-        """The moving average of a rank's steps between two rounds, each multiplied by its factor.
-        """
+        """The moving average of a rank's steps per round, each multiplied by its factor."""
         self._totals: dict[int, float] = {}
         self._recent: dict[int, float] = {}
         self._scales: dict[int, float] = {}
@@ -54,42 +55,55 @@ class ShardWeighting:
 
         Thread-safe.
         """
-        return self._scales.get(rank, 1.0) if self.is_active else None
+        if not self.is_active:
+            return None
+        return self._scales.get(rank, 1.0)
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Counts the steps in the status `table` of a round.
 
         Ranks whose loops have ended are ignored.
         """
-        rows = table[:, [RankStatusField.LOCAL_STEPS, RankStatusField.LEFT]].tolist()
-        totals = {
-            rank: steps
-            for rank, (steps, has_left) in zip(members, rows, strict=True)
-            if not has_left
-        }
         requests = table[table[:, RankStatusField.LEFT] == 0, RankStatusField.REQUESTS].astype(int)
         self.is_active |= bool((requests & RankRequestFlags.WEIGHT_BY_SHARD).any())
         self.corrects_drift = bool((requests & RankRequestFlags.CORRECT_DRIFT).all())
+
+        rows = table[:, [RankStatusField.LOCAL_STEPS, RankStatusField.LEFT]].tolist()
+        totals = {}
+        for rank, (steps, has_left) in zip(members, rows, strict=True):
+            if not has_left:
+                totals[rank] = steps
         if not totals:
             return
-        new = {
-            rank: max(0.0, steps - self._totals.get(rank, steps)) for rank, steps in totals.items()
-        }
-        decay = math.exp(-sum(new.values()) / (len(new) * WINDOW_STEPS))
-        # the estimate for a new member
+        new_steps = self._count_steps(totals)
+        self._update_scales()
+
+        scaled_steps = sum(self._scales[rank] * steps for rank, steps in new_steps.items())
+        mean_steps = scaled_steps / len(new_steps)
+        smoothing = STEPS_SMOOTHING if self.steps_per_round else 1.0
+        self.steps_per_round += (mean_steps - self.steps_per_round) * smoothing
+
+    def _count_steps(self, totals: dict[int, float]) -> dict[int, float]:
+        """Updates the recent steps from each rank's total, and returns those of this round."""
+        new_steps = {}
+        for rank, total in totals.items():
+            new_steps[rank] = max(0.0, total - self._totals.get(rank, total))
+        decay = math.exp(-sum(new_steps.values()) / (len(new_steps) * WINDOW_STEPS))
+        # A new member starts with the average of the others.
         typical = sum(self._recent.values()) / max(1, len(self._recent))
-        self._totals, self._recent = (
-            totals,
-            {rank: decay * self._recent.get(rank, typical) + new[rank] for rank in new},
-        )
+        self._totals = totals
+        self._recent = {
+            rank: decay * self._recent.get(rank, typical) + steps
+            for rank, steps in new_steps.items()
+        }
+        return new_steps
+
+    def _update_scales(self) -> None:
         # A rank reads its factor just before a step, when its count is half a step below its
         # average.
         floor = max(self._recent.values()) / MAX_SPEED_RATIO
         counts = {rank: max(steps + 0.5, floor) for rank, steps in self._recent.items()}
         target = min(sum(counts.values()) / len(counts), MAX_SCALE * min(counts.values()))
+        # The dict is replaced instead of modified, because other threads read it.
         self._scales = {rank: target / steps for rank, steps in counts.items()}
-        steps = sum(self._scales[rank] * steps for rank, steps in new.items()) / len(new)
-        self.steps_per_round += (steps - self.steps_per_round) * (
-            0.1 if self.steps_per_round else 1.0
-        )
         self.speed_ratio = max(counts.values()) / min(counts.values())

@@ -1,4 +1,4 @@
-"""Linear stability analysis of delayed averaging on a quadratic loss: the step size at which training diverges.
+"""Finds the step size at which delayed averaging diverges on a quadratic loss.
 
 Each rank takes local steps on h/2 x^2 with learning rate l and momentum mu; c = l h. Let x be the
 difference between a rank's parameter and the mean of all ranks. It changes at these events:
@@ -36,10 +36,11 @@ MAX_STABLE_GROWTH = 1 - 1e-9
 
 @dataclass(frozen=True)
 class _SGDStabilityModel:
-    """A linear model of delayed averaging: weights are sent every `steps` steps, and their mean is `delay` steps late.
+    """A linear model of delayed averaging.
 
-    The delay is steps / F if F fragments are averaged back to back, and 0 for local SGD, which
-    waits for the mean.
+    Weights are sent every `steps` steps, and their mean is `delay` steps late. The delay is
+    steps / F if F fragments are averaged back to back, and 0 for local SGD, which waits for the
+    mean. In all methods, `c` is the step size times the curvature.
     """
 
     steps: int
@@ -48,15 +49,17 @@ class _SGDStabilityModel:
     """The momentum mu of the ranks' optimizers."""
 
     def event_matrices(self, c: float) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Returns the matrices of a local step, a merge, a snapshot and a correction at step size times curvature c.
+        """Returns the matrices of a local step, a merge, a snapshot and a correction.
 
         A snapshot reads the weights, a correction stores the update from their mean, and a merge
         applies that update.
         """
         correction = self._correction()
         step, merge, snapshot = (torch.eye(len(correction), dtype=torch.float64) for _ in range(3))
-        step[_U, _X], step[_U, _U] = c, self.momentum
-        step[_X, _X], step[_X, _U] = 1 - c, -self.momentum
+        step[_U, _X] = c
+        step[_U, _U] = self.momentum
+        step[_X, _X] = 1 - c
+        step[_X, _U] = -self.momentum
         merge[_X, _R] = 1.0
         merge[_R, _R] = 0.0
         snapshot[_S, _X] = 1.0
@@ -65,20 +68,19 @@ class _SGDStabilityModel:
         return step, merge, snapshot, correction
 
     def growth(self, c: float) -> float:
-        """Returns the error growth per averaging period (the spectral radius) at step size times curvature c."""
+        """Returns the growth of the error per averaging period: the cycle's spectral radius."""
         step, merge, snapshot, correction = self.event_matrices(c)
         cycle = correction @ torch.linalg.matrix_power(merge @ step, self.delay) @ snapshot
         if not self.delay:
+            # A rank that waits for the mean merges it before its next step.
             cycle = merge @ cycle
         cycle = torch.linalg.matrix_power(merge @ step, self.steps - self.delay) @ cycle
-        return (
-            float(torch.linalg.eigvals(cycle).abs().max())
-            if torch.isfinite(cycle).all()
-            else math.inf
-        )
+        if not torch.isfinite(cycle).all():
+            return math.inf
+        return float(torch.linalg.eigvals(cycle).abs().max())
 
     def limit(self) -> float:
-        """Returns the smallest unstable product of step size and curvature, to within 3 %, or inf if it exceeds 4."""
+        """Returns the smallest unstable `c` to within 3 %, or infinity if it exceeds 4."""
         grid = torch.logspace(
             math.log10(_MIN_C), math.log10(_MAX_C), _GRID_POINTS, dtype=torch.float64
         )
@@ -90,7 +92,7 @@ class _SGDStabilityModel:
 
 @dataclass(frozen=True)
 class ReplicaDriftModel(_SGDStabilityModel):
-    """A linear model of how far a replica drifts from the mean of all replicas under delayed averaging."""
+    """A linear model of how far a replica drifts from the mean of all replicas."""
 
     gain: float = 1.0
     """The fraction g of each correction that is applied."""
@@ -103,13 +105,14 @@ class ReplicaDriftModel(_SGDStabilityModel):
 
 @dataclass(frozen=True)
 class MeanStabilityModel(_SGDStabilityModel):
-    """A linear model of the distance between the mean of all replicas and the optimum, under delayed outer momentum."""
+    """A linear model of the mean's distance from the optimum, under delayed outer momentum."""
 
     outer_momentum: float = 0.0
 
     def _correction(self) -> Tensor:
         correction = torch.eye(5, dtype=torch.float64)
-        correction[_R, _S], correction[_R, _M] = self.outer_momentum, -self.outer_momentum
+        correction[_R, _S] = self.outer_momentum
+        correction[_R, _M] = -self.outer_momentum
         correction[_M, _S] = 1.0
         correction[_M, _M] = 0.0
         return correction

@@ -1,4 +1,4 @@
-"""CUDA stream synchronization between the training and communicator threads, and buffers for host-device copies.
+"""Orders the CUDA streams of the training and communicator threads, and stages host copies.
 
 On a CPU, program order and the replica's lock are sufficient, so every fence (synchronization
 point) is a no-op. On a GPU both threads only enqueue work. The communicator uses a side stream, and
@@ -30,7 +30,7 @@ class StreamFences:
     """True if the residual and the latest mean are in CPU memory while the model is on a GPU."""
 
     def side_stream(self) -> contextlib.AbstractContextManager[None]:
-        """Returns a context manager that runs tensor operations on the communicator's CUDA stream."""
+        """Returns a context manager that runs tensor operations on the communicator's stream."""
         return contextlib.nullcontext()
 
     def after_residual_access(self) -> None:
@@ -61,7 +61,7 @@ class StreamFences:
         """
 
     def before_reading(self) -> None:
-        """Makes the communicator's stream wait for the last event recorded on the training stream."""
+        """Makes the communicator's stream wait for the last event of the training stream."""
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
         """Returns an uninitialized flat CPU tensor, in pinned memory if the model is on a GPU."""
@@ -75,7 +75,7 @@ class StreamFences:
 
 
 class _CudaFences(StreamFences):
-    """Orders the training and communicator streams with CUDA events, if all averaging state is on the GPU."""
+    """Orders the two streams with CUDA events, if all averaging state is on the GPU."""
 
     is_on_host = False
 
@@ -120,7 +120,7 @@ class _CudaFences(StreamFences):
 
 
 class _OffloadFences(_CudaFences):
-    """Stream synchronization for a GPU model whose pending corrections and latest mean are in host memory."""
+    """The fences of a GPU model whose residual and latest mean are in host memory."""
 
     is_on_host = is_offloaded = True
 
@@ -136,10 +136,10 @@ class _OffloadFences(_CudaFences):
             yield
 
     def after_residual_access(self) -> None:
-        """Records no CUDA event, because averaging corrections in host memory are accessed synchronously."""
+        """Records no event, because the communicator accesses host memory synchronously."""
 
     def before_merge(self) -> None:
-        """Waits for no event, because the communicator's writes to host memory are already complete."""
+        """Waits for no event, because the communicator's writes to host memory are complete."""
 
     def after_merge(self) -> None:
         super().after_merge()
@@ -154,7 +154,10 @@ class _OffloadFences(_CudaFences):
 
 
 class StagingBuffer:
-    """A reusable buffer for copies between a GPU and the host, which `allocate(size, dtype)` creates on first use."""
+    """A reusable buffer for copies between a GPU and the host.
+
+    `allocate(size, dtype)` creates its memory on first use.
+    """
 
     def __init__(self, allocate: Callable[[int, torch.dtype], Tensor]):
         self._allocate = allocate
@@ -165,12 +168,11 @@ class StagingBuffer:
 
         Reallocates only if the dtype or `capacity` changed.
         """
-        if self._memory is None or (self._memory.numel(), self._memory.dtype) != (
-            capacity,
-            tensor.dtype,
-        ):
-            self._memory = self._allocate(capacity, tensor.dtype)
-        return self._memory[: tensor.numel()].view(tensor.shape)
+        memory = self._memory
+        if memory is None or memory.numel() != capacity or memory.dtype != tensor.dtype:
+            memory = self._allocate(capacity, tensor.dtype)
+            self._memory = memory
+        return memory[: tensor.numel()].view(tensor.shape)
 
     def release(self) -> None:
         """Drops the buffer's memory, so that its next use allocates new memory."""
@@ -184,4 +186,6 @@ def create_fences(device: torch.device, averages_on_host: bool = False) -> Strea
     """
     if device.type != "cuda":
         return StreamFences()
-    return _OffloadFences(device) if averages_on_host else _CudaFences(device)
+    if averages_on_host:
+        return _OffloadFences(device)
+    return _CudaFences(device)

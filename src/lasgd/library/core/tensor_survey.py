@@ -1,4 +1,4 @@
-"""The survey: a round in which the ranks agree on the tensors that need other treatment than the rest of the model.
+"""The survey: a round in which the ranks agree on the tensors that need special treatment.
 
 Each rank encodes its `TensorReport` as a short vector. The mean of these vectors is equal on all
 ranks, and so is the `SurveyResult` that they decode from it.
@@ -93,6 +93,7 @@ class SurveyResult:
     def decode(cls, mean: Tensor, names: Sequence[str], previous: TensorTreatment) -> SurveyResult:
         """Returns the result of a survey from the `mean` of the encoded reports."""
         mean = mean.nan_to_num(0.0, 0.0, 0.0)  # a faulty peer must not crash this rank
+        # The mean of a bit is 0 or 1 only if all ranks have sent the same bit.
         digests_agree = all(bit in (0.0, 1.0) for bit in mean[:DIGEST_BITS].tolist())
         columns = mean[DIGEST_BITS:].view(-1, len(names)).tolist()
         unamplified = set(previous.unamplified)
@@ -109,9 +110,9 @@ class SurveyResult:
             if repeated:
                 unamplified.add(name)
             if has_exponent:
-                exponents[name] = round(
-                    min(max(exponent_sum / has_exponent, -MAX_EXPONENT), MAX_EXPONENT)
-                )
+                # This is the mean over the ranks that have measured the tensor.
+                exponent = exponent_sum / has_exponent
+                exponents[name] = round(min(max(exponent, -MAX_EXPONENT), MAX_EXPONENT))
         exponents = {
             name: exponent for name, exponent in exponents.items() if abs(exponent) >= MIN_EXPONENT
         }

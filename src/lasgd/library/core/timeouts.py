@@ -15,10 +15,10 @@ MIN_S = 2.0
 
 
 class AdaptiveTimeout:
-    """Estimates an all-reduce timeout from recent rounds of the same `kind`, that is, with the same payload size."""
+    """Estimates an all-reduce timeout from recent rounds of the same `kind` (payload size)."""
 
     def __init__(self, max_s: float):
-        """`max_s` is the upper limit, and also the timeout until enough rounds have been measured."""
+        """`max_s` is the upper limit, and the timeout until enough rounds have been measured."""
         self._max_s = max_s
         self._kind: object = None
         self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)
@@ -31,7 +31,7 @@ class AdaptiveTimeout:
         self._recent.append(round_s)
 
     def reset(self) -> None:
-        """Discards the measurements after a failed round, because the link may have become slower."""
+        """Discards the measurements after a failed round, as the link may have become slower."""
         self._recent.clear()
 
     def limit_s(self, kind: object) -> float:

@@ -36,13 +36,16 @@ class UpdateScales:
         self._snapshots: dict[int, int] = {}  # by the offset of the fragment
 
     def measure_if_due(self, views: FragmentViews, mean: Tensor) -> bool:
-        """Compares the snapshot in `views` with the fragment's latest `mean` now and then.
+        """Measures how far the snapshot in `views` is from the latest `mean`, if that is due.
 
-        Returns whether it has.
+        Returns whether it has measured.
         """
         begin = views.fragment.begin
-        count = self._snapshots[begin] = self._snapshots.get(begin, 0) + 1
-        if count.bit_count() > 1 and count % MAX_CYCLES_BETWEEN_MEASUREMENTS:
+        count = self._snapshots.get(begin, 0) + 1
+        self._snapshots[begin] = count
+        # The interval between measurements doubles until it reaches the maximum.
+        is_power_of_two = count.bit_count() == 1
+        if not is_power_of_two and count % MAX_CYCLES_BETWEEN_MEASUREMENTS:
             return False
         ranges = [rows for group in views.parameter_groups for rows in group.rows]
         if not ranges:
@@ -58,9 +61,10 @@ class UpdateScales:
         return True
 
     def exponents(self) -> dict[str, float]:
-        """Returns, for each measured parameter, the base-2 logarithm of the typical size over its own."""
+        """Returns log2(typical update size / own update size) for each measured parameter."""
         if not self._sizes:
             return {}
+        # The typical size is the median over elements, in which a large tensor counts more.
         ordered = sorted(self._sizes.values())
         totals = list(itertools.accumulate(elements for _, elements in ordered))
         typical = next(

@@ -1,8 +1,8 @@
-"""Preserves masks and clamps between a rank's last step and the final average, when the script cannot repeat them.
+"""Preserves masks and clamps between a rank's last step and the final average.
 
-A rank whose loop has ended still receives corrections from the others. Without this, the final
-model would have small values where every rank has a zero, and values just outside the range to
-which every rank clamps.
+A rank whose loop has ended still receives corrections from the others, but its script no longer
+masks or clamps. Without these constraints, the final model would have small values where every rank
+has a zero, and values just outside the range to which every rank clamps.
 """
 
 from __future__ import annotations
@@ -31,5 +31,8 @@ class WriteConstraint:
 
 
 def _shared_value(parameter: Tensor, extreme: Tensor, default: float) -> float:
-    """Returns `extreme` if several elements have it, which shows that it is the bound of a clamp."""
-    return extreme.item() if (parameter == extreme).sum() > 1 else default
+    """Returns `extreme` if it is the bound of a clamp, and otherwise `default`."""
+    # Training alone hardly ever gives two elements exactly the same extreme value.
+    if (parameter == extreme).sum() > 1:
+        return extreme.item()
+    return default

@@ -1,7 +1,7 @@
 """Detects external writes: changes of the model's tensors that no optimizer step has made.
 
 Loading weights, masking, clamping and rolling back are such writes. The detector takes a
-fingerprint of every tensor, at the end of each optimizer step, and compares it at the start of the
+fingerprint of every tensor at the end of each optimizer step, and compares it at the start of the
 next. A small tensor is compared whole. A large one is represented by its sum, which reveals a write
 to a few elements, and by evenly spaced elements, which reveal one that keeps the sum, such as a
 permutation. Weights that were swapped out and restored in between do not count. All of this stays
@@ -78,6 +78,8 @@ class WriteDetector:
             [slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER]
         )
         self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
+
+        # A fingerprint holds the small tensors, then the sums and the samples of the large ones.
         are_small = [
             slot.is_contiguous and slot.shape.numel() <= MAX_COPIED_ELEMENTS for slot in self.slots
         ]
@@ -85,22 +87,19 @@ class WriteDetector:
         self._large = [index for index, is_small in enumerate(are_small) if not is_small]
         self._sums_begin = sum(self.slots[index].shape.numel() for index in self._small)
         self._owners, self._weights = self._describe_fingerprints()
-        self._accepted, self._current = (
-            torch.empty_like(self._weights),
-            torch.empty_like(self._weights),
-        )
+        self._accepted = torch.empty_like(self._weights)
+        self._current = torch.empty_like(self._weights)
         self._tolerances = torch.empty_like(self._weights)
+
         # Intermediate results, which a step boundary must not allocate.
-        self._differences, self._limits = (
-            torch.empty_like(self._weights),
-            torch.empty_like(self._weights),
-        )
+        self._differences = torch.empty_like(self._weights)
+        self._limits = torch.empty_like(self._weights)
         self._change = zeros.clone()
         self._threshold = zeros.clone()
-        self._has_changed, self._is_counted = (
-            torch.empty_like(self._is_buffer),
-            torch.empty_like(self._is_buffer),
-        )
+        self._has_changed = torch.empty_like(self._is_buffer)
+        self._is_counted = torch.empty_like(self._is_buffer)
+
+        # Views of the model's tensors, which stay valid while the tensors keep these addresses.
         self._addresses: list[int] = []
         self._measured: list[Tensor] = []
         self._copied: list[Tensor] = []
@@ -113,7 +112,7 @@ class WriteDetector:
 
     @property
     def holds_copies(self) -> bool:
-        """True while the model must not be handed over, because running statistics would be reported as writes."""
+        """True while a hand-over of the model would report running statistics as writes."""
         return self._has_changed_buffers and self._steps < CALIBRATION_STEPS
 
     def accept(self) -> None:
@@ -131,9 +130,12 @@ class WriteDetector:
             return
         change, has_changed = self._compare()
         self._accepted, self._current = self._current, self._accepted
+        # A change before the first check may be a load. Only later ones show a running statistic.
         if self._steps < CALIBRATION_STEPS and self._has_checked:
             self._is_running |= has_changed & self._is_buffer
         self._has_checked = True
+
+        # The factor is 0 unless the tensor is written repeatedly, so usually every change counts.
         threshold = torch.mul(self._factors, self._recent, out=self._threshold)
         is_counted = torch.gt(change, threshold, out=self._is_counted)
         self._unreported.add_(is_counted.logical_and_(has_changed))
@@ -143,13 +145,17 @@ class WriteDetector:
     def count_step(self) -> None:
         """Counts a completed step boundary."""
         self._steps += 1
-        if self._steps.bit_count() == 1 or self._steps % MAX_STEPS_BETWEEN_NORMS == 0:
+        is_power_of_two = self._steps.bit_count() == 1
+        if is_power_of_two or self._steps % MAX_STEPS_BETWEEN_NORMS == 0:
             self._measure_norms()
         if self._steps == CALIBRATION_STEPS:
             self._exclude_masks()
 
     def hold_until_calibrated(self) -> None:
-        """Sets `holds_copies` for the first steps, because buffers have changed that may or may not keep changing."""
+        """Sets `holds_copies` for the first steps.
+
+        Call it if buffers have changed, and it is not known yet whether they keep changing.
+        """
         self._has_changed_buffers = True
 
     def publish(self) -> None:
@@ -170,6 +176,11 @@ class WriteDetector:
         """Counts a write for each of the named tensors."""
         self._unreported.add_(self._mask(names))
 
+    def add_repeated(self, names: Collection[str]) -> None:
+        """Treats the named tensors as written repeatedly from the next `check` on."""
+        # The set is replaced instead of modified, because the training thread reads it.
+        self.repeated = self.repeated.union(names)
+
     def wait_changed(self) -> list[FlatTensorEntry]:
         """Returns the tensors that have changed since the latest `accept`, without counting that.
 
@@ -188,14 +199,11 @@ class WriteDetector:
         return [slot.name for slot, count in zip(self.slots, counts, strict=True) if count > 0]
 
     def _compare(self) -> tuple[Tensor, Tensor]:
-        """Returns by how much more than a rounding error each fingerprint has changed, and whether it has, (T,)."""
+        """Returns each tensor's change beyond rounding errors, and whether it has one, (T,)."""
         # NaN and Inf count as zero, so that a rollback from them is a change.
         accepted = torch.nan_to_num(self._accepted, 0.0, 0.0, 0.0, out=self._differences)
-        limits = (
-            torch.abs(accepted, out=self._limits)
-            .mul_(RELATIVE_TOLERANCE)
-            .clamp_(min=self._tolerances)
-        )
+        limits = torch.abs(accepted, out=self._limits)
+        limits.mul_(RELATIVE_TOLERANCE).clamp_(min=self._tolerances)
         # A rank whose weights have become NaN or Inf recovers from the mean of the others instead.
         differences = accepted.sub_(self._current).abs_().nan_to_num_(0.0, 0.0)
         excess = differences.sub_(limits)
@@ -203,22 +211,21 @@ class WriteDetector:
         return change, torch.gt(change, 0.0, out=self._has_changed)
 
     def _describe_fingerprints(self) -> tuple[Tensor, Tensor]:
-        """Returns the tensor and the factor of each number: the small tensors, then the sums, then the samples.
-
-        A sampled element stands for several, and its factor makes its change comparable to that of
-        the sum.
-        """
-        owners = [index for index in self._small for _ in range(self.slots[index].shape.numel())]
-        owners += self._large
+        """Returns the index of the tensor and the factor of each number in a fingerprint."""
+        owners = []
+        for index in self._small:
+            owners += [index] * self.slots[index].shape.numel()
+        owners += self._large  # one sum each
         weights = [1.0] * len(owners)
         for index in self._large:
             positions = _sampled_positions(self.slots[index].shape.numel())
             owners += [index] * len(positions)
+            # A sampled element stands for several. Its factor makes its change comparable to that
+            # of the sum.
             weights += [math.sqrt(positions.step)] * len(positions)
         device = self.layout.device
-        return torch.tensor(owners, device=device), torch.tensor(
-            weights, dtype=self._dtype, device=device
-        )
+        owner_indices = torch.tensor(owners, device=device)
+        return owner_indices, torch.tensor(weights, dtype=self._dtype, device=device)
 
     @torch.no_grad()
     def _fingerprint(self, out: Tensor) -> None:
@@ -235,7 +242,7 @@ class WriteDetector:
             return
         measured = [self._measured[index] for index in self._large]
         if self.layout.device.type == "cpu":
-            sums = [each.sum(dtype=self._dtype) for each in measured]
+            sums = [rows.sum(dtype=self._dtype) for rows in measured]
         else:  # sums of magnitudes, which miss a change of sign but need few kernels
             sums = torch._foreach_norm(measured, 1, self._dtype)
         samples_begin = self._sums_begin + len(sums)
@@ -245,7 +252,7 @@ class WriteDetector:
 
     def _create_views(self) -> None:
         values = [slot.values().detach() for slot in self.slots]
-        self._measured = [_measured_rows(each) for each in values]
+        self._measured = [_measured_rows(tensor) for tensor in values]
         self._copied = [_flat_view(values[index]) for index in self._small]
         self._sampled = []
         for index in self._large:
@@ -269,15 +276,14 @@ class WriteDetector:
             self._exclude_masks()
 
     def _exclude_masks(self) -> None:
-        """Stops averaging the masks among the buffers that keep changing, which would get fractional values."""
+        """Stops averaging masks that keep changing, because their mean would be fractional."""
         if all(slot.section is not TensorCategory.BUFFER for slot in self.slots):
             return
-        slots = list(compress(self.slots, self._is_running.tolist()))
-        are_masks = [_is_mask(slot.values()) for slot in slots]
-        if slots:
-            self.layout.excluded.update(
-                slot.name for slot in compress(slots, torch.stack(are_masks).tolist())
-            )
+        running = list(compress(self.slots, self._is_running.tolist()))
+        if not running:
+            return
+        are_masks = torch.stack([_is_mask(slot.values()) for slot in running]).tolist()
+        self.layout.excluded.update(slot.name for slot in compress(running, are_masks))
 
     def _mask(self, names: Collection[str]) -> Tensor:
         return torch.tensor([slot.name in names for slot in self.slots], device=self.layout.device)

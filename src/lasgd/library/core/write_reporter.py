@@ -1,4 +1,4 @@
-"""The communicator's view of a rank's external writes: which are pending, and which tensors are written repeatedly."""
+"""Tracks which of a rank's external writes are pending, and which ones are repeated."""
 
 from __future__ import annotations
 
@@ -47,35 +47,35 @@ class WriteReporter:
         return bool(self.first_seen or self._initialized)
 
     def add_initialized(self, slots: Collection[FlatTensorEntry], mean: Tensor) -> None:
-        """Records that the script has written `slots` before its first step, and that the flat `mean` holds them."""
+        """Records writes to `slots` before the first step, whose result the flat `mean` holds."""
         for slot in slots:
             self._initialized.append(slot.name)
             self._digest = zlib.crc32(mean[slot.begin : slot.end].cpu().numpy().data, self._digest)
 
     def update(self, detector: WriteDetector, step: int) -> None:
         """Reads the writes that the training thread has reported."""
-        counts = detector.reported.tolist()
-        names = [slot.name for slot, count in zip(detector.slots, counts, strict=True) if count > 0]
-        self.first_seen = {name: self.first_seen.get(name, step) for name in names}
-        self._frequent = [
-            slot
-            for slot, count in zip(detector.slots, counts, strict=True)
-            if count >= REPEAT_COUNT
-        ]
+        self._frequent = []
+        first_seen = {}
+        for slot, count in zip(detector.slots, detector.reported.tolist(), strict=True):
+            if count > 0:
+                first_seen[slot.name] = self.first_seen.get(slot.name, step)
+            if count >= REPEAT_COUNT:
+                self._frequent.append(slot)
+        self.first_seen = first_seen
+
         # Buffers are never amplified, so a rank can stop reporting them without the agreement of
         # the others.
-        detector.repeated |= {
-            slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER
-        }
+        buffers = [slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER]
+        detector.add_repeated(buffers)
 
     def begin_survey(self, detector: WriteDetector) -> TensorReport:
         """Returns the report of the pending writes. They stay pending until `finish_survey`."""
         self._in_survey = detector, detector.reported.clone()
-        repeated = [
-            name
-            for name, step in self.first_seen.items()
-            if name in self._averaged_steps and step - self._averaged_steps[name] < REPEAT_STEPS
-        ]
+        repeated = []
+        for name, step in self.first_seen.items():
+            averaged_step = self._averaged_steps.get(name)
+            if averaged_step is not None and step - averaged_step < REPEAT_STEPS:
+                repeated.append(name)
         repeated += [slot.name for slot in self._frequent]
         return TensorReport(set(self.first_seen), repeated, set(self._initialized), self._digest)
 
