@@ -3,11 +3,12 @@
 Source: X. Lian, W. Zhang, C. Zhang, J. Liu, "Asynchronous Decentralized Parallel Stochastic
 Gradient Descent" (2018), arXiv 1710.06952, algorithm 1 and its appendix on deadlock.
 
-    local step   x_i <- optimizer(x_i, g_i)            compute, forever
-    boundary     x_i <- x_i + r_i ;  r_i <- 0
+    local step   x_i <- optimizer(x_i, g_i)       in `compute`
+    merge        x_i <- x_i + r_i ;  r_i <- 0
 
-    pair         an even (active) rank i picks a random odd (passive) neighbour j, at most once per local step
-    average      m = (s_i + s_j) / 2                   of the snapshots s = x + r, sent in both directions at once
+    pair         an even (active) rank i picks a random odd (passive) neighbour j,
+                 in `exchange`, at most once per local step
+    average      m = (s_i + s_j) / 2              of the snapshots s = x + r, both sent at once
     correct      r_i <- r_i + (m - s_i), and likewise for j
 
 Averaging a pair is atomic: both ranks correct by the same m and keep the local steps taken
@@ -62,13 +63,14 @@ class GossipHandshakeTag(IntEnum):
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Takes local steps without blocking, and applies the corrections from pairwise averaging after each."""
+    """Takes local steps without blocking, and applies the pending corrections after each."""
     replica.hand_over_all()
     while run_state.end is None:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
         replica.hand_over()
+    # The final average must include the correction of the last exchange.
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
@@ -77,25 +79,34 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
     """Runs pairwise averaging in the background: even ranks initiate it, and odd ranks respond."""
     rank = replica.counters.rank
     partners = topology.partners(settings.topology, rank, run_state.world_size)
-    if rank % 2:
+    is_passive = rank % 2 == 1
+    if is_passive:
         yield from _respond(replica, set(partners))
     elif partners:
         yield from _initiate(replica, run_state, partners)
 
 
 def _initiate(replica: Replica, run_state: SharedRunState, partners: tuple[int, ...]) -> Requests:
+    """Runs an active rank: averages with random `partners` until the run ends."""
     rng = random.Random(replica.counters.rank)
-    while not isinstance((yield WaitNextGossip(run_state.round_interval_s)), StopResponse):
+    while True:
+        response = yield WaitNextGossip(run_state.round_interval_s)
+        if isinstance(response, StopResponse):
+            break
         peer = rng.choice(partners)
         yield Send(peer, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.REQUEST)
-        if isinstance((yield Receive(peer, has_model=False)), StopResponse):
+        acceptance = yield Receive(peer, has_model=False)
+        if isinstance(acceptance, StopResponse):
             return
         yield from _average_with(peer, replica)
+
     for peer in partners:
         yield Send(peer, MessageChannel.EXCHANGE, tag=GossipHandshakeTag.DONE)
 
 
 def _respond(replica: Replica, active_peers: set[int]) -> Requests:
+    """Runs a passive rank: serves the requests of its `active_peers`, one at a time."""
+    # It continues after the end of the run, because a peer may still be waiting for an answer.
     while active_peers:
         request = yield Receive(has_model=False)
         if isinstance(request, StopResponse):
@@ -108,6 +119,7 @@ def _respond(replica: Replica, active_peers: set[int]) -> Requests:
 
 
 def _average_with(peer: int, replica: Replica) -> Requests:
+    """Exchanges snapshots with `peer`, which does the same, and corrects by their mean."""
     (fragment,) = replica.fragments
     sent = replica.snapshot_of_copy(fragment)
     yield Send(peer, MessageChannel.EXCHANGE, sent.values, sent.weight)

@@ -28,7 +28,7 @@ from lasgd.library.core.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Overlaps each all-reduce with a fixed number of local steps, then waits for it and applies the correction."""
+    """Overlaps each all-reduce with H local steps, then waits for it and applies the correction."""
     (fragment,) = replica.fragments
     yield from local_steps(run_state.local_steps_between_rounds)
     while True:

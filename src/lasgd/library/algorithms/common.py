@@ -1,6 +1,8 @@
-"""Building blocks of the algorithms: local steps, rounds that send only status, the final average, weighted means."""
+"""Shared parts of algorithms: local steps, the final average, status rounds and weighted means."""
 
 from __future__ import annotations
+
+from torch import Tensor
 
 from lasgd.library.algorithms.external_writes import survey
 from lasgd.library.core.algorithm_requests import (
@@ -28,9 +30,11 @@ def local_steps(count: int) -> Requests:
 
 
 def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Averages all replicas in full precision at the end of the run, for `replica.apply_final_average()` to apply.
+    """Averages all replicas in full precision at the end of the run.
 
-        x <- mean_j (x_j + r_j) ;  r <- 0          x: weights, r: unapplied corrections; applied all at once
+        x <- mean_j (x_j + r_j) ;  r <- 0          x: parameters, r: pending corrections
+
+    The result is only stored. `replica.apply_final_average()` then applies all fragments at once.
 
     All ranks start it after the same round, and local steps that finish meanwhile are discarded. It
     is skipped after an early stop or divergence, and a failure leaves the model as it is. A rank
@@ -44,54 +48,78 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     if not run_state.has_final_average:
         return
     replica.freeze()
-    # A few sparse rounds would send only a part of a write, and an exact average would count the
-    # absent ranks.
+
+    # Pending external writes are averaged first. A few sparse rounds would send only a part of a
+    # write, and an exact average would dilute it with the ranks that were not there to make it.
     if replica.detects_writes and (run_state.flush_cycles or run_state.awaits_writes):
         yield from survey(replica, run_state)
-    for fragment in replica.fragments * run_state.flush_cycles:
-        sent = replica.snapshot(fragment, treatment=run_state.treatment)
-        if isinstance(outcome := (yield AllReduceMean(sent)), FailedResponse):
-            break
-        replica.correct(fragment, sent, outcome)
+
+    yield from _sparse_cycles(replica, run_state)
+
     for fragment in replica.fragments:
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent, exact=True)
         if isinstance(outcome, FailedResponse):
             return
-        if outcome.values is None:
+        if outcome.values is None:  # every rank has weight 0
             run_state.diverge()
             return
         replica.adopt(fragment, outcome)
 
 
+def _sparse_cycles(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Sends the largest part of the remaining progress, if an exact average would take too long."""
+    fragments = replica.fragments * run_state.flush_cycles  # empty if there is enough time
+    for fragment in fragments:
+        sent = replica.snapshot(fragment, treatment=run_state.treatment)
+        outcome = yield AllReduceMean(sent)
+        if isinstance(outcome, FailedResponse):
+            return
+        replica.correct(fragment, sent, outcome)
+
+
 def background_final_average(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Runs `final_average` on the communicator, which first needs the training thread's last local step."""
+    """Runs `final_average` on the communicator thread."""
     if run_state.has_final_average:
+        # This thread must not read the model, so it needs the last local step from the training
+        # thread. The wait is bounded; if it times out, the latest copies are averaged instead.
         yield WaitHandOver()
         replica.release_copies()
     yield from final_average(replica, run_state)
 
 
 def header_rounds(replica: Replica, run_state: SharedRunState) -> Requests:
-    """All-reduces only per-rank status in the background, so point-to-point algorithms share progress and the end."""
+    """All-reduces only the status header, in the background.
+
+    This is how the ranks of a point-to-point algorithm agree on the progress and the end of a run.
+    """
     while run_state.end is None:
-        if isinstance((yield WaitNextRound(run_state.due_s)), StopResponse):
+        response = yield WaitNextRound(run_state.due_s)
+        if isinstance(response, StopResponse):
             return
-        run_state.agree((yield AllReduceMean(replica.empty_contribution())))
+        outcome = yield AllReduceMean(replica.empty_contribution())
+        run_state.agree(outcome)
+
+
+def pull_towards(target: Tensor, sent: AllReduceInput, pull: float) -> AllReduceResult:
+    """Returns s + pull (target - s) for the snapshot s, to be passed to `replica.correct`."""
+    if not sent.weight:
+        pull = 1.0  # the replica has NaN or Inf, so the target replaces it
+    return AllReduceResult(sent.values.clone().lerp_(target, pull))
 
 
 class WeightedMean:
-    """Accumulates the weighted mean of a few ranks' tensors as they arrive, ignoring those of weight 0."""
+    """Accumulates the weighted mean of a few ranks' tensors as they arrive."""
 
     def __init__(self, sent: AllReduceInput, weight: float):
-        """Starts the weighted mean with this rank's values `sent`, whose weight is multiplied by `weight`."""
+        """Starts with this rank's values `sent`, whose weight is multiplied by `weight`."""
         self.weight = 0.0
         """The sum of the weights added so far."""
         self._sum = sent.values.clone().zero_()
         self._accumulate(sent.values, weight * sent.weight)
 
     def add(self, message: ReceivedMessage, scale: float = 1.0) -> None:
-        """Adds the values in another rank's message, with the message's weight multiplied by `scale`."""
+        """Adds the values in another rank's message, whose weight is multiplied by `scale`."""
         assert message.values is not None
         self._accumulate(message.values, scale * message.weight)
 
@@ -100,9 +128,11 @@ class WeightedMean:
 
         Nothing may be added afterwards.
         """
-        return AllReduceResult(self._sum.div_(self.weight) if self.weight else None)
+        if not self.weight:
+            return AllReduceResult(None)
+        return AllReduceResult(self._sum.div_(self.weight))
 
-    def _accumulate(self, values, weight: float) -> None:
+    def _accumulate(self, values: Tensor, weight: float) -> None:
         if weight:
             self._sum.add_(values, alpha=weight)
             self.weight += weight

@@ -1,4 +1,4 @@
-"""D-PSGD: decentralized SGD in which each rank averages with its neighbours at every step and waits for them.
+"""D-PSGD: decentralized SGD, in which every step waits for an average with the neighbours.
 
 Source: X. Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms? A Case
 Study for Decentralized Parallel Stochastic Gradient Descent" (2017), arXiv 1705.09056, algorithm 1.
@@ -47,7 +47,7 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Trains with blocking neighbour averaging until the run ends, then computes the final average."""
+    """Trains until the run ends, then computes the final average."""
     yield from _mixing_steps(replica, run_state, settings)
     yield from final_average(replica, run_state)
 
@@ -57,33 +57,38 @@ def _mixing_steps(
 ) -> Requests:
     """Alternates local steps and neighbour averaging until the run ends.
 
-    An exchange in progress then is dropped.
+    The exchange that is in progress at the end is dropped.
     """
     rank = replica.counters.rank
     weights = topology.mixing_weights(settings.topology, rank, run_state.world_size)
     neighbours = [j for j in weights if j != rank]
     (fragment,) = replica.fragments
-    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     sent = yield from _send_snapshot(replica, neighbours)
     while True:
         for _ in range(run_state.local_steps_between_rounds - 1):
             yield StepOptimizer()
             yield ComputeGradient()
+
         mixed = WeightedMean(sent, weights[rank])
         for peer in neighbours:
             message = yield Receive(peer, until_end=True)
             if isinstance(message, StopResponse):
                 return
             mixed.add(message, weights[peer])
-        # g_i is NaN or Inf like x_i, so it must not be applied to the neighbours' mean
-        if not sent.weight:
+
+        # The update normally follows the mixing. But if x_i has NaN or Inf, so does g_i, and it
+        # must not be applied to the neighbours' mean. The step then comes first and is overwritten.
+        is_healthy = bool(sent.weight)
+        if not is_healthy:
             yield StepOptimizer()
         replica.correct(fragment, sent, mixed.mean())
         replica.merge()
         replica.counters.exchanges += 1
-        if sent.weight:
+        if is_healthy:
             yield StepOptimizer()
+
         if run_state.end is not None:
             return
         sent = yield from _send_snapshot(replica, neighbours)
@@ -93,6 +98,7 @@ def _mixing_steps(
 def _send_snapshot(
     replica: Replica, neighbours: Sequence[int]
 ) -> Generator[Request, Answer, AllReduceInput]:
+    """Sends the model to the `neighbours` without blocking, and returns what was sent."""
     (fragment,) = replica.fragments
     sent = replica.snapshot(fragment)
     for peer in neighbours:

@@ -11,8 +11,8 @@ Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of 
 
 alpha is `outer_lr`, mu `outer_momentum`, H `run_state.local_steps_between_rounds` (500 in the
 paper). With alpha 1 and mu 0 it is local SGD. Differences from the paper: the inner optimizer is
-the user's, not necessarily AdamW; buffers take the outer step too. A resumed run begins with the
-mean of its replicas and without v.
+the user's, not necessarily AdamW; buffers are only averaged. A resumed run begins with the mean of
+its replicas and without v.
 """
 
 from __future__ import annotations
@@ -49,28 +49,33 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Alternates local steps with a blocking all-reduce and an outer Nesterov step on the averaged update."""
+    """Alternates local steps with a blocking all-reduce and an outer step."""
     (fragment,) = replica.fragments
-    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     if run_state.round:
-        replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
+        # The run is resumed from replicas that may differ, but theta must be equal on all ranks.
+        outcome = yield AllReduceMean(replica.snapshot(fragment))
+        replica.adopt(fragment, outcome)
         replica.apply_final_average()
     theta = replica.snapshot(fragment).values.clone()
     velocity = theta.clone().zero_()
     yield StepOptimizer()
-    steps = run_state.local_steps_between_rounds - 1
+
+    steps = run_state.local_steps_between_rounds - 1  # the first step has been taken
     while run_state.end is None:
         yield from local_steps(steps)
-        outcome = yield AllReduceMean(sent := replica.snapshot(fragment))
+        sent = replica.snapshot(fragment)
+        outcome = yield AllReduceMean(sent)
         run_state.agree(outcome)
         if isinstance(outcome, AllReduceResult) and outcome.values is not None:
             outer_gradient = theta.clone().sub_(outcome.values)
             velocity.mul_(settings.outer_momentum).add_(outer_gradient)
             outer_gradient.add_(velocity, alpha=settings.outer_momentum)
             theta.sub_(outer_gradient, alpha=settings.outer_lr)
-            # they have no gradient, and the first forward pass has made them differ in theta
             if sent.buffers:
+                # Buffers take no outer step. They have no gradient, and the first forward pass has
+                # made them differ between the ranks' theta.
                 theta[-sent.buffers :] = outcome.values[-sent.buffers :]
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()

@@ -3,10 +3,10 @@
 Source: S. Zhang, A. Choromanska, Y. LeCun, "Deep learning with Elastic Averaging SGD" (2015), arXiv
 1412.6651, algorithm 1 (asynchronous).
 
-    worker i     x_i <- optimizer(x_i, g_i)            H times
+    worker i     x_i <- optimizer(x_i, g_i)         H times
                  sends x_i to the server and waits for c
                  x_i <- x_i - alpha (x_i - c)
-    server       c   <- c + alpha (x_i - c)            in the order of arrival; replies with the previous c
+    server       c   <- c + alpha (x_i - c)         in order of arrival; replies with the old c
 
 alpha is `pull`, by default 0.9 / n as in the paper. H is `run_state.local_steps_between_rounds`, 10
 or more in the paper. The server is a thread of rank 0. Difference from the paper: the run ends with
@@ -17,11 +17,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.library.algorithms.common import final_average, local_steps
+from lasgd.library.algorithms.common import final_average, local_steps, pull_towards
 from lasgd.library.algorithms.parameter_server import SERVER
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import (
-    AllReduceResult,
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -33,6 +32,9 @@ from lasgd.library.core.algorithm_requests import (
 )
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
+
+DEFAULT_TOTAL_PULL = 0.9
+"""The default of n alpha, which the paper calls beta."""
 
 
 @dataclass(frozen=True)
@@ -46,21 +48,24 @@ class AlgorithmSettings:
             raise ConfigurationError(f"pull should be above 0 and at most 1, got {self.pull!r}")
 
     def alpha(self, world_size: int) -> float:
-        """Returns the fraction of their distance by which a worker and the central model move towards each other."""
-        return 0.9 / world_size if self.pull is None else self.pull
+        """Returns the fraction of their distance by which a worker and the center each move."""
+        if self.pull is None:
+            return DEFAULT_TOTAL_PULL / world_size
+        return self.pull
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs an EASGD worker: takes local steps, then fetches the central model and moves towards it."""
+    """Runs a worker: takes local steps, then fetches the center and moves towards it."""
     (fragment,) = replica.fragments
     alpha = settings.alpha(run_state.world_size)
-    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     if replica.counters.rank == SERVER:
-        # initializes the center
+        # The server's first message initializes the center.
         yield Send(SERVER, MessageChannel.EXCHANGE, replica.snapshot(fragment).values)
     yield StepOptimizer()
-    steps = run_state.local_steps_between_rounds - 1
+
+    steps = run_state.local_steps_between_rounds - 1  # the first step has been taken
     while run_state.end is None:
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
@@ -68,8 +73,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, StopResponse):
             break
-        pulled = sent.values.clone().lerp_(message.values, alpha if sent.weight else 1.0)
-        replica.correct(fragment, sent, AllReduceResult(pulled))
+        replica.correct(fragment, sent, pull_towards(message.values, sent, alpha))
         replica.merge()
         replica.counters.exchanges += 1
         steps = run_state.local_steps_between_rounds
@@ -78,7 +82,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
 
 def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs the EASGD server on rank 0: replies with the central model and moves it towards each worker's model."""
+    """Runs the server on rank 0: replies with the center, and moves it towards the worker."""
     if replica.counters.rank != SERVER:
         return
     alpha = settings.alpha(run_state.world_size)
@@ -91,5 +95,5 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
         if isinstance(message, StopResponse):
             return
         yield Send(message.source, MessageChannel.COMPUTE, center)
-        if message.weight:
+        if message.weight:  # 0 for a worker with NaN or Inf
             center.lerp_(message.values, alpha)

@@ -1,13 +1,15 @@
-"""The rounds that keep outer momentum, the boost and compression away from changes that no optimizer has made.
+"""Averages external writes: changes of the model that no optimizer has made.
 
 Under DistributedDataParallel, all ranks load, mask or roll back their weights at the same step.
-Here they do so at different moments, and ordinary rounds would mix old and new weights and amplify
-the difference. Instead:
+Here they do so at different moments. Ordinary rounds would mix old and new weights, and outer
+momentum, the boost and the gain of sparse rounds would amplify the difference. Instead:
 
-    hold      a rank that has written to its weights sends no updates, and sets a flag in the status header
-    wait      rounds carry only the header, until every rank has written too or has taken MAX_WAITED_STEPS steps
+    hold      a rank that has written to its weights sends no updates, and flags that in the header
+    wait      rounds carry only the header, until every rank has written too or has taken
+              MAX_WAITED_STEPS steps (core/write_reporter.py)
     survey    the ranks agree on the written tensors, and on those that are written repeatedly
-    reset     m = (1/n) sum_j s_j for these tensors, uncompressed ;  r_i <- r_i + (m - s_i) ;  m' <- m
+    reset     m = (1/n) sum_j s_j                    for these tensors, uncompressed
+              r_i <- r_i + (m - s_i) ;  m' <- m
 
 Setting the previous mean m' keeps the write out of the momentum. Written buffers, such as pruning
 masks, get the values of the first rank that wrote, as with DDP. Tensors that are written repeatedly
@@ -30,43 +32,61 @@ from lasgd.library.core.tensor_survey import SurveyResult
 
 def wait_for_writes(replica: Replica, run_state: SharedRunState) -> Requests:
     """Runs a round that only tells the ranks whether all of them are ready for a reset."""
-    run_state.agree((yield AllReduceMean(replica.prepare_reset())))
+    outcome = yield AllReduceMean(replica.prepare_reset())
+    run_state.agree(outcome)
 
 
 def survey(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Agrees on the treatment of each tensor and resets the written ones.
+    """Agrees on the treatment of each tensor, and resets the written ones.
 
-    After a failure, the writes stay pending.
-
-    At the end of a run, it also resets the tensors that are written repeatedly, so that their mean
-    is exact.
+    A survey also runs without any write, to agree on the scales of tensors for compression. After a
+    failure, the writes stay pending.
     """
+    # Both are read before the first round, which updates the run state.
     is_final = run_state.end is not None
     includes_writes = is_final or run_state.awaits_writes
 
-    def has_mean(outcome: AllReduceResult | FailedResponse) -> bool:
-        if not is_final:
-            run_state.agree(outcome)
-        return isinstance(outcome, AllReduceResult) and outcome.values is not None
-
     outcome = yield AllReduceMean(replica.survey_input(includes_writes))
-    if not has_mean(outcome):
+    if not is_final:
+        run_state.agree(outcome)
+    if not _has_mean(outcome):
         return
     result = SurveyResult.decode(outcome.values, replica.layout.slot_names, run_state.treatment)
     run_state.record_survey(result)
-    if not includes_writes:
-        return
 
+    if includes_writes:
+        factors = run_state.reset_factors(replica.counters.rank, outcome)
+        yield from _reset(replica, run_state, result, factors, is_final)
+
+
+def _reset(
+    replica: Replica,
+    run_state: SharedRunState,
+    result: SurveyResult,
+    factors: tuple[float, float],
+    is_final: bool,
+) -> Requests:
+    """Replaces the latest mean of the written tensors with their uncompressed average."""
     written = set(result.written)
-    names = written | result.treatment.unamplified if is_final else written
-    factors = run_state.reset_factors(replica.counters.rank, outcome)
+    names = written
+    if is_final:
+        # The tensors that are written repeatedly must end with an exact mean too.
+        names = written | result.treatment.unamplified
+
     for fragment in replica.fragments:
         sent = replica.reset_input(fragment, names, written, factors)
-        if sent is None:
+        if sent is None:  # the fragment has none of these tensors
             continue
         outcome = yield AllReduceMean(sent)
-        if not has_mean(outcome):
+        if not is_final:
+            run_state.agree(outcome)
+        if not _has_mean(outcome):
             return
         replica.reset_mean(fragment, sent, outcome)
+
     replica.finish_reset(written, result.treatment)
     run_state.finish_reset()
+
+
+def _has_mean(outcome: AllReduceResult | FailedResponse) -> bool:
+    return isinstance(outcome, AllReduceResult) and outcome.values is not None

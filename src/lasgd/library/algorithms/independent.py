@@ -1,11 +1,9 @@
 """Independent SGD: every rank trains without communication.
 
-It is the throughput baseline for other algorithms.
-
     local step   x_i <- optimizer(x_i, g_i)
 
-The replicas differ at the end and are not averaged. Each of the n ranks stops by itself after
-samples / n samples.
+It is the throughput baseline for the other algorithms. The replicas differ at the end and are not
+averaged. Each of the n ranks stops by itself after 1/n of the sample budget.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from lasgd.library.core.run_state import INITIAL_ROUND_INTERVAL_S, SharedRunStat
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Takes local steps and tracks the run's progress from this rank's own sample count and elapsed time alone."""
+    """Takes local steps, and derives the run's progress from this rank's samples and time."""
     while True:
         yield ComputeGradient()
         yield StepOptimizer()
@@ -32,5 +30,6 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
 def communicate(replica: Replica, run_state: SharedRunState) -> Requests:
     """Keeps the communicator thread idle until this rank finishes. Nothing is sent."""
     while run_state.end is None:
-        if isinstance((yield WaitNextRound(INITIAL_ROUND_INTERVAL_S)), StopResponse):
+        response = yield WaitNextRound(INITIAL_ROUND_INTERVAL_S)
+        if isinstance(response, StopResponse):
             return

@@ -1,13 +1,13 @@
-"""OSGP, overlap stochastic gradient push: SGP whose gossip runs in the background while local steps continue.
+"""OSGP, overlap stochastic gradient push: SGP with the gossip in the background.
 
 Source: M. Assran, N. Loizou, N. Ballas, M. Rabbat, "Stochastic Gradient Push for Distributed Deep
 Learning" (2019), arXiv 1811.10792, section 2 and algorithm 2.
 
-    local step   z_i <- optimizer(z_i, g_i)                      compute, forever
-    boundary     z_i <- z_i + r_i ;  r_i <- 0
+    local step   z_i <- optimizer(z_i, g_i)                   in `compute`
+    merge        z_i <- z_i + r_i ;  r_i <- 0
 
-    push         s_i = z_i + r_i, sent with weight p_ji w_i      exchange, at most once every local step
-    pull         m = sum_j p_ij w_j s_j / sum_j p_ij w_j         waits for its sources of this round
+    push         s_i = z_i + r_i, sent with weight p_ji w_i   in `exchange`, at most once per step
+    pull         m = sum_j p_ij w_j s_j / sum_j p_ij w_j      waits for its sources of this round
                  w_i <- sum_j p_ij w_j ;  r_i <- r_i + (m - s_i)
 
 The symbols are those of sgp.py. As in lasgd.py, local steps taken during an exchange are kept.
@@ -35,13 +35,14 @@ from lasgd.library.core.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Takes local steps without blocking, and applies the corrections from background gossip after each."""
+    """Takes local steps without blocking, and applies the pending corrections after each."""
     replica.hand_over_all()
     while run_state.end is None:
         yield ComputeGradient()
         yield StepOptimizer()
         replica.merge()
         replica.hand_over()
+    # The final average must include the correction of the last exchange.
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)
 
@@ -54,7 +55,8 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
     (fragment,) = replica.fragments
     w = 1.0
     for round in count():
-        if isinstance((yield WaitNextGossip(run_state.round_interval_s)), StopResponse):
+        response = yield WaitNextGossip(run_state.round_interval_s)
+        if isinstance(response, StopResponse):
             return
         sent = replica.snapshot_of_copy(fragment)
         mixture = yield from push_sum(

@@ -1,13 +1,13 @@
-"""Overlap local SGD: every replica is pulled towards an anchor model that is averaged during the local steps.
+"""Overlap local SGD: replicas are pulled towards an anchor that is averaged during local steps.
 
 Source: J. Wang, H. Liang, G. Joshi, "Overlap Local-SGD: An Algorithmic Approach to Hide
 Communication Delays in Distributed SGD" (2020), arXiv 2002.09539, equations 3 to 5 and 10 to 11.
 
-    local step   x_i <- optimizer(x_i, g_i)                   H times
-    average      m   = (1/n) sum_j x_j                        of H local steps ago, all-reduced meanwhile;
-                                                              a rank that arrives early waits for it
+    local step   x_i <- optimizer(x_i, g_i)              H times
+    average      m   = (1/n) sum_j x_j                   of H local steps ago, all-reduced
+                                                         meanwhile; an early rank waits for it
     anchor       v   <- beta v + (m - z) ;  z <- z + v
-    pull         x_i <- x_i - alpha (x_i - z)                 then the next average begins
+    pull         x_i <- x_i - alpha (x_i - z)            then the next average begins
 
 alpha is `pull`, beta `anchor_momentum`, H `run_state.local_steps_between_rounds`. Differences from
 the paper: the run ends with an exact average of the replicas; a resumed run begins without anchor
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.library.algorithms.common import final_average, local_steps
+from lasgd.library.algorithms.common import final_average, local_steps, pull_towards
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
@@ -48,9 +48,10 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Overlaps each all-reduce with local steps, then pulls the replica towards the anchor, a mean with momentum."""
+    """Overlaps each all-reduce with local steps, then pulls the replica towards the anchor."""
     (fragment,) = replica.fragments
-    anchor = velocity = None
+    anchor = None  # z
+    velocity = None  # v
     yield from local_steps(run_state.local_steps_between_rounds)
     while True:
         yield StartAllReduce(AllReduceMean(replica.snapshot(fragment)))
@@ -61,18 +62,13 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
             break
         if not isinstance(outcome, AllReduceResult) or outcome.values is None:
             continue
+
         if anchor is None or velocity is None:
             anchor = outcome.values.clone()
             velocity = anchor.clone().zero_()
         velocity.mul_(settings.anchor_momentum).add_(outcome.values).sub_(anchor)
         anchor.add_(velocity)
         sent = replica.snapshot(fragment)
-        replica.correct(
-            fragment,
-            sent,
-            AllReduceResult(
-                sent.values.clone().lerp_(anchor, settings.pull if sent.weight else 1.0)
-            ),
-        )
+        replica.correct(fragment, sent, pull_towards(anchor, sent, settings.pull))
         replica.merge()
     yield from final_average(replica, run_state)

@@ -1,4 +1,4 @@
-"""Asynchronous SGD with a parameter server: workers push their updates and pull the server's model.
+"""Asynchronous SGD with a parameter server: workers push updates and pull the server's model.
 
 Source: J. Dean et al., "Large Scale Distributed Deep Networks" (2012), Downpour SGD, as written
 down by S. Zhang, A. Choromanska, Y. LeCun (2015), arXiv 1412.6651, algorithm 3; staleness-aware: W.
@@ -6,7 +6,7 @@ Zhang, S. Gupta, X. Lian, J. Liu, "Staleness-aware Async-SGD for Distributed Dee
 arXiv 1511.05950.
 
     worker i     x_i <- optimizer(x_i, g_i)          H times, from x_i = X as pulled
-                 push u_i = x_i - X as pulled        the gradient times -lr, where the optimizer is plain SGD
+                 push u_i = x_i - X as pulled        with plain SGD, the gradient times -lr
     server       X <- X + u_i / tau_i                in the order of arrival
     worker i     pull X ;  x_i <- X                  waits for it
 
@@ -51,30 +51,28 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs a worker: takes local steps, pushes its update to the server and waits for the server's model."""
+    """Runs a worker: takes local steps, pushes its update and waits for the server's model."""
     (fragment,) = replica.fragments
-    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     server_model = replica.snapshot(fragment).values.clone()
-    version = 0
+    version = 0  # how many updates the server had received when it sent `server_model`
     if replica.counters.rank == SERVER:
         yield Send(SERVER, MessageChannel.EXCHANGE, server_model)  # initializes X
     yield StepOptimizer()
-    steps = run_state.local_steps_between_rounds - 1
+
+    steps = run_state.local_steps_between_rounds - 1  # the first step has been taken
     while run_state.end is None:
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
-        yield Send(
-            SERVER,
-            MessageChannel.EXCHANGE,
-            sent.values.sub_(server_model),
-            sent.weight,
-            tag=version,
-        )
+        update = sent.values.sub_(server_model)
+        yield Send(SERVER, MessageChannel.EXCHANGE, update, sent.weight, tag=version)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, StopResponse):
             break
-        replica.counters.staleness.add(message.tag - version - 1)
+
+        other_updates = message.tag - version - 1  # the new version also counts this worker's
+        replica.counters.staleness.add(other_updates)
         replica.counters.exchanges += 1
         server_model = message.values
         version = message.tag
@@ -86,7 +84,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
 
 def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs the parameter server on rank 0: applies each pushed update and replies with the current model."""
+    """Runs the server on rank 0: applies each pushed update, and replies with its model."""
     if replica.counters.rank != SERVER:
         return
     initial = yield Receive(SERVER, until_end=True)
@@ -98,8 +96,10 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
         push = yield Receive(until_end=True)
         if isinstance(push, StopResponse):
             return
-        if push.weight:
-            staleness = max(1, version - push.tag) if settings.staleness_aware else 1
+        if push.weight:  # 0 for a worker with NaN or Inf
+            staleness = 1
+            if settings.staleness_aware:
+                staleness = max(1, version - push.tag)
             parameters.add_(push.values, alpha=push.weight / staleness)
         version += 1
         yield Send(push.source, MessageChannel.COMPUTE, parameters, tag=version)

@@ -40,7 +40,7 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs synchronous SGD for the first `synchronous_fraction` of the budget, and local SGD for the rest."""
+    """Runs synchronous SGD for the first part of the budget, and local SGD for the rest."""
     while run_state.end is None and run_state.progress < settings.synchronous_fraction:
         yield from sync_sgd.step(replica, run_state)
     yield from local_sgd.compute(replica, run_state)

@@ -41,14 +41,15 @@ MAX_MOMENTUM_GAIN = 40.0
 
 @dataclass(frozen=True)
 class Algorithm:
-    """A distributed training algorithm: the coroutines that each rank runs concurrently, and capability flags."""
+    """A training algorithm: the coroutines that each rank runs, and what they support."""
 
     name: str
     compute: CoroutineFactory
+    """The coroutine that runs on the training thread."""
     communicate: CoroutineFactory | None = None
+    """The coroutine that runs all-reduces in the background, if any."""
     exchange: CoroutineFactory | None = None
-    """The coroutine that handles point-to-point messages in the background, if the algorithm has
-    one."""
+    """The coroutine that handles point-to-point messages in the background, if any."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
     shares_run_state: bool = True
@@ -64,8 +65,7 @@ class Algorithm:
     """True if some of the optimizer's momentum can be converted to outer momentum
     (core/outer_momentum.py)."""
     supports_uneven_steps: bool = True
-    """True if a rank may take fewer local steps than the others and still finish the run with them.
-    """
+    """True if a rank may take fewer local steps than the others and still finish with them."""
     must_run_after_leaving: bool = True
     """True if `compute` must keep running after this rank's training loop ends, because other ranks
     wait for it."""
@@ -79,27 +79,24 @@ class Algorithm:
     average."""
 
     def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
-        """Returns the `requested` number of model fragments, or 1 if the algorithm always averages the whole model."""
+        """Returns the `requested` number of fragments, or 1 if the algorithm has no fragments."""
         return requested if self.supports_fragments else 1
 
     def initial_fragments(self, requested: int | Literal["auto"]) -> int:
-        """Returns the number of fragments (separately averaged model slices) that a run begins with."""
+        """Returns the number of fragments that a run begins with."""
         count = self.fragments(requested)
         return self.min_fragments if count == "auto" else count
 
     def wire(self, requested: str) -> str:
-        """Returns the `requested` wire format, resolving "auto" to "fp32" if the algorithm cannot quantize.
+        """Returns the `requested` wire format. Without compression, "auto" means "fp32".
 
-        Raises ConfigurationError if a quantized format is requested but not supported.
+        Raises ConfigurationError if a compressed format is requested but not supported.
         """
         if self.supports_compression:
             return requested
         if requested not in ("fp32", "auto"):
-            supported = ", ".join(
-                algorithm.name
-                for algorithm in _ALGORITHMS.values()
-                if algorithm.supports_compression
-            )
+            capable = [name for name in names() if _ALGORITHMS[name].supports_compression]
+            supported = ", ".join(capable)
             raise ConfigurationError(
                 f"wire format {requested}: {self.name} has no error feedback for quantization. The "
                 f"format is for {supported}; omit it, or in a comparison set it per entry, as in "
@@ -108,10 +105,10 @@ class Algorithm:
         return "fp32"
 
     def check_momentum(self, momentum: float) -> None:
-        """Raises ConfigurationError if local `momentum` and outer momentum together amplify gradients too much.
+        """Raises ConfigurationError if local and outer momentum together are too strong.
 
-        A local momentum of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum produces,
-        is always allowed.
+        A local `momentum` of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum
+        produces, is always allowed.
         """
         outer = self.outer_momentum
         if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
@@ -127,39 +124,46 @@ class Algorithm:
 
     @property
     def keeps_mean(self) -> bool:
-        """True if replicas must store the latest mean, to apply momentum or an extra step (the boost) to it."""
+        """True if replicas must store the latest mean, for outer momentum or the boost."""
         return getattr(self.settings, "keeps_mean", False)
 
     @property
     def outer_momentum(self) -> float:
-        """The momentum that corrections apply to the mean of the replicas; 0 if replicas do not store that mean."""
-        return self.settings.outer_momentum if self.keeps_mean else 0.0
+        """The momentum that corrections apply to the mean of the replicas."""
+        if not self.keeps_mean:
+            # DiLoCo has a setting of the same name, but applies it in its own outer step.
+            return 0.0
+        return self.settings.outer_momentum
 
     @property
     def boost(self) -> BoostStrength:
-        """The configured strength of the boost (an extra whitened step of the mean); 0 if there is none."""
+        """The configured strength of the boost (see lasgd.py); 0 if there is none."""
         return getattr(self.settings, "boost", 0.0)
 
     @property
     def min_fragments(self) -> int:
-        """The number of model fragments that `fragments="auto"` begins with and never goes below."""
+        """The number of fragments that `fragments="auto"` begins with and never goes below."""
         return MIN_FRAGMENTS if self.keeps_mean else 1
 
     @property
     def is_synchronous(self) -> bool:
-        """True if no update is applied asynchronously, so that results do not depend on the speed of ranks or links."""
-        return self.exchange is None and (self.communicate is None or self.uses_p2p)
+        """True if no update is asynchronous, so the speed of ranks and links changes no result."""
+        if self.exchange is not None:
+            return False
+        # The background rounds of a point-to-point algorithm carry only the header.
+        return self.communicate is None or self.uses_p2p
 
 
 def _p2p_algorithm(module: Any) -> Algorithm:
     """Builds the `Algorithm` description for the module of a point-to-point algorithm."""
     exchange = getattr(module, "exchange", None)
     return Algorithm(
-        module.__name__.rpartition(".")[2],
-        module.compute,
-        common.header_rounds,
-        exchange,
-        module.AlgorithmSettings(),
+        name=module.__name__.rpartition(".")[2],
+        compute=module.compute,
+        communicate=common.header_rounds,
+        exchange=exchange,
+        settings=module.AlgorithmSettings(),
+        # Without `exchange`, the neighbours wait for the messages that `compute` sends.
         must_run_after_leaving=exchange is None,
         uses_p2p=True,
     )
@@ -180,7 +184,7 @@ _ALGORITHMS = {
             must_run_after_leaving=False,
         ),
         Algorithm(
-            # as in the paper: the whole model in fp32, without outer momentum or the boost
+            # As in the paper: the whole model in fp32, without outer momentum or the boost.
             "plain_lasgd",
             lasgd.compute,
             partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
@@ -251,29 +255,41 @@ def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
         raise unknown_name_error("algorithm", name, _ALGORITHMS)
     algorithm = _ALGORITHMS[name]
     overrides = dict(settings or {})
-    known = default_settings(name)
     for setting in overrides:
-        if setting not in known:
-            supported = [other for other in _ALGORITHMS if setting in default_settings(other)]
-            if not supported:
-                all_settings = {key for other in _ALGORITHMS for key in default_settings(other)}
-                raise unknown_name_error(f"setting of {name}", setting, all_settings)
-            raise ConfigurationError(
-                f"{setting} is not a setting of {name}, but of {', '.join(supported)}; leave it out"
-            )
+        _check_setting(name, setting)
     if algorithm.settings is None:
         return algorithm
-    resolved = replace(algorithm.settings, **overrides)
-    factories = {name: getattr(algorithm, name) for name in ("compute", "communicate", "exchange")}
-    bound = {
-        name: partial(factory, settings=resolved)
-        for name, factory in factories.items()
-        if factory is not None and "settings" in inspect.signature(factory).parameters
-    }
-    return replace(algorithm, **bound, settings=resolved)
+    return _with_settings(algorithm, replace(algorithm.settings, **overrides))
 
 
 def default_settings(name: str) -> dict[str, Any]:
     """Returns the algorithm's own settings with their defaults."""
     settings: Any = _ALGORITHMS[name].settings
-    return {} if settings is None else asdict(settings)
+    if settings is None:
+        return {}
+    return asdict(settings)
+
+
+def _check_setting(name: str, setting: str) -> None:
+    """Raises ConfigurationError unless `setting` belongs to the algorithm `name`."""
+    if setting in default_settings(name):
+        return
+    owners = [other for other in _ALGORITHMS if setting in default_settings(other)]
+    if owners:
+        raise ConfigurationError(
+            f"{setting} is not a setting of {name}, but of {', '.join(owners)}; leave it out"
+        )
+    all_settings = set()
+    for other in _ALGORITHMS:
+        all_settings.update(default_settings(other))
+    raise unknown_name_error(f"setting of {name}", setting, all_settings)
+
+
+def _with_settings(algorithm: Algorithm, settings: Any) -> Algorithm:
+    """Returns a copy of `algorithm` that passes `settings` to the coroutines that take them."""
+    bound: dict[str, Any] = {}
+    for role in ("compute", "communicate", "exchange"):
+        factory = getattr(algorithm, role)
+        if factory is not None and "settings" in inspect.signature(factory).parameters:
+            bound[role] = partial(factory, settings=settings)
+    return replace(algorithm, **bound, settings=settings)

@@ -1,11 +1,11 @@
-"""SGP, stochastic gradient push: gossip in one direction, with push-sum weights that keep it unbiased.
+"""SGP, stochastic gradient push: directed gossip, with push-sum weights that keep it unbiased.
 
 Source: M. Assran, N. Loizou, N. Ballas, M. Rabbat, "Stochastic Gradient Push for Distributed Deep
 Learning" (2019), arXiv 1811.10792, algorithm 1.
 
-    local step   z_i <- optimizer(z_i, g_i)                      H times, at the de-biased z_i = x_i / w_i
-    push         sends p_ji x_i and p_ji w_i to its targets      the columns of P sum to 1
-    pull         x_i <- sum_j p_ij x_j                           waits for its sources of this round
+    local step   z_i <- optimizer(z_i, g_i)               H times, at the de-biased z_i = x_i / w_i
+    push         p_ji x_i and p_ji w_i to its targets     the columns of P sum to 1
+    pull         x_i <- sum_j p_ij x_j                    waits for its sources of this round
                  w_i <- sum_j p_ij w_j ;  z_i = x_i / w_i
 
 Rank j sends z_j with the weight p_ij w_j, so z_i is a weighted mean. The model holds z_i.
@@ -24,6 +24,7 @@ from itertools import count
 from lasgd.library.algorithms import topology
 from lasgd.library.algorithms.common import WeightedMean, final_average, local_steps
 from lasgd.library.core.algorithm_requests import (
+    AllReduceInput,
     Answer,
     MessageChannel,
     Receive,
@@ -47,7 +48,7 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Alternates local steps with a blocking round of push-sum gossip, then computes the final average."""
+    """Alternates local steps with a blocking round of push-sum gossip."""
     (fragment,) = replica.fragments
     w = 1.0
     for round in count():
@@ -79,7 +80,7 @@ def push_sum(
     graph: str,
     round: int,
     channel: MessageChannel,
-    sent,
+    sent: AllReduceInput,
     w: float,
 ) -> Generator[Request, Answer, WeightedMean | None]:
     """Runs one push-sum round.
@@ -89,9 +90,10 @@ def push_sum(
     rank = replica.counters.rank
     n = run_state.world_size
     targets = topology.targets(graph, rank, n, round)
-    weight = w / (1 + len(targets))
+    weight = w / (1 + len(targets))  # p_ji w_i: equal parts for this rank and its targets
     for peer in targets:
         yield Send(peer, channel, sent.values, weight=weight * sent.weight, tag=round)
+
     mixture = WeightedMean(sent, weight)
     for peer in topology.sources(graph, rank, n, round):
         message = yield Receive(peer, until_end=True)

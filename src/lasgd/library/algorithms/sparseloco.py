@@ -1,4 +1,4 @@
-"""SparseLoCo: local SGD that sends the largest entries of its update in two bits each, with error feedback.
+"""SparseLoCo: local SGD with top-k sparsification, two-bit quantization and error feedback.
 
 Source: A. Sarfi, B. Thérien, J. Lidin, E. Belilovsky, "Communication Efficient LLM Pre-training
 with SparseLoCo" (2025), arXiv 2508.15706, algorithm 1.
@@ -18,6 +18,8 @@ without e.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,9 +32,12 @@ from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
+    Answer,
     ComputeGradient,
     MessageChannel,
     Receive,
+    ReceivedMessage,
+    Request,
     Requests,
     Send,
     StepOptimizer,
@@ -41,9 +46,12 @@ from lasgd.library.core.algorithm_requests import (
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 
-# an entry is an index of 12 bits, a sign, and the choice between two magnitudes
 BLOCK = 4096
+"""The number of consecutive values among which the k largest are chosen."""
+
 ENTRY_BITS = 14
+"""From its highest bit down, an entry has 12 bits for the index in its block, one for the sign, and
+one that selects the larger of the block's two magnitudes."""
 
 
 @dataclass(frozen=True)
@@ -55,43 +63,50 @@ class AlgorithmSettings:
     top_k: int = 64  # k, 1 to 4,096
 
     def __post_init__(self) -> None:
-        if not (
+        is_valid = (
             self.outer_lr > 0 and 0 <= self.error_decay <= 1 and self.top_k in range(1, BLOCK + 1)
-        ):
+        )
+        if not is_valid:
             raise ConfigurationError(
                 f"expected outer_lr > 0, error_decay 0 to 1 and top_k 1 to {BLOCK}, got {self}"
             )
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Alternates local steps with a blocking all-gather of compressed updates and an outer step on their mean."""
-    (fragment,), ranks = replica.fragments, range(run_state.world_size)
-    # a checkpoint may be loaded until the first gradient, so read the model only after it
+    """Alternates local steps with a blocking all-gather of compressed updates and an outer step."""
+    (fragment,) = replica.fragments
+    ranks = range(run_state.world_size)
+    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     if run_state.round:
-        replica.adopt(fragment, (yield AllReduceMean(replica.snapshot(fragment))))
+        # The run is resumed from replicas that may differ, but theta must be equal on all ranks.
+        outcome = yield AllReduceMean(replica.snapshot(fragment))
+        replica.adopt(fragment, outcome)
         replica.apply_final_average()
     x = replica.snapshot(fragment)
     theta = x.values.clone()
     e = x.values.clone().zero_()
     codec = TopKCodec(theta.numel(), x.buffers, int(settings.top_k))
     yield StepOptimizer()
-    steps = run_state.local_steps_between_rounds - 1
+
+    steps = run_state.local_steps_between_rounds - 1  # the first step has been taken
     while run_state.end is None:
         yield from local_steps(steps)
         x = replica.snapshot(fragment)
         e.mul_(settings.error_decay).add_(theta).sub_(x.values)
-        # a replica with NaN or Inf has weight 0
-        d = codec.take(e if x.weight else e.zero_(), x.values)
-        for peer in ranks:
-            yield Send(peer, MessageChannel.COMPUTE, d, x.weight)
-        messages = []
-        for peer in ranks:  # in the same order on all ranks, so that they compute the same bits
-            messages.append((yield Receive(peer, has_model=False)))
-            if isinstance(messages[-1], StopResponse):
-                return
-        run_state.agree((yield AllReduceMean(replica.empty_contribution())))
-        if healthy := {message.source: message.values for message in messages if message.weight}:
+        if not x.weight:
+            # The replica has NaN or Inf, which must not stay in the error feedback.
+            e.zero_()
+        d = codec.take(e, x.values)
+
+        messages = yield from _all_gather(d, x.weight, ranks)
+        if messages is None:
+            return
+        outcome = yield AllReduceMean(replica.empty_contribution())  # only the status header
+        run_state.agree(outcome)
+
+        healthy = {message.source: message.values for message in messages if message.weight}
+        if healthy:
             codec.outer_step(theta, healthy, settings.outer_lr)
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()
@@ -99,73 +114,116 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         steps = run_state.local_steps_between_rounds
 
 
+def _all_gather(
+    values: Tensor, weight: float, ranks: range
+) -> Generator[Request, Answer, list[ReceivedMessage] | None]:
+    """Sends `values` to all `ranks`. Returns their messages, or None if this rank shuts down."""
+    for peer in ranks:
+        yield Send(peer, MessageChannel.COMPUTE, values, weight)
+    messages = []
+    # The order is the same on all ranks, so that their sums are bit-identical.
+    for peer in ranks:
+        message = yield Receive(peer, has_model=False)
+        if isinstance(message, StopResponse):
+            return None
+        messages.append(message)
+    return messages
+
+
 class TopKCodec:
-    """The message format: the buffers in float32, two bfloat16 magnitudes per block, and the packed entries."""
+    """Encodes and decodes the messages of SparseLoCo.
+
+    A message has three parts: the model's buffers in float32, two bfloat16 magnitudes per block,
+    and k packed entries per block.
+    """
 
     def __init__(self, size: int, buffers: int, top_k: int):
         """The last `buffers` of the `size` values are not compressed."""
         self._size = size - buffers
-        self._blocks = -(-(size - buffers) // BLOCK)
+        self._blocks = math.ceil(self._size / BLOCK)
         self._k = min(top_k, self._size)
-        self._parts = [4 * buffers, 4 * self._blocks, -(-self._blocks * self._k * ENTRY_BITS // 8)]
+        buffer_bytes = buffers * torch.float32.itemsize
+        magnitude_bytes = 2 * self._blocks * torch.bfloat16.itemsize
+        entry_bytes = math.ceil(self._blocks * self._k * ENTRY_BITS / 8)
+        self._parts = [buffer_bytes, magnitude_bytes, entry_bytes]
         self.nbytes = sum(self._parts)
 
     def take(self, e: Any, x: Tensor) -> Any:
-        """Returns the bytes of the largest entries of `e` and of the buffers in `x`, and subtracts the entries."""
+        """Returns a message with the largest entries of `e` and the buffers of `x`.
+
+        The entries are subtracted from `e` in place.
+        """
         if not isinstance(e, Tensor):  # a simulation without gradients has only sizes
             return e._replace(nbytes=self.nbytes)
-        blocks = torch.nn.functional.pad(e[: self._size], (0, -self._size % BLOCK)).view(-1, BLOCK)
-        sizes, indices = blocks.abs().topk(self._k, sorted=False)
+
+        padding = -self._size % BLOCK
+        blocks = torch.nn.functional.pad(e[: self._size], (0, padding)).view(-1, BLOCK)
+        sizes, indices = blocks.abs().topk(self._k, sorted=False)  # (blocks, k)
+
+        # Each block has two magnitudes: the mean of its small entries, and that of its large ones.
         is_large = sizes > sizes.mean(1, keepdim=True)
-        magnitudes = torch.stack(
-            [(sizes * of).sum(1) / of.sum(1).clamp_min(1) for of in (~is_large, is_large)], 1
-        )
-        entries = 4 * indices + 2 * (blocks.gather(1, indices) < 0) + is_large
-        bits = (
-            entries.cpu().numpy().astype(np.int16)[..., None]
-            >> np.arange(ENTRY_BITS, dtype=np.int16)
-            & 1
-        )
-        parts = (
-            x[self._size :].float(),
-            magnitudes.bfloat16(),
-            torch.from_numpy(np.packbits(bits)),
-        )
+        small = _masked_row_means(sizes, ~is_large)
+        large = _masked_row_means(sizes, is_large)
+        magnitudes = torch.stack([small, large], 1)  # (blocks, 2)
+
+        is_negative = blocks.gather(1, indices) < 0
+        entries = 4 * indices + 2 * is_negative + is_large  # see ENTRY_BITS
+        parts = (x[self._size :].float(), magnitudes.bfloat16(), _pack_entries(entries))
         message = torch.cat([part.cpu().flatten().view(torch.uint8) for part in parts])
+
+        # Subtracting the decoded message leaves the quantization error in `e` as well.
         self._add(e, message, -1.0)
         return message
 
     def outer_step(self, theta: Any, messages: dict[int, Any], alpha: float) -> None:
-        """Subtracts `alpha` times the mean of the ranks' entries from `theta`, and sets its buffers to their mean."""
-        if isinstance(theta, Tensor):
-            for rank, message in messages.items():
-                if (
-                    message is None
-                    or message.dtype != torch.uint8
-                    or message.shape != (self.nbytes,)
-                ):
-                    raise PeerError(
-                        f"sparseloco: the message of rank {rank} does not have {self.nbytes:,} "
-                        "bytes"
-                    )
-            buffers = [
-                self._add(theta, message, -alpha / len(messages)) for message in messages.values()
-            ]
-            theta[self._size :] = sum(buffers) / len(buffers)
+        """Subtracts `alpha` times the mean of the ranks' entries from `theta`, in place.
+
+        The buffers in `theta` are set to their mean. Raises PeerError for a malformed message.
+        """
+        if not isinstance(theta, Tensor):  # a simulation without gradients has only sizes
+            return
+        # All messages are checked first, so that an error leaves `theta` unchanged.
+        for rank, message in messages.items():
+            if message is None or message.dtype != torch.uint8 or message.shape != (self.nbytes,):
+                raise PeerError(
+                    f"sparseloco: the message of rank {rank} does not have {self.nbytes:,} bytes"
+                )
+        buffers = []
+        for message in messages.values():
+            buffers.append(self._add(theta, message, -alpha / len(messages)))
+        theta[self._size :] = sum(buffers) / len(buffers)
 
     def _add(self, target: Tensor, message: Tensor, alpha: float) -> Tensor:
         """Adds `alpha` times the entries of `message` to `target`, and returns its buffers."""
+        # The copies are aligned, which a view with a wider dtype requires.
         buffers, magnitudes, packed = (part.clone() for part in message.split(self._parts))
-        bits = np.unpackbits(packed.numpy(), count=self._blocks * self._k * ENTRY_BITS)
-        entries = torch.from_numpy(
-            bits.reshape(self._blocks, self._k, ENTRY_BITS) @ 2 ** np.arange(ENTRY_BITS)
-        )
-        values = magnitudes.view(torch.bfloat16).view(-1, 2).gather(1, entries & 1) * (
-            1 - (entries & 2)
-        )
+        magnitudes = magnitudes.view(torch.bfloat16).view(-1, 2)
+        entries = _unpack_entries(packed, self._blocks, self._k)
+
+        signs = 1 - (entries & 2)
+        values = magnitudes.gather(1, entries & 1) * signs
         indices = entries // 4 + BLOCK * torch.arange(self._blocks)[:, None]
         is_value = indices < self._size  # and not the padding of the last block
         target.index_add_(
             0, indices[is_value].to(target.device), values[is_value].to(target), alpha=alpha
         )
         return buffers.view(torch.float32).to(target)
+
+
+def _masked_row_means(values: Tensor, mask: Tensor) -> Tensor:
+    """Returns the mean of the selected `values` of each row, or 0 if `mask` selects none."""
+    return (values * mask).sum(1) / mask.sum(1).clamp_min(1)
+
+
+def _pack_entries(entries: Tensor) -> Tensor:
+    """Returns bytes that hold the lowest ENTRY_BITS bits of each entry, without gaps."""
+    words = entries.cpu().numpy().astype(np.int16)
+    bits = (words[..., None] >> np.arange(ENTRY_BITS, dtype=np.int16)) & 1
+    return torch.from_numpy(np.packbits(bits))
+
+
+def _unpack_entries(packed: Tensor, blocks: int, k: int) -> Tensor:
+    """Undoes `_pack_entries`, and returns a tensor of shape (blocks, k)."""
+    bits = np.unpackbits(packed.numpy(), count=blocks * k * ENTRY_BITS)
+    place_values = 2 ** np.arange(ENTRY_BITS)
+    return torch.from_numpy(bits.reshape(blocks, k, ENTRY_BITS) @ place_values)

@@ -6,7 +6,7 @@ arXiv 1706.02677.
 
     gradient     g_i of this rank's batch
     average      g   = (1/n) sum_j g_j            all-reduce; every rank waits for it
-    update       x_i <- optimizer(x_i, g)         the same on every rank, so the replicas never differ
+    update       x_i <- optimizer(x_i, g)         the same on every rank, so replicas never differ
 
 n is `world_size`. Difference from the sources: buffers (BatchNorm's statistics) are averaged with
 the gradients.

@@ -1,4 +1,4 @@
-"""Communication graphs and mixing weights for gossip algorithms, as pure functions of rank, world size and round.
+"""The communication graphs and mixing weights of the gossip algorithms.
 
     ring          the ranks before and after
     complete      all other ranks
@@ -28,20 +28,25 @@ def check(name: str) -> None:
 def neighbours(name: str, rank: int, world_size: int) -> tuple[int, ...]:
     """Returns the neighbours of `rank` in the undirected gossip graph, in ascending order."""
     check(name)
-    others = {
-        (rank + sign * hop) % world_size for hop in _hops(name, world_size) for sign in (1, -1)
-    }
+    others = set()
+    for hop in _hops(name, world_size):
+        others.add((rank + hop) % world_size)
+        others.add((rank - hop) % world_size)
     return tuple(sorted(others - {rank}))
 
 
 def mixing_weights(name: str, rank: int, world_size: int) -> dict[int, float]:
-    """Returns row `rank` of the gossip matrix: 1 / (1 + the larger degree) per neighbour, and the rest for itself.
+    """Returns row `rank` of the gossip matrix W.
 
-    These are Metropolis-Hastings weights. Source: L. Xiao, S. Boyd, S. Lall (2005), Int. Symp.
-    Information Processing in Sensor Networks.
+    These are Metropolis-Hastings weights: 1 / (1 + the larger degree) for each neighbour, and the
+    rest for the rank itself. Source: L. Xiao, S. Boyd, S. Lall (2005), Int. Symp. Information
+    Processing in Sensor Networks.
     """
     peers = neighbours(name, rank, world_size)
-    row = {j: 1.0 / (1 + max(len(peers), len(neighbours(name, j, world_size)))) for j in peers}
+    row = {}
+    for peer in peers:
+        larger_degree = max(len(peers), len(neighbours(name, peer, world_size)))
+        row[peer] = 1.0 / (1 + larger_degree)
     row[rank] = 1.0 - sum(row.values())
     return row
 
@@ -56,10 +61,10 @@ def partners(name: str, rank: int, world_size: int) -> tuple[int, ...]:
 
 
 def targets(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...]:
-    """Returns the ranks that `rank` sends to in a round of directed gossip: one, or all others with `complete`.
+    """Returns the ranks that `rank` sends to in a round of directed gossip.
 
-    `exponential` uses one distance per round, so k rounds mix 2^k ranks (Assran et al. 2019,
-    appendix A).
+    That is one rank, or all others with `complete`. `exponential` uses one distance per round, so k
+    rounds mix 2^k ranks (Assran et al. 2019, appendix A).
     """
     check(name)
     hops = _hops(name, world_size)
@@ -70,7 +75,8 @@ def targets(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...
 
 def sources(name: str, rank: int, world_size: int, round: int) -> tuple[int, ...]:
     """Returns the ranks that send to `rank` in a round of directed gossip."""
-    return tuple((rank - hop) % world_size for hop in targets(name, 0, world_size, round))
+    hops = targets(name, 0, world_size, round)  # the targets of rank 0 equal their distances
+    return tuple((rank - hop) % world_size for hop in hops)
 
 
 def _hops(name: str, world_size: int) -> Sequence[int]:
@@ -79,4 +85,5 @@ def _hops(name: str, world_size: int) -> Sequence[int]:
         return (1,) if world_size > 1 else ()
     if name == "complete":
         return tuple(range(1, world_size))
-    return tuple(1 << k for k in range(max(0, (world_size - 1).bit_length())))
+    # The powers of two below `world_size`.
+    return tuple(2**k for k in range((world_size - 1).bit_length()))
