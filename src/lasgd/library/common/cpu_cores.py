@@ -11,11 +11,14 @@ def ranks_sharing_cores(environment: Mapping[str, str] = os.environ) -> int:
 
     Under torchrun all ranks of a host share its cores. Slurm's srun gives each rank its own.
     """
-    if environment.get("SLURM_NTASKS") == environment.get("WORLD_SIZE", ""):
+    is_one_task_per_rank = environment.get("SLURM_NTASKS") == environment.get("WORLD_SIZE", "")
+    if is_one_task_per_rank:
         return 1
     return int(environment.get("LOCAL_WORLD_SIZE") or 1)
 
 
 def usable_cores() -> int:
     """Returns the number of CPU cores in the affinity mask of this process."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):  # macOS lacks it
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1

@@ -17,6 +17,12 @@ import difflib
 import re
 from collections.abc import Iterable, Sequence
 
+# An error about an unknown name lists all known names, or only a few if there are very many.
+_MAX_LISTED_NAMES = 100
+_EXAMPLE_NAMES = 5
+
+# Control characters except tab and newline, Unicode's line separators and bidirectional overrides,
+# and surrogates.
 _CONTROL_CHARACTERS = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
@@ -62,36 +68,45 @@ class InternalError(LasgdError):
     """
 
 
-def unknown_name_error(
-    kind: str, name: object, known: Iterable[str], error: type[LasgdError] = ConfigurationError
-) -> LasgdError:
-    """Returns, without raising it, the error for a `name` that is not in `known`, suggesting the closest match."""
+def unknown_name_error(kind: str, name: object, known: Iterable[str]) -> ConfigurationError:
+    """Returns the error for a `name` that is not in `known`. It suggests the closest match."""
     known = sorted(known)
     nearest = difflib.get_close_matches(str(name), known, n=1, cutoff=0.5)
-    hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
-    names = known if len(known) <= 100 else [*known[:5], f"and {len(known) - 5:,} more"]
-    return error(f"{kind} {name!r} is not known. Known: {', '.join(names)}.{hint}")
+    listed = known
+    if len(known) > _MAX_LISTED_NAMES:
+        listed = [*known[:_EXAMPLE_NAMES], f"and {len(known) - _EXAMPLE_NAMES:,} more"]
+    message = f"{kind} {name!r} is not known. Known: {', '.join(listed)}."
+    if nearest:
+        message += f" Did you mean {nearest[0]!r}?"
+    return ConfigurationError(message)
 
 
 def format_error(error: BaseException) -> str:
     """Returns the type and the message of an exception on one line."""
-    return f"{type(error).__name__}: {' '.join(str(error).split())}".removesuffix(": ")
+    message = " ".join(str(error).split())
+    if not message:
+        return type(error).__name__
+    return f"{type(error).__name__}: {message}"
 
 
 def format_count(n: int, noun: str) -> str:
     """Returns a count followed by a singular or plural noun, such as "1 rank" or "1,024 ranks"."""
-    return f"{n:,} {noun}{'' if n == 1 else 's'}"
+    if n == 1:
+        return f"{n:,} {noun}"
+    return f"{n:,} {noun}s"
 
 
 def format_ranks(ranks: Sequence[int]) -> str:
     """Formats a list of ranks for a message: "rank 1", "ranks 1, 2" or "no ranks"."""
     if not ranks:
         return "no ranks"
-    return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
+    noun = "rank" if len(ranks) == 1 else "ranks"
+    numbers = ", ".join(map(str, ranks))
+    return f"{noun} {numbers}"
 
 
 def escape_controls(text: str) -> str:
-    """Replaces control characters, except newlines and tabs, with backslash escapes that are safe to print.
+    """Replaces control characters, except newlines and tabs, with printable backslash escapes.
 
     Bidirectional overrides and the surrogates of undecodable file names are escaped too.
     """

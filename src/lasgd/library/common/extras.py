@@ -19,15 +19,14 @@ EXTRAS = {
     "wandb": ("wandb",),
     "ray": ("ray",),
 }
-"""The import names of the packages in each pip extra. The base install needs only torch, numpy and
-zmq."""
+"""The import names of the packages in each pip extra."""
 
 
 def require(extra: str, feature: str) -> None:
-    """Raises ConfigurationError with an install command if a package of `extra`, needed by `feature`, is missing.
+    """Raises ConfigurationError if a package of the pip `extra` that `feature` needs is missing.
 
-    Packages are located but not imported, so a broken package raises its own error when it is
-    imported later.
+    The message has the command that installs it. Packages are located but not imported, so a broken
+    package raises its own error when it is imported later.
     """
     for package in EXTRAS[extra]:
         if find_spec(package) is None:

@@ -22,11 +22,14 @@ PROTOCOL_VERSION = 2
 """Processes work together only if this number is equal. tests/test_wire_format.py fails when it has
 to be raised."""
 
+# These limits keep a peer from exhausting the memory or the stack, or from overflowing a float.
 MAX_JSON_BYTES = 2**24
 MAX_JSON_DEPTH = 32
 MAX_INTEGER_BITS = 256
 MAX_TEXT_BYTES = 2000
 """Longer free text, such as the reason for a failure, is cut off."""
+MAX_PROBLEM_CHARACTERS = 200
+"""The description of a malformed message may quote it, so it is cut off too."""
 MAX_RANK = 2**31 - 1
 MAX_COUNT = 2**63 - 1
 MAX_SECONDS = 1e10
@@ -107,16 +110,17 @@ def require(condition: object, sender: str, what: str, problem: str) -> None:
 
 
 def malformed(sender: str, what: str, problem: str) -> MalformedMessageError:
-    """Returns, without raising it, the error for the message `what` from `sender`."""
+    """Returns the error for a malformed message `what` from `sender`."""
+    printable = escape_controls(problem[:MAX_PROBLEM_CHARACTERS])
     return MalformedMessageError(
-        f"{sender} has sent a malformed message ({what}): {escape_controls(problem[:200])}. "
+        f"{sender} has sent a malformed message ({what}): {printable}. "
         "Install the same version of lasgd on all machines. If they have it, do not trust that "
         "machine; see docs/security.md"
     )
 
 
 def check_protocol(version: int | str, subject: str) -> None:
-    """Raises ConfigurationError unless `subject`, such as "rank 2", has this process's protocol `version`."""
+    """Raises ConfigurationError unless the protocol `version` of `subject` ("rank 2") is ours."""
     if str(version) != str(PROTOCOL_VERSION):
         raise ConfigurationError(
             f"{subject} has version {version} of the lasgd protocol, but this machine has version "

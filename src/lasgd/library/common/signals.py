@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
+from lasgd.library.common.rank_state_file import INTERRUPTED
+
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -26,22 +28,35 @@ def signal_handler(handler: Any, signals: Iterable[int], replaces: Any = None) -
     signals that currently have that handler are changed instead.
     """
     with ExitStack() as stack:
+        # Python lets only the main thread install signal handlers.
         if threading.current_thread() is threading.main_thread():
             for signum in signals:
                 previous = signal.getsignal(signum)
-                if previous is replaces or (replaces is None and previous is not signal.SIG_IGN):
+                if _may_replace(previous, replaces):
                     signal.signal(signum, handler)
                     stack.callback(signal.signal, signum, previous)
         yield
 
 
+def _may_replace(current: Any, replaces: Any) -> bool:
+    if replaces is None:
+        return current is not signal.SIG_IGN
+    return current is replaces
+
+
 def exit_on_sigint() -> AbstractContextManager[None]:
-    """Makes SIGINT terminate the process within the block, unless it is ignored or has a custom handler."""
+    """Makes SIGINT terminate the process within the block.
+
+    It has no effect if SIGINT is ignored or has a custom handler.
+    """
     return signal_handler(signal.SIG_DFL, [signal.SIGINT], replaces=signal.default_int_handler)
 
 
 def raise_on_sigint() -> AbstractContextManager[None]:
-    """Makes SIGINT raise KeyboardInterrupt within the block, unless it is ignored or has a custom handler."""
+    """Makes SIGINT raise KeyboardInterrupt within the block.
+
+    It has no effect if SIGINT is ignored or has a custom handler.
+    """
     return signal_handler(signal.default_int_handler, [signal.SIGINT], replaces=signal.SIG_DFL)
 
 
@@ -73,15 +88,22 @@ class InterruptCounter:
             self._on_interrupt(self.count)
 
     def install(self, signals: Iterable[int] = STOP_SIGNALS) -> AbstractContextManager[None]:
-        """Returns a context manager within which `signals` are counted instead of terminating the process."""
+        """Returns a context manager within which `signals` go to this counter."""
         return signal_handler(self, signals)
 
 
 def graceful_stop(
     request_stop: Callable[[], None], signals: Iterable[int]
 ) -> AbstractContextManager[None]:
-    """Within the block, the first of `signals` calls `request_stop`, and a later Ctrl-C exits immediately."""
-    counter = InterruptCounter(
-        lambda count: request_stop() if count == 1 else os._exit(128 + signal.SIGINT)
-    )
-    return counter.install(signals)
+    """Returns a context manager within which the first of `signals` calls `request_stop`.
+
+    A later Ctrl-C exits immediately.
+    """
+
+    def on_interrupt(count: int) -> None:
+        if count == 1:
+            request_stop()
+        else:
+            os._exit(INTERRUPTED)
+
+    return InterruptCounter(on_interrupt).install(signals)

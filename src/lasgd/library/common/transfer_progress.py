@@ -1,4 +1,4 @@
-"""Reports the progress of a long transfer: as a bar on a terminal, and otherwise as occasional log lines."""
+"""Reports the progress of a long transfer, as a bar on a terminal or else as log lines."""
 
 from __future__ import annotations
 
@@ -6,23 +6,28 @@ import logging
 import sys
 import time
 
-QUIET_S = 2.0
+# A transfer of less than QUIET_BYTES is reported only once it has taken QUIET_S.
 QUIET_BYTES = 10**6
-"""A smaller transfer is reported only once it has taken this long."""
+QUIET_S = 2.0
+
 LOG_INTERVAL_S = 15.0
+BAR_INTERVAL_S = 0.1
 BAR_WIDTH = 20
+_ERASE_REST_OF_LINE = "\x1b[K"
 
 
 class TransferProgress:
-    """The progress of a transfer of `total_bytes`, which `label` describes, as in "rank 1 receives weights"."""
+    """The progress of one transfer. `label` describes it, as in "rank 1 receives weights"."""
 
     def __init__(self, label: str, total_bytes: int):
         self._label = label
         self._total_bytes = total_bytes
         self._done_bytes = 0
         self._begin_s = time.monotonic()
-        self._is_shown = False
-        self._due_s = self._begin_s + (QUIET_S if total_bytes < QUIET_BYTES else 0.0)
+        self._is_shown = False  # whether the latest report was of an unfinished transfer
+        self._due_s = self._begin_s
+        if total_bytes < QUIET_BYTES:
+            self._due_s += QUIET_S
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self.advance(0)
 
@@ -30,32 +35,19 @@ class TransferProgress:
         """Counts `n_bytes` more as transferred."""
         self._done_bytes += n_bytes
         now_s = time.monotonic()
-        done = self._done_bytes
-        total = self._total_bytes
-        if not (self._is_shown if done >= total else now_s >= self._due_s):
+        is_complete = self._done_bytes >= self._total_bytes
+        if is_complete and not self._is_shown:
+            return  # the end is reported only if the transfer was, and only once
+        if not is_complete and now_s < self._due_s:
             return
-        self._is_shown, self._due_s = (
-            done < total,
-            now_s + (0.1 if self._is_terminal else LOG_INTERVAL_S),
-        )
-        text = f"{done / 1e6:,.1f} of {total / 1e6:,.1f} MB"
-        elapsed_s = now_s - self._begin_s
-        if done:
-            text += (
-                f", {elapsed_s * (total / done - 1):,.0f} s left"
-                if done < total
-                else f" in {elapsed_s:,.1f} s"
-            )
+        self._is_shown = not is_complete
+
+        text = self._describe(now_s - self._begin_s, is_complete)
         if self._is_terminal:
-            bar = "#" * (BAR_WIDTH * done // total)
-            end = "" if done < total else "\n"
-            print(
-                f"\r{self._label} [{bar:{BAR_WIDTH}}] {text}\x1b[K",
-                end=end,
-                file=sys.stderr,
-                flush=True,
-            )
+            self._due_s = now_s + BAR_INTERVAL_S
+            self._draw_bar(text, is_complete)
         else:
+            self._due_s = now_s + LOG_INTERVAL_S
             logging.getLogger("lasgd").warning(f"{self._label}: {text}")
 
     def close(self) -> None:
@@ -63,3 +55,18 @@ class TransferProgress:
         if self._is_terminal and self._is_shown:
             print(file=sys.stderr)
         self._is_shown = False
+
+    def _describe(self, elapsed_s: float, is_complete: bool) -> str:
+        amount = f"{self._done_bytes / 1e6:,.1f} of {self._total_bytes / 1e6:,.1f} MB"
+        if not self._done_bytes:
+            return amount
+        if is_complete:
+            return f"{amount} in {elapsed_s:,.1f} s"
+        remaining_s = elapsed_s * (self._total_bytes / self._done_bytes - 1)
+        return f"{amount}, {remaining_s:,.0f} s left"
+
+    def _draw_bar(self, text: str, is_complete: bool) -> None:
+        bar = "#" * (BAR_WIDTH * self._done_bytes // self._total_bytes)
+        line = f"\r{self._label} [{bar:{BAR_WIDTH}}] {text}{_ERASE_REST_OF_LINE}"
+        end = "\n" if is_complete else ""
+        print(line, end=end, file=sys.stderr, flush=True)
