@@ -1,1 +1,16 @@
-"""The file formats of a run folder, written so that a crash or a full disk does not corrupt existing results."""
+"""The files of a run folder, written so that a crash or a full disk corrupts no earlier result.
+
+Start with records.py, which lists the files.
+
+    records.py      run.json and metrics.jsonl
+    progress.py     progress.jsonl, the live statistics
+    timeline.py     timeline.json.gz, a trace of computation and communication
+    model_file.py   model.safetensors
+    step_log.py     the log of every local step, for runs with injected faults
+
+    lock.py         keeps two runs out of one folder
+    status.py       tells whether the run in a folder is in progress, has ended or has crashed
+    extension.py    reopens a finished run for more training
+    disk_space.py   warns of a full disk, and writes results elsewhere
+    file_utils.py   atomic and background writes
+"""

@@ -1,4 +1,4 @@
-"""Warns when the disk of a run folder is filling up, and redirects results that do not fit to another disk."""
+"""Warns when the disk of a run folder fills up, and writes results elsewhere if it is full."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RESERVED_BYTES = 5 * 10**6
 
 
 class DiskSpaceMonitor:
-    """A metrics sink that warns about low disk space, at most once before and once during the run."""
+    """A metrics sink that warns of low disk space, at most once before and once during the run."""
 
     def __init__(self, out: Path, planned: Mapping[str, int], warn: Callable[[str], None]):
         """`planned` maps each kind of output to its maximum size in bytes.
@@ -24,7 +24,8 @@ class DiskSpaceMonitor:
         """
         self._out = out
         self._warn = warn
-        self._result_bytes = next(iter(planned.values())) + RESERVED_BYTES
+        model_bytes = next(iter(planned.values()))
+        self._result_bytes = model_bytes + RESERVED_BYTES
         free = self._free_bytes()
         if free is not None and free < sum(planned.values()) + RESERVED_BYTES:
             sizes = ", ".join(
@@ -59,10 +60,10 @@ class DiskSpaceMonitor:
 
 
 class FullDiskFallbackWriter:
-    """Writes results to the run folder, and switches to the home or temporary directory if that fails."""
+    """Writes results to the run folder, or to the home or temporary directory if that fails."""
 
     def __init__(self, out: Path, warn: Callable[[str], None]):
-        self._folders = [out]
+        self._folders = [out]  # followed by the fallback folders, of which the last is in use
         self._warn = warn
 
     def write(self, write: Callable[[Path], None]) -> None:
@@ -73,25 +74,28 @@ class FullDiskFallbackWriter:
         try:
             write(self._folders[-1])
         except LasgdError as error:
-            for get_parent in (Path.home, tempfile.gettempdir):  # both functions can raise
+            for get_parent in (Path.home, tempfile.gettempdir):
+                # Finding the parent directory can fail as well as writing to it.
                 with suppress(LasgdError, OSError, RuntimeError):
-                    folder = Path(
-                        tempfile.mkdtemp(
-                            prefix=f"lasgd-{self._folders[0].resolve().name}-", dir=get_parent()
-                        )
-                    )
-                    try:
-                        write(folder)
-                    except BaseException:
-                        shutil.rmtree(folder, ignore_errors=True)
-                        raise
+                    folder = self._write_to_new_folder(write, get_parent())
                     self._folders.append(folder)
                     self._warn(
-                        f"{error} It is in {folder} instead, and so are all results written after "
-                        "it"
+                        f"{error} It is in {folder} instead, and so are all results written "
+                        "after it"
                     )
                     return
             raise
+
+    def _write_to_new_folder(self, write: Callable[[Path], None], parent: Path | str) -> Path:
+        """Calls `write` on a new folder in `parent` and returns it. A failure removes it again."""
+        run_name = self._folders[0].resolve().name
+        folder = Path(tempfile.mkdtemp(prefix=f"lasgd-{run_name}-", dir=parent))
+        try:
+            write(folder)
+        except BaseException:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+        return folder
 
     def write_last(self, write: Callable[[Path], None]) -> None:
         """Writes a small final file such as run.json.

@@ -45,21 +45,27 @@ def reopen_finished(out: Path) -> Path | None:
 
 
 def has_smaller_budget(out: Path, samples: int | None, seconds: float | None) -> bool:
-    """Returns whether `out` holds the checkpoints of a run of `attach` whose budget was less than the given one."""
-    # `lasgd train` writes that file
+    """Returns whether `out` has checkpoints of a run of `attach` with less than this budget."""
+    # Only `lasgd train` writes settings.json.
     if (out / "settings.json").exists() or not has_checkpoint(out):
         return False
     try:
         settings = read_run(out).settings
     except ConfigurationError:
         return False
-    name, budget = ("seconds", seconds) if samples is None else ("samples", samples)
-    earlier = settings.get(name)
+    if samples is None:
+        budget = seconds
+        earlier = settings.get("seconds")
+    else:
+        budget = samples
+        earlier = settings.get("samples")
     return isinstance(earlier, int | float) and budget is not None and earlier < budget
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    """A hard link takes no space, and keeps its contents because results are replaced instead of overwritten."""
+    """Gives `target` the contents of `source`, unless it exists already."""
+    # A hard link takes no space. It keeps its contents, because results are replaced by a rename
+    # and never overwritten in place.
     try:
         os.link(source, target)
     except FileExistsError:

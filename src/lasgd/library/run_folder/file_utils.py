@@ -15,15 +15,19 @@ from pathlib import Path
 
 from lasgd.library.common.errors import LasgdError
 
+_SEARCH_ATTEMPTS = 100
+
 
 @contextlib.contextmanager
 def atomic_write(path: Path) -> Iterator[Path]:
-    """Yields a temporary path next to `path`, and renames that file to `path` if the block succeeds.
+    """Yields a temporary path, whose file is renamed to `path` if the block succeeds.
 
     The file is synced before the rename, so `path` is always complete, even after a crash. On
     error, the temporary file is removed, and an OSError is re-raised as a LasgdError that names
     `path`.
     """
+    # A rename is atomic only within a file system. The process id keeps apart ranks that write the
+    # same file.
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
         yield temporary
@@ -35,9 +39,9 @@ def atomic_write(path: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             temporary.unlink(missing_ok=True)
         if isinstance(error, OSError):
-            outcome = (
-                "the earlier file is untouched" if path.exists() else "no file was left behind"
-            )
+            outcome = "no file was left behind"
+            if path.exists():
+                outcome = "the earlier file is untouched"
             raise LasgdError(
                 f"{path} could not be written: {error.strerror or error}; {outcome}."
             ) from error
@@ -45,24 +49,25 @@ def atomic_write(path: Path) -> Iterator[Path]:
 
 
 def _sync_folder(path: Path) -> None:
+    """Makes the renames in a folder durable."""
     folder = os.open(path, os.O_RDONLY)
     try:
         os.fsync(folder)
     except OSError as error:
-        # unsupported on shared folders of virtual machines
+        # The shared folders of virtual machines do not support it.
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
     finally:
         os.close(folder)
 
 
-def find_paths(folder: Path, pattern: str, attempts: int = 100) -> list[Path]:
-    """Returns the sorted matches of `pattern` in `folder`, while other ranks may delete its subfolders.
+def find_paths(folder: Path, pattern: str) -> list[Path]:
+    """Returns the sorted matches of `pattern` in `folder`, whose subfolders others may delete.
 
     In Python 3.11, `Path.glob` raises if a subfolder disappears during the search, so the search is
     repeated.
     """
-    for _ in range(attempts - 1):
+    for _ in range(_SEARCH_ATTEMPTS - 1):
         with contextlib.suppress(FileNotFoundError):
             return sorted(folder.glob(pattern))
     return sorted(folder.glob(pattern))
@@ -107,7 +112,7 @@ class BackgroundWriter:
         """Waits for all queued jobs and stops the thread. Returns False on timeout."""
         if self._thread.is_alive():
             try:
-                self._jobs.put(None, timeout=timeout_s)
+                self._jobs.put(None, timeout=timeout_s)  # ends the thread after all earlier jobs
             except queue.Full:
                 return False
         self._thread.join(timeout_s)
@@ -120,5 +125,5 @@ class BackgroundWriter:
             except LasgdError as error:
                 self._warn(str(error))
             except Exception as error:
-                # a full disk raises many exception types, and none may stop training
+                # A full disk raises many types of exceptions, and none may stop training.
                 self._warn(f"{type(error).__name__}: {error}")

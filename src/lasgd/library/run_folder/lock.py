@@ -1,10 +1,9 @@
-"""File locks that keep two runs from using the same run folder, and that reveal which ranks share one."""
+"""File locks that keep two runs out of one run folder, and show which ranks share a folder."""
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import itertools
 import os
 import shutil
 import tempfile
@@ -28,30 +27,31 @@ POLL_INTERVAL_S = 0.05
 
 @contextlib.contextmanager
 def lock_folder(path: Path, mode: int = fcntl.LOCK_EX) -> Iterator[int]:
-    """Locks an existing folder or file with `flock`, exclusively by default, and yields the file descriptor.
+    """Locks an existing folder or file with `flock`, and yields the file descriptor.
 
-    Raises ConfigurationError if another process holds a conflicting lock. Does nothing on a file
-    system without locks. On network file systems, the lock on a folder is visible only to processes
-    of the same host.
+    The lock is exclusive by default. Raises ConfigurationError if another process holds a
+    conflicting one. Does nothing on a file system without locks. On network file systems, the lock
+    on a folder is visible only to processes of the same host.
     """
-    # NFS locks need write access
-    descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_RDWR)
+    # NFS locks need write access, but a folder cannot be opened for writing.
+    access = os.O_RDONLY if path.is_dir() else os.O_RDWR
+    descriptor = os.open(path, access)
     try:
         try:
             fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
         except (BlockingIOError, PermissionError) as error:
             raise _in_use_error(path) from error
         except OSError:
-            pass
+            pass  # the file system has no locks
         yield descriptor
     finally:
         os.close(descriptor)
 
 
 def is_locked(path: Path) -> bool | None:
-    """Returns whether a process holds a lock on a folder or file, or None if that cannot be determined."""
+    """Returns whether a process holds a lock on a folder or file, or None if that is unknown."""
     # Files are only locked exclusively, so a shared lock detects that without disturbing concurrent
-    # checks.
+    # checks. Ranks hold shared locks on folders, which only an exclusive lock detects.
     mode = fcntl.LOCK_EX if path.is_dir() else fcntl.LOCK_SH
     try:
         with lock_folder(path, mode) as descriptor:
@@ -73,90 +73,73 @@ def _in_use_error(path: Path) -> ConfigurationError:
 def prepare_run_folder(
     out: Path, resume: Path | None, multi_host: bool = False, extends: bool = False
 ) -> Iterator[None]:
-    """Creates the run folder of a command such as `lasgd train`, and locks it for the duration of the block.
+    """Creates the run folder of a command such as `lasgd train`, and locks it within the block.
 
     `resume` is the folder of the run to continue, if any. It may be finished only if the command
     `extends` it. Raises ConfigurationError if the run would overwrite the contents of `out`, if
     another run is using it, or if there is no checkpoint to resume from.
     """
-    if resume is not None and is_finished(resume) and not extends:
-        raise ConfigurationError(
-            f"--resume: the run in {resume} is finished, there is nothing to continue. Its model "
-            f"is {resume / 'model.safetensors'}. To train longer, add a larger total of --epochs, "
-            "--samples or --seconds."
-        )
-    # another host may send one
-    if resume is not None and not (multi_host or has_checkpoint(resume)):
-        raise ConfigurationError(
-            f"--resume: {resume} holds no checkpoint to continue from. Start a new run."
-        )
+    if resume is not None:
+        _check_resumable(resume, multi_host, extends)
     resumes_in_place = resume is not None and out.exists() and out.samefile(resume)
     with contextlib.ExitStack() as stack:
         try:
             out.mkdir(parents=True, exist_ok=True)
+            # The lock comes first, so that no other run fills the folder after the check.
             stack.enter_context(lock_folder(out))
-            if not resumes_in_place and not is_safe_to_overwrite(out):
-                can_resume = has_checkpoint(out) and not is_finished(out)
-                hint = (
-                    f", or continue its run with lasgd train --resume {quote(str(out))}"
-                    if can_resume
-                    else ""
-                )
-                raise ConfigurationError(
-                    f"--out: {out} is not empty. Name another folder or remove it{hint}."
-                )
+            if not resumes_in_place:
+                _check_overwritable(out)
             (out / "logs").mkdir(exist_ok=True)
             tempfile.TemporaryFile(dir=out).close()  # checks that the folder is writable
         except OSError as error:
             raise ConfigurationError(
                 f"--out: {out} cannot be used as a folder: {error.strerror or error}."
             ) from error
-        shutil.rmtree(out / "ranks", ignore_errors=True)
+        shutil.rmtree(out / "ranks", ignore_errors=True)  # the files of an earlier attempt
         yield
 
 
-class RankFolderLock:
-    """Registers one rank in a run folder, through a lock file that it holds while it is alive and a report file.
+def _check_resumable(folder: Path, multi_host: bool, extends: bool) -> None:
+    if is_finished(folder) and not extends:
+        raise ConfigurationError(
+            f"--resume: the run in {folder} is finished, there is nothing to continue. Its model "
+            f"is {folder / 'model.safetensors'}. To train longer, add a larger total of --epochs, "
+            "--samples or --seconds."
+        )
+    # With several hosts, another one may send the checkpoint.
+    if not multi_host and not has_checkpoint(folder):
+        raise ConfigurationError(
+            f"--resume: {folder} holds no checkpoint to continue from. Start a new run."
+        )
 
-    The files are ranks/RUN/RANK.lock and RANK.json, where RUN is a hash of `run_id`. Raises
-    ConfigurationError if another run is using the folder. With `validate`, also raises it unless
-    the folder is empty or contains an unfinished run of `lasgd.attach(run=...)`.
+
+def _check_overwritable(out: Path) -> None:
+    if is_safe_to_overwrite(out):
+        return
+    hint = ""
+    if has_checkpoint(out) and not is_finished(out):
+        hint = f", or continue its run with lasgd train --resume {quote(str(out))}"
+    raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it{hint}.")
+
+
+class RankFolderLock:
+    """Registers one rank in a run folder.
+
+    The rank locks ranks/RUN/RANK.lock while it is alive, and keeps its latest report in RANK.json
+    next to it. RUN is a hash of `run_id`.
+
+    Raises ConfigurationError if another run is using the folder. With `validate`, also raises it
+    unless the folder is empty or contains an unfinished run of `lasgd.attach(run=...)`.
     """
 
     def __init__(self, folder: Path, rank: int, run_id: str, validate: bool = True):
         self._rank = rank
         self._run_file = folder / "run.json"
         self._registry = folder / "ranks" / f"{zlib.crc32(run_id.encode()):08x}"
+        # An error releases the locks that have been acquired so far. Otherwise `close` does.
         with contextlib.ExitStack() as locks:
-
-            def acquire(path: Path, mode: int) -> None:
-                # Closing the descriptor would not release a lock that forked data loader workers
-                # have inherited.
-                locks.callback(
-                    fcntl.flock, locks.enter_context(lock_folder(path, mode)), fcntl.LOCK_UN
-                )
-
             try:
-                folder.mkdir(parents=True, exist_ok=True)
-                if validate:
-                    acquire(folder, fcntl.LOCK_SH)
-                    _check_reusable(folder)
-                    # before ranks/, so that the check passes on the other ranks
-                    (folder / PROGRESS_FILE).touch()
-                self._registry.mkdir(parents=True, exist_ok=True)
-                self._lock_file(rank).touch()
-                acquire(self._lock_file(rank), fcntl.LOCK_EX)
-                if any(
-                    is_locked(path)
-                    for path in folder.glob("ranks/*/*.lock")
-                    if path.parent != self._registry
-                ):
-                    raise _in_use_error(folder)
-                # from the previous attempt
-                (self._registry / f"{rank}.json").unlink(missing_ok=True)
-                if validate:
-                    # it describes how the previous attempt ended
-                    self._run_file.unlink(missing_ok=True)
+                self._register(folder, validate, locks)
             except OSError as error:
                 raise ConfigurationError(
                     f"run: {folder} cannot be used as a folder: {error.strerror}."
@@ -164,8 +147,31 @@ class RankFolderLock:
             self._locks = locks.pop_all()
         self._initial_version = file_version(self._run_file)
 
+    def _register(self, folder: Path, validate: bool, locks: contextlib.ExitStack) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        if validate:
+            # The lock is shared among the ranks, and excludes commands such as `lasgd train`.
+            _acquire(folder, fcntl.LOCK_SH, locks)
+            _check_reusable(folder)
+            # This file must exist before ranks/ does, so that the check passes on the other ranks.
+            (folder / PROGRESS_FILE).touch()
+
+        # The rank takes its own lock before it looks for those of other runs. Of two runs that
+        # start at the same time, at least one therefore sees the other.
+        self._registry.mkdir(parents=True, exist_ok=True)
+        self._lock_file(self._rank).touch()
+        _acquire(self._lock_file(self._rank), fcntl.LOCK_EX, locks)
+        for path in folder.glob("ranks/*/*.lock"):
+            if path.parent != self._registry and is_locked(path):
+                raise _in_use_error(folder)
+
+        # The report and run.json describe the previous attempt.
+        self._report_file(self._rank).unlink(missing_ok=True)
+        if validate:
+            self._run_file.unlink(missing_ok=True)
+
     def shares_folder_with(self, rank: int) -> bool:
-        """Returns whether `rank` has registered in the same run folder, rather than on another host's disk."""
+        """Returns whether `rank` has registered in this folder, and not on another host's disk."""
         return self._lock_file(rank).exists()
 
     def is_last(self) -> bool:
@@ -173,14 +179,20 @@ class RankFolderLock:
         return all(is_locked(path) is False for path in self._registry.glob("*.lock"))
 
     def wait_turn(self, members: Sequence[int]) -> bool:
-        """Blocks until another rank writes run.json (returns False) or all lower `members` exit without (True)."""
+        """Blocks until it is known whether this rank has to write run.json.
+
+        Returns False once another rank has written it, and True once all lower `members` have
+        exited without doing so.
+        """
+        lower_locks = [self._lock_file(rank) for rank in members if rank < self._rank]
         while True:
-            is_lowest = not any(
-                is_locked(self._lock_file(rank)) for rank in members if rank < self._rank
-            )
-            is_written = file_version(self._run_file) != self._initial_version
-            if is_lowest or is_written:
-                return not is_written
+            # The locks are read first. In the other order, a rank could write run.json and exit
+            # between the two reads, and its file would be overwritten.
+            is_lowest = not any(map(is_locked, lower_locks))
+            if file_version(self._run_file) != self._initial_version:
+                return False
+            if is_lowest:
+                return True
             time.sleep(POLL_INTERVAL_S)
 
     def save_report(self, report: str) -> None:
@@ -191,14 +203,14 @@ class RankFolderLock:
         temporary = self._registry / f"{self._rank}.new"
         with contextlib.suppress(OSError):
             temporary.write_text(report, encoding="utf-8")
-            temporary.replace(temporary.with_suffix(".json"))
+            temporary.replace(self._report_file(self._rank))
 
     def read_report(self, rank: int) -> bytes:
         """Returns the latest report that `rank` has saved in the run folder.
 
         Raises OSError if there is none.
         """
-        return (self._registry / f"{rank}.json").read_bytes()
+        return self._report_file(rank).read_bytes()
 
     def close(self) -> None:
         """Releases the locks and keeps the files. Calling it twice is harmless."""
@@ -208,15 +220,29 @@ class RankFolderLock:
     def _lock_file(self, rank: int) -> Path:
         return self._registry / f"{rank}.lock"
 
+    def _report_file(self, rank: int) -> Path:
+        return self._registry / f"{rank}.json"
+
+
+def _acquire(path: Path, mode: int, locks: contextlib.ExitStack) -> None:
+    """Locks `path` until `locks` is closed."""
+    descriptor = locks.enter_context(lock_folder(path, mode))
+    # Closing the descriptor would not release a lock that forked data loader workers have
+    # inherited.
+    locks.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+
 
 def _check_reusable(folder: Path) -> None:
+    """Raises ConfigurationError unless `lasgd.attach` may start or resume a run in `folder`."""
     if is_finished(folder):
         hint = ", or pass a larger budget to extend it" if has_checkpoint(folder) else ""
         raise ConfigurationError(
             f"run: {folder} holds a finished run. Choose another folder or remove it{hint}."
         )
     has_files = any(path.name != "checkpoints" for path in folder.iterdir())
-    if has_files and (not (folder / PROGRESS_FILE).exists() or (folder / "settings.json").exists()):
+    # Every run has a progress file, but only `lasgd train` writes settings.json.
+    is_from_attach = (folder / PROGRESS_FILE).exists() and not (folder / "settings.json").exists()
+    if has_files and not is_from_attach:
         raise ConfigurationError(
             f"run: {folder} is not empty and was not written by attach. Choose another folder."
         )
@@ -228,5 +254,9 @@ def new_run_path(name: str) -> Path:
     Does not create the folder.
     """
     base = Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    numbered = (base.with_name(f"{base.name}-{number}") for number in itertools.count(2))
-    return next(folder for folder in itertools.chain([base], numbered) if not folder.exists())
+    folder = base
+    number = 1
+    while folder.exists():
+        number += 1
+        folder = base.with_name(f"{base.name}-{number}")
+    return folder

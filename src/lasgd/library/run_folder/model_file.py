@@ -16,7 +16,8 @@ def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetenso
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
     with atomic_write(out / name) as temporary:
         temporary.touch()
-        # save_file ignores the umask and makes the file readable only by its owner
+        # `save_file` ignores the umask and makes the file readable only by its owner, so the mode
+        # of a normally created file is restored afterwards.
         mode = temporary.stat().st_mode
         try:
             safetensors.torch.save_file(_untie(state), temporary, metadata={"format": "pt"})
@@ -26,13 +27,16 @@ def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetenso
 
 
 def _untie(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Returns the tensors of a state dict, with tied tensors cloned because safetensors rejects shared memory."""
+    """Returns the tensors of a state dict, without the shared memory that safetensors rejects."""
     addresses: set[int] = set()
     tensors = {}
     for name, tensor in state.items():
         if not isinstance(tensor, Tensor):  # the result of a module's get_extra_state
             continue
         contiguous = tensor.contiguous()
-        tensors[name] = contiguous.clone() if contiguous.data_ptr() in addresses else contiguous
-        addresses.add(contiguous.data_ptr())
+        address = contiguous.data_ptr()
+        if address in addresses:  # tied weights
+            contiguous = contiguous.clone()
+        addresses.add(address)
+        tensors[name] = contiguous
     return tensors

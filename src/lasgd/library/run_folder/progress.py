@@ -1,4 +1,4 @@
-"""Reads and writes progress.jsonl, the live statistics of a run, for `lasgd watch` and `lasgd report`.
+"""Reads and writes progress.jsonl, the live statistics for `lasgd watch` and `lasgd report`.
 
 Each line is a JSON object. The last line is the current state and is overwritten by every update;
 only it contains the per-rank statistics. The lines before it are a subsampled history of at most a
@@ -7,7 +7,6 @@ few thousand lines.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import socket
@@ -23,8 +22,12 @@ PROGRESS_FILE = "progress.jsonl"
 
 MIN_INTERVAL_S = 1.0
 MIN_INTERVAL_FRACTION = 1 / 400
-"""Minimum spacing of history lines as a fraction of the elapsed time T, which gives 400 (1 + ln(T /
-400 s)) lines."""
+"""The minimum spacing of history lines as a fraction of the elapsed time T.
+
+It gives 400 (1 + ln(T / 400 s)) lines."""
+
+_CURRENT_STATE_FIELDS = ("ranks", "lost", "title", "started_at", "at", "host")
+"""The fields that history lines omit."""
 
 
 class ProgressWriter:
@@ -40,7 +43,9 @@ class ProgressWriter:
     def _load_history(self, max_samples: int) -> None:
         lines = read_progress(self.path.parent)
         self.history = [_history_line(line) for line in lines if line["samples"] <= max_samples]
-        self._written_lines = self._written_bytes = 0  # of the history
+        # The part of the history that is in the file. Updates overwrite only what follows it.
+        self._written_lines = 0
+        self._written_bytes = 0
         self._file_size: int | None = None  # after this writer's latest update
 
     def write(self, line: Mapping[str, Any]) -> None:
@@ -49,15 +54,19 @@ class ProgressWriter:
         Raises LasgdError.
         """
         if not self.path.exists():
-            self._written_lines = self._written_bytes = 0
+            self._written_lines = 0
+            self._written_bytes = 0
         elif self._file_size not in (None, self.path.stat().st_size):
             self._load_history(line["samples"])  # another rank was the leader in the meantime
+
         interval_s = max(MIN_INTERVAL_S, MIN_INTERVAL_FRACTION * line["elapsed_s"])
         if not self.history or line["elapsed_s"] - self.history[-1]["elapsed_s"] >= interval_s:
             self.history.append(_history_line(line))
         pending = b"".join(map(_encode, self.history[self._written_lines :]))
+
+        mode = "r+b" if self._written_bytes else "wb"
         try:
-            with open(self.path, "r+b" if self._written_bytes else "wb") as file:
+            with open(self.path, mode) as file:
                 file.seek(self._written_bytes)
                 file.write(pending + _encode({**line, "at": time.time(), "host": host_id()}))
                 file.truncate()  # after writing, so that readers always find a complete line
@@ -66,17 +75,18 @@ class ProgressWriter:
             raise LasgdError(
                 f"{self.path} could not be written: {error.strerror or error}"
             ) from error
-        self._written_lines, self._written_bytes = (
-            len(self.history),
-            self._written_bytes + len(pending),
-        )
+        self._written_lines = len(self.history)
+        self._written_bytes += len(pending)
 
 
 def progress_line(stats: Mapping[str, Any]) -> dict[str, Any]:
-    """Converts training statistics to a line of progress.jsonl, with one list for each per-rank field."""
+    """Converts training statistics to a line of progress.jsonl, with lists for per-rank fields."""
     rows = stats["ranks"]
-    ranks = {name: [_round(row[name]) for row in rows] for name in rows[0]}
-    line = {**stats, "ranks": ranks, "staleness_steps": sum(ranks["staleness_steps"]) / len(rows)}
+    columns = {}
+    for name in rows[0]:
+        columns[name] = [_round(row[name]) for row in rows]
+    mean_staleness = sum(columns["staleness_steps"]) / len(rows)
+    line = {**stats, "ranks": columns, "staleness_steps": mean_staleness}
     return {name: _round(value) for name, value in line.items() if name != "rank"}
 
 
@@ -86,15 +96,20 @@ def host_id() -> str:
 
 
 def read_progress(out: Path) -> list[dict[str, Any]]:
-    """Returns the complete lines of a run folder's progress.jsonl, or an empty list if the file is missing."""
+    """Returns the complete lines of a run folder's progress.jsonl, if it has that file."""
+    try:
+        content = (out / PROGRESS_FILE).read_bytes()
+    except OSError:
+        return []
     lines = []
-    with contextlib.suppress(OSError):
-        for text in (out / PROGRESS_FILE).read_bytes().splitlines():
-            with contextlib.suppress(ValueError):
-                lines.append(json.loads(text))
-    return [
-        line for line in lines if isinstance(line, dict) and {"samples", "elapsed_s"} <= line.keys()
-    ]
+    for text in content.splitlines():
+        try:
+            line = json.loads(text)
+        except ValueError:
+            continue  # the writer may be overwriting this line right now
+        if isinstance(line, dict) and "samples" in line and "elapsed_s" in line:
+            lines.append(line)
+    return lines
 
 
 def drop_current_state(out: Path) -> None:
@@ -102,21 +117,20 @@ def drop_current_state(out: Path) -> None:
 
     Raises OSError.
     """
-    if lines := read_progress(out):
+    lines = read_progress(out)
+    if lines:
         (out / PROGRESS_FILE).write_bytes(b"".join(_encode(_history_line(line)) for line in lines))
 
 
 def _history_line(line: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        name: line[name]
-        for name in line
-        if name not in ("ranks", "lost", "title", "started_at", "at", "host")
-    }
+    return {name: value for name, value in line.items() if name not in _CURRENT_STATE_FIELDS}
 
 
 def _round(value: Any) -> Any:
-    # takes a third of the bytes
-    return float(f"{value:.6g}") if isinstance(value, float) else value
+    """Rounds a float to six significant digits, which take a third of the bytes."""
+    if isinstance(value, float):
+        return float(f"{value:.6g}")
+    return value
 
 
 def _encode(line: Mapping[str, Any]) -> bytes:

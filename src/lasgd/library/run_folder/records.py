@@ -12,7 +12,7 @@ ranks/             the lock file and the latest report of each rank (lock.py)
 checkpoints/       the state needed to resume the run
 model.safetensors  the final averaged model
 classifier.json    its class names and preprocessing (recipe/classifier.py)
-finished-at-N/     the results that the run had after N samples, if it was then extended (extension.py)
+finished-at-N/     the results after N samples, if the run was then extended (extension.py)
 means/, replicas/  model snapshots to evaluate, which are deleted when the run has finished
 """
 
@@ -43,7 +43,9 @@ continue."""
 
 
 def _finite_or_none(value: Any) -> Any:
-    return None if isinstance(value, float) and not math.isfinite(value) else value
+    if isinstance(value, float) and not math.isfinite(value):
+        return None
+    return value
 
 
 FiniteOrNone = Annotated[float | None, BeforeValidator(_finite_or_none)]
@@ -63,7 +65,7 @@ class EvalResult(_JsonRecord):
 
 
 class StalenessSummary(_JsonRecord):
-    """Statistics of staleness, the number of local steps between sending weights and applying their average."""
+    """Statistics of staleness: the local steps between sending weights and applying their mean."""
 
     mean: FiniteOrNone
     max: FiniteOrNone
@@ -74,10 +76,9 @@ class StalenessSummary(_JsonRecord):
 class RankSummary(_JsonRecord):
     """The step, sample, time and traffic totals of one rank in run.json.
 
-    `waited_s` is included in the run's `wall_s`.
-
-    The ranks' `samples` add up to slightly more than the run's, because each rank also counts the
-    local steps that it completed during the last round.
+    `waited_s` is included in the run's `wall_s`. The ranks' `samples` add up to slightly more than
+    the run's, because each rank also counts the local steps that it completed during the last
+    round.
     """
 
     rank: int
@@ -91,7 +92,7 @@ class RankSummary(_JsonRecord):
 
 
 class HealthEvent(_JsonRecord):
-    """Records that a rank diverged or had non-finite parameters, and the round whose mean replaced them."""
+    """Records that a rank diverged or had NaN or Inf, and the round in which its recovery began."""
 
     rank: int
     round: int
@@ -170,19 +171,19 @@ class RunRecord(_JsonRecord):
     skipped_images: list[str] = []
     """The images that could not be decoded, each named once."""
     notes: list[str] = []
-    """Warnings about non-fatal problems, such as a skipped checkpoint, each prefixed with its rank.
-    """
+    """Warnings about non-fatal problems, such as a skipped checkpoint, each with its rank."""
     resumed_from_samples: int | None = None
     """The number of samples at which this run continued from a checkpoint."""
 
 
 def has_checkpoint(out: Path) -> bool:
-    """Returns whether the run folder contains a shard of a checkpoint, which is enough to resume from."""
+    """Returns whether the run folder has a checkpoint shard, which is enough to resume from."""
     return any(find_paths(out, "checkpoints/*/rank-*-of-*.pt"))
 
 
 def is_safe_to_overwrite(out: Path) -> bool:
-    """Returns whether the folder is empty or contains only the files of a run that ended without any results."""
+    """Returns whether the folder is empty or has only the files of a run that left no results."""
+    # A killed process may have left the temporary file of an atomic write.
     names = {entry.name for entry in out.iterdir() if not entry.name.endswith(".tmp")}
     if not names <= {"settings.json", "logs", "ranks", "run.json", "progress.jsonl"}:
         return False
@@ -195,7 +196,7 @@ def is_safe_to_overwrite(out: Path) -> bool:
 
 
 def _is_lasgd_settings(path: Path) -> bool:
-    """Returns whether a settings.json was written by any version of lasgd, rather than by the user."""
+    """Returns whether a settings.json was written by lasgd, rather than by the user."""
     values = read_json(path)
     return isinstance(values, dict) and {"data", "model", "algorithm", "condition"} <= values.keys()
 
@@ -226,10 +227,8 @@ def write_unfinished(
 ) -> None:
     """Writes the run.json of a run that failed or was interrupted before it had results.
 
-    Raises LasgdError.
-
     If the run was being resumed, the previous attempt's totals are kept. A finished run is left
-    unchanged.
+    unchanged. Raises LasgdError.
     """
     if is_finished(out):
         return
@@ -310,30 +309,36 @@ def append_metrics(
 ) -> None:
     """Appends the line of one evaluation to metrics.jsonl.
 
-    If that fails, the file stays as it was. Raises LasgdError.
-
-    Only simulated runs have `virtual_s`; `consensus`, the distance between the replicas, may not
-    have been measured.
+    Only simulated runs have `virtual_s`. `consensus` is the distance between the replicas, if it
+    was measured. Raises LasgdError if the write fails, and leaves the file as it was.
     """
     line = {"wall_s": wall_s, "samples": samples, "top1": top1, "loss": loss}
-    optional = {"virtual_s": virtual_s, "consensus": consensus}
-    line |= {name: value for name, value in optional.items() if value is not None}
+    if virtual_s is not None:
+        line["virtual_s"] = virtual_s
+    if consensus is not None:
+        line["consensus"] = consensus
     data = (json.dumps(as_json(line), allow_nan=False) + "\n").encode()
     try:
-        with open(path, "ab", buffering=0) as file:
-            size = file.tell()
-            try:
-                while data:
-                    data = data[file.write(data) :]
-                os.fsync(file.fileno())
-            except OSError:
-                with contextlib.suppress(OSError):
-                    file.truncate(size)
-                raise
+        _append_all_or_nothing(path, data)
     except OSError as error:
         raise LasgdError(
             f"{path} could not be appended to: {error.strerror or error}; the lines in it are kept."
         ) from error
+
+
+def _append_all_or_nothing(path: Path, data: bytes) -> None:
+    with open(path, "ab", buffering=0) as file:
+        size = file.tell()
+        try:
+            while data:  # an unbuffered write may take only a part
+                written_bytes = file.write(data)
+                data = data[written_bytes:]
+            os.fsync(file.fileno())
+        except OSError:
+            # An incomplete line would make `read_metrics` reject the whole file.
+            with contextlib.suppress(OSError):
+                file.truncate(size)
+            raise
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:
@@ -353,22 +358,25 @@ def read_metrics(path: Path) -> list[dict[str, Any]]:
 
 
 def truncate_metrics(path: Path, samples: int) -> None:
-    """Removes the evaluations after `samples` from metrics.jsonl, or the whole file if `samples` is 0."""
-    lines = [line for line in read_metrics(path) if line["samples"] <= samples] if samples else []
+    """Removes the evaluations after `samples` from metrics.jsonl, or the file if that is 0."""
+    lines = []
+    if samples:
+        lines = [line for line in read_metrics(path) if line["samples"] <= samples]
     path.unlink(missing_ok=True)
     for line in lines:
         append_metrics(path, **line)
 
 
 def file_version(path: Path) -> tuple[int, int] | None:
-    """Returns a value that changes whenever the file is replaced, or None if the file does not exist."""
+    """Returns a value that changes whenever the file is replaced, or None if it is missing."""
     with contextlib.suppress(OSError):
         stat = path.stat()
         return stat.st_ino, stat.st_mtime_ns
+    return None
 
 
 def environment() -> dict[str, Any]:
-    """Returns the software versions and the hardware of this machine, without host names or paths."""
+    """Returns the software versions and hardware of this machine, without host names or paths."""
     return {
         "lasgd": _version("lasgd"),
         "torch": _version("torch"),
@@ -399,7 +407,7 @@ def _cpu_name() -> str:
 
 
 def as_json(obj: Any) -> Any:
-    """Returns a JSON-compatible copy of nested data, with string keys and with None for NaN and infinities."""
+    """Returns a copy of nested data for JSON, with string keys and None for NaN and infinities."""
     if isinstance(obj, dict):
         return {str(key): as_json(value) for key, value in obj.items()}
     if isinstance(obj, list | tuple):

@@ -47,17 +47,21 @@ def read_status(folder: Path) -> RunStatus:
         raise ConfigurationError(f"{folder} {problem}.")
     lines = read_progress(folder)
     latest: Mapping[str, Any] = lines[-1] if lines else {}
-    mtimes = [path.stat().st_mtime for name in _RUN_FILES if (path := folder / name).exists()]
-    silent_s = max(0.0, time.time() - max(mtimes, default=0.0))
-    settings = folder / "settings.json"  # written when `lasgd train` starts, also to resume a run
-    since = settings.stat().st_mtime if settings.exists() else 0.0
-    run = _read_record(folder, since=max(since, latest.get("started_at", 0.0)))
+    updated_at = max(_modified_at(folder / name) for name in _RUN_FILES)
+    silent_s = max(0.0, time.time() - updated_at)
+
+    # A resumed run may find the run.json of its previous attempt, which is older than its own
+    # start. `lasgd train` marks that start by writing settings.json.
+    started_at = max(_modified_at(folder / "settings.json"), latest.get("started_at", 0.0))
+    run = _read_record(folder, since=started_at)
     if run is not None:
         return RunStatus(run["status"], lines, run, silent_s)
-    # otherwise the folder is on a network disk
+
+    # If the folder is on a network disk, the locks of another host are not visible here.
     is_local = latest.get("host", host_id()) == host_id()
-    has_vanished = silent_s > HEARTBEAT_TIMEOUT_S and is_local and is_locked(folder) is False
-    return RunStatus("vanished" if has_vanished else "running", lines, None, silent_s)
+    if silent_s > HEARTBEAT_TIMEOUT_S and is_local and is_locked(folder) is False:
+        return RunStatus("vanished", lines, None, silent_s)
+    return RunStatus("running", lines, None, silent_s)
 
 
 def newest_run(folder: Path) -> Path:
@@ -65,23 +69,31 @@ def newest_run(folder: Path) -> Path:
 
     Raises ConfigurationError if there is none.
     """
-    candidates = [
-        (path.stat().st_mtime, path.parent)
-        for name in _RUN_FILES
-        for path in folder.glob(f"*/{name}")
-    ]
+    candidates = []
+    for name in _RUN_FILES:
+        for path in folder.glob(f"*/{name}"):
+            candidates.append((path.stat().st_mtime, path.parent))
     if not candidates:
         raise ConfigurationError(
             f"there is no run in {folder.resolve()}. Specify a run folder: lasgd watch DIR."
         )
-    return max(candidates)[1]
+    _, newest = max(candidates)
+    return newest
+
+
+def _modified_at(path: Path) -> float:
+    """Returns the Unix time at which a file was last modified, or 0 if it is missing."""
+    if not path.exists():
+        return 0.0
+    return path.stat().st_mtime
 
 
 def _read_record(folder: Path, since: float) -> Mapping[str, Any] | None:
-    """Returns the contents of run.json, or None if it is missing or was written before the run was resumed."""
+    """Returns the contents of run.json, or None if it is missing or older than `since`."""
     path = folder / "run.json"
     with contextlib.suppress(ConfigurationError, OSError):
         if path.stat().st_mtime >= since:
             record = read_json(path)
-            return record if isinstance(record, dict) and "status" in record else None
+            if isinstance(record, dict) and "status" in record:
+                return record
     return None

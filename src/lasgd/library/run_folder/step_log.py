@@ -16,7 +16,7 @@ import weakref
 from pathlib import Path
 from typing import NamedTuple
 
-_ENTRY = struct.Struct("<dqqd")
+_ENTRY = struct.Struct("<dqqd")  # the fields of a StepRecord
 _NAME = re.compile(r"steps-(\d+)\.bin")
 
 
@@ -38,11 +38,10 @@ class StepLog:
     """Appends a record of each local step to the step log of one rank. Not thread-safe."""
 
     def __init__(self, out: Path, rank: int):
-        self._file = os.open(
-            out / "logs" / f"steps-{rank}.bin", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644
-        )
+        path = out / "logs" / f"steps-{rank}.bin"
+        self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         weakref.finalize(self, os.close, self._file)
-        self._schedstats: dict[int, int] = {}
+        self._schedstats: dict[int, int] = {}  # file descriptors, by thread id
         self._cpu_wait_ns: dict[int, int] = {}  # cumulative, by thread id
 
     def add(self, samples: int, round_: int) -> None:
@@ -56,19 +55,17 @@ class StepLog:
     def _cpu_wait_s(self) -> float:
         # After a fork, `native_id` still refers to the parent's thread, so query the current
         # thread's id.
-        for thread_id in {
-            threading.get_native_id(),
-            *(thread.native_id or 0 for thread in threading.enumerate()),
-        }:
-            # the thread has exited, or this is not Linux
+        thread_ids = {threading.get_native_id()}
+        thread_ids.update(thread.native_id or 0 for thread in threading.enumerate())
+        for thread_id in thread_ids:
+            # This fails if the thread has exited, or on another system than Linux.
             with contextlib.suppress(OSError, IndexError, ValueError):
-                self._cpu_wait_ns[thread_id] = int(
-                    os.pread(self._schedstat(thread_id), 100, 0).split()[1]
-                )
+                fields = os.pread(self._schedstat(thread_id), 100, 0).split()
+                self._cpu_wait_ns[thread_id] = int(fields[1])  # the time spent on a run queue
         return sum(self._cpu_wait_ns.values()) / 1e9
 
     def _schedstat(self, thread: int) -> int:
-        """Returns a descriptor of the Linux file that reports how long a thread has waited for a CPU."""
+        """Returns a descriptor of the file in which Linux reports a thread's scheduling times."""
         if thread not in self._schedstats:
             self._schedstats[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
             weakref.finalize(self, os.close, self._schedstats[thread])
@@ -81,6 +78,7 @@ def read_steps(out: Path) -> dict[int, list[StepRecord]]:
     for path in (out / "logs").glob("steps-*.bin"):
         name = _NAME.fullmatch(path.name)
         data = path.read_bytes()
+        # A failed write may have left an incomplete entry at the end.
         size = len(data) // _ENTRY.size * _ENTRY.size
         if name is not None and size:
             steps[int(name[1])] = [StepRecord(*entry) for entry in _ENTRY.iter_unpack(data[:size])]

@@ -24,6 +24,7 @@ COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
 """The kinds of intervals that the communicator adds; the training thread adds all others."""
 
 _THREADS = ("compute", "communicate")
+"""The rows of a rank in the trace. The index of a name is its thread id."""
 
 _Microseconds = Annotated[int, Meta(ge=-(2**53), le=2**53)]
 
@@ -57,7 +58,7 @@ class Timeline:
         self._dropped: dict[str, int] = {}
 
     def add(self, kind: str, begin_s: float, end_s: float) -> None:
-        """Adds a timeline interval, such as a compute step, given in seconds of this rank's monotonic clock."""
+        """Adds an interval, given in seconds on this rank's monotonic clock."""
         if len(self._intervals) < self.capacity:
             self._intervals.append((kind, begin_s, end_s))
         else:
@@ -65,16 +66,17 @@ class Timeline:
 
     @property
     def intervals(self) -> list[tuple[str, float, float]]:
-        """A copy of the timeline's intervals (kind, begin_s, end_s), such as compute steps, in the order added."""
+        """A copy of the intervals (kind, begin_s, end_s), in the order in which they were added."""
         return list(self._intervals)
 
     @property
     def dropped(self) -> int:
-        """The number of intervals, such as compute steps, that were not stored because the timeline was full."""
+        """The number of intervals that were not stored because the timeline was full."""
+        # The copy is needed because another thread may add a key during the iteration.
         return sum(self._dropped.copy().values())
 
     def to_bytes(self) -> bytes:
-        """Serializes the timeline to about 5 bytes per recorded time span.
+        """Serializes the timeline to about 5 bytes per interval.
 
         Times are rounded to microseconds.
         """
@@ -98,26 +100,19 @@ class Timeline:
 
         Raises MalformedMessageError.
         """
-        fields = decode(
-            decompress(data, sender, "its timeline"),
-            sender,
-            "its timeline",
-            schema=_SerializedTimeline,
-        )
+        what = "its timeline"
+        fields = decode(decompress(data, sender, what), sender, what, schema=_SerializedTimeline)
         kinds = fields["kinds"]
         steps_us = fields["steps_us"]
         durations_us = fields["durations_us"]
-        require(
-            len(kinds) == len(steps_us) == len(durations_us),
-            sender,
-            "its timeline",
-            "an interval is incomplete",
-        )
+        has_equal_lengths = len(kinds) == len(steps_us) == len(durations_us)
+        require(has_equal_lengths, sender, what, "an interval is incomplete")
+
         timeline = cls(fields["rank"], fields["capacity"])
-        timeline.start_s, timeline._dropped = fields["start_s"], fields["dropped"]
-        for kind, begin_us, duration_us in zip(
-            kinds, accumulate(steps_us), durations_us, strict=True
-        ):
+        timeline.start_s = fields["start_s"]
+        timeline._dropped = fields["dropped"]
+        begins_us = accumulate(steps_us)
+        for kind, begin_us, duration_us in zip(kinds, begins_us, durations_us, strict=True):
             timeline._intervals.append((kind, begin_us / 1e6, (begin_us + duration_us) / 1e6))
         return timeline
 
@@ -128,19 +123,18 @@ def write_chrome_trace(path: Path, timelines: Iterable[Timeline]) -> None:
     Raises LasgdError.
     """
     timelines = list(timelines)
-    earliest_s = min(
-        (begin for t in timelines if t.start_s is None for _, begin, _ in t.intervals), default=0.0
-    )
+    earliest_s = _earliest_on_shared_clock(timelines)
     events: list[dict] = []
-    for timeline in sorted(timelines, key=lambda t: t.rank):
-        events += _trace_events(
-            timeline, earliest_s if timeline.start_s is None else timeline.start_s
-        )
-    trace = {
-        "traceEvents": events,
-        "displayTimeUnit": "ms",
-        "otherData": {"dropped": {f"rank {t.rank}": t.dropped for t in timelines if t.dropped}},
-    }
+    for timeline in sorted(timelines, key=lambda timeline: timeline.rank):
+        start_s = earliest_s if timeline.start_s is None else timeline.start_s
+        events += _metadata_events(timeline)
+        events += _interval_events(timeline, start_s)
+
+    dropped = {}
+    for timeline in timelines:
+        if timeline.dropped:
+            dropped[f"rank {timeline.rank}"] = timeline.dropped
+    trace = {"traceEvents": events, "displayTimeUnit": "ms", "otherData": {"dropped": dropped}}
     data = gzip.compress(json.dumps(trace, separators=(",", ":")).encode(), compresslevel=6)
     with atomic_write(path) as temporary:
         temporary.write_bytes(data)
@@ -154,52 +148,65 @@ def read_chrome_trace(path: Path) -> list[dict[str, Any]]:
     try:
         events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
         for event in events:
-            if type(event["pid"]) is not int or event["pid"] < 0:
-                raise ValueError("a pid is not a rank")
-            if event["ph"] == "X" and not all(
-                isinstance(event[key], int | float) for key in ("ts", "dur")
-            ):
-                raise ValueError(
-                    f"rank {event['pid']} has a `{event['name']}` interval without a duration"
-                )
+            _check_event(event)
     except (OSError, EOFError, zlib.error, ValueError, KeyError, TypeError) as error:
         reason = f"no {error}" if isinstance(error, KeyError) else error
         raise DataError(f"{path} is not a timeline that a run has written: {reason}.") from error
     return events
 
 
-def _trace_events(timeline: Timeline, start_s: float) -> list[dict]:
+def _check_event(event: dict[str, Any]) -> None:
+    """Raises ValueError or KeyError for a trace event that lasgd cannot have written."""
+    rank = event["pid"]
+    if type(rank) is not int or rank < 0:
+        raise ValueError("a pid is not a rank")
+    if event["ph"] != "X":
+        return
+    for key in ("ts", "dur"):
+        if not isinstance(event[key], int | float):
+            raise ValueError(f"rank {rank} has a `{event['name']}` interval without a duration")
+
+
+def _earliest_on_shared_clock(timelines: list[Timeline]) -> float:
+    """Returns when the first interval began, among the timelines that have no `start_s`."""
+    begins_s = []
+    for timeline in timelines:
+        if timeline.start_s is None:
+            begins_s += [begin_s for _, begin_s, _ in timeline.intervals]
+    return min(begins_s, default=0.0)
+
+
+def _metadata_events(timeline: Timeline) -> list[dict]:
+    """Returns the events of phase "M", which name and order a rank's process and its threads."""
     rank = timeline.rank
     name = f"rank {rank}"
     if timeline.dropped:
         name += f" ({timeline.dropped:,} later intervals were not kept)"
+    process = {"ph": "M", "pid": rank}
     events: list[dict] = [
-        {"ph": "M", "pid": rank, "name": "process_name", "args": {"name": name}},
-        {"ph": "M", "pid": rank, "name": "process_sort_index", "args": {"sort_index": rank}},
+        {**process, "name": "process_name", "args": {"name": name}},
+        {**process, "name": "process_sort_index", "args": {"sort_index": rank}},
     ]
-    for tid, thread in enumerate(_THREADS):
-        events.append(
-            {"ph": "M", "pid": rank, "tid": tid, "name": "thread_name", "args": {"name": thread}}
-        )
-        events.append(
-            {
-                "ph": "M",
-                "pid": rank,
-                "tid": tid,
-                "name": "thread_sort_index",
-                "args": {"sort_index": tid},
-            }
-        )
+    for thread_id, thread_name in enumerate(_THREADS):
+        thread = {**process, "tid": thread_id}
+        events.append({**thread, "name": "thread_name", "args": {"name": thread_name}})
+        events.append({**thread, "name": "thread_sort_index", "args": {"sort_index": thread_id}})
+    return events
+
+
+def _interval_events(timeline: Timeline, start_s: float) -> list[dict]:
+    """Returns an event of phase "X" for each interval, with times relative to `start_s`."""
+    events = []
     for kind, begin_s, end_s in timeline.intervals:
-        events.append(
-            {
-                "ph": "X",
-                "pid": rank,
-                "tid": int(kind in COMMUNICATE_KINDS),
-                "name": kind,
-                "cat": _THREADS[kind in COMMUNICATE_KINDS],
-                "ts": round((begin_s - start_s) * 1e6, 3),
-                "dur": round((end_s - begin_s) * 1e6, 3),
-            }
-        )
+        thread_id = int(kind in COMMUNICATE_KINDS)
+        event = {
+            "ph": "X",
+            "pid": timeline.rank,
+            "tid": thread_id,
+            "name": kind,
+            "cat": _THREADS[thread_id],
+            "ts": round((begin_s - start_s) * 1e6, 3),
+            "dur": round((end_s - begin_s) * 1e6, 3),
+        }
+        events.append(event)
     return events
