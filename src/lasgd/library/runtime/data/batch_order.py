@@ -1,4 +1,6 @@
-"""Maps sample positions to the batches of a batch sampler, whose sizes and number may differ between passes.
+"""Maps sample positions to the batches of a batch sampler.
+
+The sizes and the number of the batches may differ between passes.
 
 Positions count samples, so that budgets, progress and checkpoints mean the same as with any other
 loader. The sample schedule may cut through a batch. The whole batch then belongs to the rank that
@@ -26,15 +28,15 @@ class BatchOrder:
         *offsets, samples = accumulate(map(len, self.batches), initial=0)
         self.positions = positions or samples
         self._starts = [offset * self.positions // samples for offset in offsets]
-        self.max_positions = max(
-            (end - start for start, end in pairwise([*self._starts, self.positions])), default=0
-        )
+        bounds = [*self._starts, self.positions]
+        lengths = [end - start for start, end in pairwise(bounds)]
+        self.max_positions = max(lengths, default=0)
         """The positions of the largest batch."""
 
     def __len__(self) -> int:
         return len(self.batches)
 
     def starting_in(self, begin: int, end: int) -> list[tuple[int, Any]]:
-        """Returns the first position and the indices of each batch that starts at `begin` or later and before `end`."""
+        """Returns the first position and the indices of each batch that starts in [begin, end)."""
         numbers = range(bisect_left(self._starts, begin), bisect_left(self._starts, end))
         return [(self._starts[number], self.batches[number]) for number in numbers]

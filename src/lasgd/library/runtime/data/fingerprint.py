@@ -20,30 +20,49 @@ def summarize(sample: Any) -> list[float]:
     """Returns one number for each tensor, array, image, string or number in a nested `sample`."""
     if isinstance(sample, str) and os.path.isfile(sample):
         sample = os.path.basename(sample)  # machines keep their data in different folders
-    if isinstance(sample, str | bytes):
-        return [zlib.crc32(sample.encode() if isinstance(sample, str) else sample)]
+    if isinstance(sample, str):
+        sample = sample.encode()
+    if isinstance(sample, bytes):
+        return [zlib.crc32(sample)]
     if isinstance(sample, Mapping):
         return summarize(list(sample.values()))
-    if isinstance(sample, list | tuple) and not all(
-        isinstance(item, int | float) for item in sample
-    ):
-        return [number for item in sample for number in summarize(item)]
+    if isinstance(sample, list | tuple) and not _has_only_numbers(sample):
+        summary = []
+        for item in sample:
+            summary += summarize(item)
+        return summary
     try:
-        values = sample if isinstance(sample, torch.Tensor) else torch.as_tensor(np.array(sample))
-        values = values.detach().cpu().flatten().double().abs().nan_to_num(0.0, 0.0)
-        # Unequal weights tell apart sequences that have the same sum.
-        return [
-            float(values @ (torch.arange(1, len(values) + 1, dtype=torch.float64) * math.e % 1))
-        ]
+        return [_weighted_sum(sample)]
     except (TypeError, ValueError, RuntimeError):
-        return []
+        return []  # it is not numeric
+
+
+def _has_only_numbers(items: Sequence[Any]) -> bool:
+    return all(isinstance(item, int | float) for item in items)
+
+
+def _weighted_sum(values: Any) -> float:
+    """Returns a weighted sum of the magnitudes in a tensor or in anything that NumPy converts."""
+    if not isinstance(values, torch.Tensor):
+        values = torch.as_tensor(np.array(values))
+    magnitudes = values.detach().cpu().flatten().double().abs().nan_to_num(nan=0.0, posinf=0.0)
+    # Unequal weights tell apart sequences that have the same sum.
+    weights = torch.arange(1, len(magnitudes) + 1, dtype=torch.float64) * math.e % 1
+    return float(magnitudes @ weights)
 
 
 def differs(saved: Sequence[float], *reads: Sequence[float]) -> bool:
-    """Returns whether the `saved` summary of a sample differs in a part that is the same in all its new `reads`."""
-    if len(set(map(len, reads))) > 1:
+    """Returns whether the `saved` summary of a sample differs from its new `reads`.
+
+    Whatever varies among the reads, as with random augmentation, is not compared.
+    """
+    lengths = {len(read) for read in reads}
+    if len(lengths) > 1:
         return False
-    return len(saved) != len(reads[0]) or any(
-        len(set(new)) == 1 and not math.isclose(old, new[0], rel_tol=TOLERANCE)
-        for old, *new in zip(saved, *reads, strict=True)
-    )
+    if len(saved) != len(reads[0]):
+        return True
+    for old, *new in zip(saved, *reads, strict=True):
+        is_deterministic = len(set(new)) == 1
+        if is_deterministic and not math.isclose(old, new[0], rel_tol=TOLERANCE):
+            return True
+    return False

@@ -1,4 +1,8 @@
-"""Finds the DataLoader inside a wrapper, such as a device mover or a prefetcher, and feeds the wrapper in its place."""
+"""Supports wrappers around a DataLoader, such as a prefetcher or one that moves batches to a GPU.
+
+To divide a dataset among the ranks, lasgd must choose the batches. It finds the loader in the
+wrapper's attributes, and replaces it for one pass with an object that yields these batches.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,12 @@ from lasgd.library.runtime.data.sampler_tree import sharding_samplers
 from lasgd.library.runtime.data.shared_loader import LoadedBatch, SharedLoader
 
 MAX_NESTED_WRAPPERS = 4
+
 MAX_SEARCH_DEPTH = 10
+"""The search for hidden loaders follows this many references in a row."""
+
 MAX_REFERENTS = 200
-"""The search for hidden loaders follows this many references in a row, and skips objects with more,
-which are data."""
+"""That search skips objects with more references than this, which are data."""
 
 REMEDY = (
     "Pass the DataLoader itself, which averaging.batches restarts as needed, and put the wrapper "
@@ -29,9 +35,16 @@ REMEDY = (
 
 
 def find_wrapped(wrapper: Any) -> Any:
-    """Returns the only loader in the attributes of `wrapper` or of the wrappers inside it, or else `wrapper` itself."""
+    """Returns the loader in the attributes of `wrapper` or of the wrappers inside it.
+
+    Returns `wrapper` itself if there is no loader, or more than one.
+    """
+    # Several attributes may refer to the same loader.
     loaders = {id(loader): loader for _, _, loader in _loader_attributes(wrapper)}
-    return next(iter(loaders.values())) if len(loaders) == 1 else wrapper
+    if len(loaders) != 1:
+        return wrapper
+    (loader,) = loaders.values()
+    return loader
 
 
 def _loader_attributes(wrapper: Any, depth: int = 0) -> Iterator[tuple[dict[str, Any], str, Any]]:
@@ -42,7 +55,8 @@ def _loader_attributes(wrapper: Any, depth: int = 0) -> Iterator[tuple[dict[str,
     for name, value in list(attributes.items()):
         if isinstance(value, DataLoader | SharedLoader):
             yield attributes, name, value
-        elif isinstance(value, _Feed):  # of a pass that the script has abandoned without closing it
+        elif isinstance(value, _Feed):
+            # It is left from a pass that the script has abandoned without closing it.
             yield attributes, name, value.wrapped_loader
         elif isinstance(value, Iterable):
             yield from _loader_attributes(value, depth + 1)
@@ -51,14 +65,15 @@ def _loader_attributes(wrapper: Any, depth: int = 0) -> Iterator[tuple[dict[str,
 def through_wrapper(
     wrapper: Iterable[Any], batches: Iterator[LoadedBatch]
 ) -> Generator[LoadedBatch, None, None]:
-    """Iterates over `wrapper` while its loader yields `batches`, and returns its results with their sample counts.
+    """Passes `batches` through `wrapper`, and yields its results with their sample counts.
 
     The wrapper may read ahead, also on another thread. Raises ConfigurationError unless it yields
     exactly one result for each batch, because nothing else tells which samples a step has trained
     on.
     """
     holders = list(_loader_attributes(wrapper))
-    feed = _Feed(holders[0][2], batches, type(wrapper).__name__)
+    _, _, wrapped_loader = holders[0]
+    feed = _Feed(wrapped_loader, batches, type(wrapper).__name__)
     for attributes, name, _ in holders:
         attributes[name] = feed
     try:
@@ -68,7 +83,8 @@ def through_wrapper(
                     "yields more batches than it reads from its loader, or has started the loader "
                     "early"
                 )
-            yield LoadedBatch(result, *feed.pending.popleft())
+            positions, samples = feed.pending.popleft()
+            yield LoadedBatch(result, positions, samples)
         if feed.pending or not feed.is_exhausted:
             raise feed.error("yields fewer batches than its loader")
     finally:
@@ -112,10 +128,25 @@ class _Feed:
 
 
 def find_hidden_sharding(iterator: Any) -> list[Any]:
-    """Returns the sharding samplers and the SharedLoaders from which a started `iterator` takes its batches.
+    """Returns the sharding samplers and the SharedLoaders behind a started `iterator`."""
+    running, reachable = _find_loaders(iterator)
+    # A loader that is only reachable may be that of the validation. It counts only if no running
+    # one was found, because the real source may then be out of reach on another thread.
+    sources = running or reachable
+    sharding = []
+    for source in sources:
+        if isinstance(source, SharedLoader):
+            sharding.append(source)
+        else:
+            sharding += sharding_samplers(source._index_sampler)
+    return sharding
+
+
+def _find_loaders(iterator: Any) -> tuple[list[Any], list[Any]]:
+    """Returns the running loaders and the other DataLoaders that `iterator` refers to.
 
     Generators and objects such as `enumerate` have no attribute that leads to their source, so this
-    follows the references that the garbage collector knows.
+    is a breadth-first search over the references that the garbage collector knows.
     """
     level = [iterator]
     visited = set()
@@ -123,31 +154,23 @@ def find_hidden_sharding(iterator: Any) -> list[Any]:
     reachable = []
     for _ in range(MAX_SEARCH_DEPTH):
         next_level = []
-        for each in level:
-            if id(each) in visited:
+        for value in level:
+            if id(value) in visited:
                 continue
-            visited.add(id(each))
+            visited.add(id(value))
             # Unlike isinstance, this runs no code of proxies and lazy modules.
-            if issubclass(type(each), _BaseDataLoaderIter | SharedLoader):
-                running.append(each)
-            elif issubclass(type(each), DataLoader):
-                reachable.append(each)
+            if issubclass(type(value), _BaseDataLoaderIter | SharedLoader):
+                running.append(value)
+            elif issubclass(type(value), DataLoader):
+                reachable.append(value)
             else:
-                next_level += _referents(each)
+                next_level += _referents(value)
         level = next_level
-    # A loader that is only reachable may be that of the validation. It counts if the real source is
-    # out of reach, because it runs on another thread.
-    sharding = []
-    for source in running or reachable:
-        sharding += (
-            [source]
-            if isinstance(source, SharedLoader)
-            else sharding_samplers(source._index_sampler)
-        )
-    return sharding
+    return running, reachable
 
 
 def _referents(value: Any) -> list[Any]:
+    """Returns the objects that `value` refers to, as far as they may lead to a loader."""
     kind = type(value)
     if kind is FunctionType:  # its globals lead to everything
         return list(value.__closure__ or ())
@@ -155,4 +178,6 @@ def _referents(value: Any) -> list[Any]:
     if is_map_style or issubclass(kind, type | ModuleType | Tensor | nn.Module):
         return []
     referents = gc.get_referents(value)
-    return referents if len(referents) <= MAX_REFERENTS else []
+    if len(referents) > MAX_REFERENTS:
+        return []
+    return referents

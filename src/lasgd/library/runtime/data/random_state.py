@@ -1,4 +1,4 @@
-"""Runs code with another state of the global random number generators, so that a data order can be reproduced."""
+"""Swaps the state of the global random number generators, to reproduce a data order."""
 
 from __future__ import annotations
 
@@ -12,22 +12,28 @@ import torch
 
 
 def get_random_state() -> dict[str, Any]:
-    """Returns the state of the CPU generators of torch, `random` and NumPy, in types that `weights_only` loads."""
-    state: Any = np.random.get_state()
-    numpy = state[0], torch.from_numpy(state[1].astype(np.int64)), *state[2:]
-    return {"torch": torch.get_rng_state(), "python": random.getstate(), "numpy": numpy}
+    """Returns the state of the CPU generators of torch, `random` and NumPy."""
+    return {
+        "torch": torch.get_rng_state(),
+        "python": random.getstate(),
+        "numpy": _without_arrays(np.random.get_state()),
+    }
 
 
 def seeded_random_state(seed: int) -> dict[str, Any]:
     """Returns the state that the generators would have after seeding each with `seed`."""
-    state: Any = np.random.RandomState(seed % 2**32).get_state()
-    numpy = state[0], torch.from_numpy(state[1].astype(np.int64)), *state[2:]
-    generator = torch.Generator().manual_seed(seed)
+    numpy_generator = np.random.RandomState(seed % 2**32)  # it accepts only 32 bits
     return {
-        "torch": generator.get_state(),
+        "torch": torch.Generator().manual_seed(seed).get_state(),
         "python": random.Random(seed).getstate(),
-        "numpy": numpy,
+        "numpy": _without_arrays(numpy_generator.get_state()),
     }
+
+
+def _without_arrays(numpy_state: Any) -> tuple[Any, ...]:
+    # Checkpoints store the state, and `torch.load(weights_only=True)` rejects NumPy arrays.
+    name, keys, *rest = numpy_state
+    return name, torch.from_numpy(keys.astype(np.int64)), *rest
 
 
 def set_random_state(state: dict[str, Any]) -> None:
@@ -40,7 +46,7 @@ def set_random_state(state: dict[str, Any]) -> None:
 
 @contextlib.contextmanager
 def use_random_state(state: dict[str, Any]) -> Iterator[None]:
-    """Context manager in which the global generators have `state`, which is updated in place on exit."""
+    """Gives the global generators `state` within the block, and updates it in place on exit."""
     outer = get_random_state()
     set_random_state(state)
     try:

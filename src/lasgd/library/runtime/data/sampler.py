@@ -13,7 +13,7 @@ from lasgd.library.common.errors import DataError
 
 
 class ElasticSampler(DistributedSampler):
-    """A sampler with which all ranks together see every sample of `dataset` once per epoch, whatever their speeds.
+    """A sampler with which ranks of any speed together see every sample once per epoch.
 
         loader = DataLoader(dataset, batch_size=32, sampler=lasgd.ElasticSampler(dataset))
         for x, y in averaging.batches(loader):
@@ -50,5 +50,5 @@ class ElasticSampler(DistributedSampler):
 
     def __iter__(self) -> Iterator[int]:
         indices = super().__iter__()
-        self.epoch += 1
+        self.epoch += 1  # so that the next pass has another order even without `set_epoch`
         return indices

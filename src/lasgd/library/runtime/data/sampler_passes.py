@@ -16,7 +16,7 @@ Counters = dict[tuple[int, str], int | float]
 
 
 class SamplerPasses:
-    """Iterates over copies of a sampler, and carries over the numbers that it counts from one pass to the next.
+    """Iterates over copies of a sampler, and carries its counters from one pass to the next.
 
     A sampler without `set_epoch` may count its own epochs, or remember an offset. Every earlier
     pass of such a sampler is evaluated once. Any other sampler is evaluated only for its first pass
@@ -32,6 +32,7 @@ class SamplerPasses:
 
     def items(self, number: int) -> list[Any]:
         """Returns what the sampler yields in pass `number`. It borrows the global random state."""
+        # The counters at the start of a pass are known only after the pass before it has run.
         while self._is_counting and len(self._counters) <= number:
             self._evaluate(len(self._counters) - 1)
         return self._evaluate(number)
@@ -41,32 +42,36 @@ class SamplerPasses:
         latest = len(self._counters) - 1
         counters = self._counters[min(number, latest)]
         with use_random_state(seeded_random_state(seed)):
-            samplers = nested_samplers(copy_for_pass(self._sampler, self._dataset, number, seed))
+            sampler = copy_for_pass(self._sampler, self._dataset, number, seed)
+            samplers = nested_samplers(sampler)
             for (position, name), value in counters.items():
                 vars(samplers[position])[name] = value
-            before = _numbers(samplers)
-            items = [_copy_batch(item) for item in samplers[0]]
+            before = _read_counters(samplers)
+            items = [_copy_batch(item) for item in sampler]
+
         if self._is_counting and number == latest:
-            changed = {
-                key: value for key, value in _numbers(samplers).items() if before.get(key) != value
-            }
+            after = _read_counters(samplers)
+            changed = {key: value for key, value in after.items() if before.get(key) != value}
             self._is_counting = bool(changed)
             self._counters.append(counters | changed)
         return items
 
 
-def _numbers(samplers: list[Any]) -> Counters:
-    return {
-        (position, name): value
-        for position, sampler in enumerate(samplers)
-        if not hasattr(sampler, "set_epoch")
-        for name, value in getattr(sampler, "__dict__", {}).items()
-        if isinstance(value, int | float)
-    }
+def _read_counters(samplers: list[Any]) -> Counters:
+    counters: Counters = {}
+    for position, sampler in enumerate(samplers):
+        if hasattr(sampler, "set_epoch"):
+            continue  # `copy_for_pass` tells it the pass
+        for name, value in getattr(sampler, "__dict__", {}).items():
+            if isinstance(value, int | float):
+                counters[position, name] = value
+    return counters
 
 
 def _copy_batch(item: Any) -> Any:
-    """Copies a mutable batch of indices, because a sampler may clear and refill it after yielding it."""
+    """Copies a mutable batch of indices, which a sampler may clear and refill after yielding it."""
     if isinstance(item, Tensor):
         return item.clone()
-    return copy.copy(item) if isinstance(item, list | np.ndarray) else item
+    if isinstance(item, list | np.ndarray):
+        return copy.copy(item)
+    return item

@@ -19,7 +19,7 @@ SHARD_COUNT_ATTRIBUTES = ("num_replicas", "world_size", "num_processes")
 
 
 def index_sampler(loader: DataLoader[Any]) -> Any:
-    """Returns the loader's sampler of single indices, or its batch sampler if that does more than group them."""
+    """Returns the loader's sampler, or its batch sampler if that does more than group indices."""
     batches: Any = loader.batch_sampler
     if batches is None:
         return loader.sampler
@@ -29,92 +29,121 @@ def index_sampler(loader: DataLoader[Any]) -> Any:
 
 
 def is_plain_distributed(sampler: Any) -> bool:
-    """Returns whether the sampler is a DistributedSampler or an ElasticSampler whose order is unchanged."""
-    return getattr(type(sampler), "__iter__", None) in (
-        DistributedSampler.__iter__,
-        ElasticSampler.__iter__,
-    )
+    """Returns whether the sampler is a DistributedSampler or an ElasticSampler.
+
+    That includes subclasses, unless they override `__iter__`.
+    """
+    iterate = getattr(type(sampler), "__iter__", None)
+    return iterate in (DistributedSampler.__iter__, ElasticSampler.__iter__)
 
 
 def count_shards(sampler: Any) -> int:
-    """Returns the number of ranks among which the sampler itself divides the data, as far as its attributes tell."""
+    """Returns among how many ranks the sampler divides the data, judging by its attributes."""
     counts = [_attributes(sampler).get(name) for name in SHARD_COUNT_ATTRIBUTES]
     return max((count for count in counts if isinstance(count, int)), default=1)
 
 
 def is_replaceable(sampler: Any) -> bool:
-    """Returns whether `copy_for_pass` makes the sampler yield the samples of all ranks instead of a shard."""
+    """Returns whether `copy_for_pass` can make the sampler yield all samples, not one shard."""
     return is_plain_distributed(sampler) or isinstance(sampler, ElasticSampler)
 
 
 def sharding_samplers(sampler: Any) -> list[Any]:
-    """Returns those of `sampler` and the samplers inside it that are made to give each rank a shard."""
-    return [
-        each for each in nested_samplers(sampler) if is_replaceable(each) or count_shards(each) > 1
-    ]
+    """Returns the samplers that give each rank a shard, among `sampler` and those inside it."""
+    sharding = []
+    for nested in nested_samplers(sampler):
+        if is_replaceable(nested) or count_shards(nested) > 1:
+            sharding.append(nested)
+    return sharding
 
 
 def nested_samplers(sampler: Any) -> list[Any]:
     """Returns `sampler` and all samplers inside it."""
     samplers = [sampler]
-    for outer in samplers:  # the list grows
+    for outer in samplers:  # the loop also visits the samplers that it appends
         for name, value in _attributes(outer).items():
             is_new = not any(value is known for known in samplers)
             if _is_sampler(name, value) and is_new:
                 samplers.append(value)
             elif _is_sampler_list(value):
-                samplers += [each for each in value if each not in samplers]
+                samplers += [inner for inner in value if inner not in samplers]
     return samplers
 
 
 def copy_for_pass(sampler: Any, dataset: Any, number: int, seed: int) -> Any:
-    """Returns a copy of `sampler` that yields pass `number` for all ranks together, whatever was iterated before.
+    """Returns a copy of `sampler` that yields pass `number` for all ranks together.
 
     Ranks evaluate different passes, and some of them twice. The copy therefore shares nothing that
     iterating may change, such as a list that is shuffled in place, and its random number generators
     are seeded with `seed`.
     """
-    generator = torch.Generator().manual_seed(seed)
-    copies: dict[int, Any] = {id(dataset): dataset}
+    return _SamplerCopier(dataset, number, seed).copy_sampler(sampler)
 
-    def copy_value(name: str, value: Any) -> Any:
-        if id(value) in copies:
-            return copies[id(value)]
+
+class _SamplerCopier:
+    """Makes the recursive copy of `copy_for_pass`."""
+
+    def __init__(self, dataset: Any, number: int, seed: int):
+        self._number = number
+        self._seed = seed
+        self._generator = torch.Generator().manual_seed(seed)
+        # The copies by the id of their original. The dataset maps to itself, so it is not copied.
+        self._copies: dict[int, Any] = {id(dataset): dataset}
+
+    def copy_sampler(self, original: Any) -> Any:
+        result = copy.copy(original)
+        self._copies[id(original)] = result  # before the attributes, which may refer back to it
+        attributes = _attributes(result)
+        copied = {name: self._copy_value(name, value) for name, value in attributes.items()}
+        attributes.update(copied)
+
+        if is_replaceable(result):
+            # As the only rank, it yields the whole dataset.
+            result.num_replicas = 1
+            result.rank = 0
+            result.num_samples = len(result.dataset)
+            result.total_size = result.num_samples
+        set_epoch = getattr(result, "set_epoch", None)
+        if callable(set_epoch):
+            set_epoch(self._number)
+        return result
+
+    def _copy_value(self, name: str, value: Any) -> Any:
+        """Copies the attribute `name` of a sampler. The items of containers have an empty name."""
+        if id(value) in self._copies:
+            return self._copies[id(value)]
+
         if isinstance(value, torch.Generator):
-            return generator
+            return self._generator
         if isinstance(value, random.Random):
-            return random.Random(seed)
+            return random.Random(self._seed)
         if isinstance(value, np.random.Generator):
-            return np.random.default_rng(seed)
+            return np.random.default_rng(self._seed)
         if isinstance(value, np.random.RandomState):
-            return np.random.RandomState(seed % 2**32)
+            return np.random.RandomState(self._seed % 2**32)
+
         if _is_sampler(name, value):
-            return copy_sampler(value)
+            return self.copy_sampler(value)
         if isinstance(value, torch.Tensor):
             return value.clone()
         if isinstance(value, np.ndarray):
             return value.copy()
         if isinstance(value, list) or _is_sampler_list(value):
-            return [each if isinstance(each, int) else copy_value("", each) for each in value]
+            return self._copy_list(value)
         if isinstance(value, dict):
-            result = copy.copy(value)
-            result.update({key: copy_value("", each) for key, each in value.items()})
+            result = copy.copy(value)  # it keeps a subclass such as defaultdict
+            result.update({key: self._copy_value("", item) for key, item in value.items()})
             return result
         return value
 
-    def copy_sampler(original: Any) -> Any:
-        result = copies[id(original)] = copy.copy(original)
-        attributes = _attributes(result)
-        attributes.update({name: copy_value(name, value) for name, value in attributes.items()})
-        if is_replaceable(result):
-            result.num_replicas = 1
-            result.rank = 0
-            result.num_samples = result.total_size = len(result.dataset)
-        if callable(set_epoch := getattr(result, "set_epoch", None)):
-            set_epoch(number)
+    def _copy_list(self, items: Iterable[Any]) -> list[Any]:
+        result = []
+        for item in items:
+            if isinstance(item, int):  # a shortcut, because a list may have an index per sample
+                result.append(item)
+            else:
+                result.append(self._copy_value("", item))
         return result
-
-    return copy_sampler(sampler)
 
 
 def _attributes(value: Any) -> dict[str, Any]:
@@ -128,11 +157,10 @@ def _is_sampler(name: str, value: Any) -> bool:
     """
     if isinstance(value, Sampler):
         return True
-    return (
-        "sampler" in name
-        and isinstance(value, Iterable)
-        and type(value).__module__ not in ("builtins", "torch")
-    )
+    if "sampler" not in name or not isinstance(value, Iterable):
+        return False
+    # A list or a tensor of indices is only data.
+    return type(value).__module__ not in ("builtins", "torch")
 
 
 def _is_sampler_list(value: Any) -> bool:

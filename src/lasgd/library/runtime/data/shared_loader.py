@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
+import math
 import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized
-from itertools import count as count_from
-from itertools import islice
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -40,18 +40,31 @@ from lasgd.library.runtime.data.stream_reader import StreamReader
 Draw = Callable[[int], Ranges]
 """Returns the next positions of this rank: as many as requested, or fewer at the end of a pass."""
 
+HASHED_ITEMS = 64
+"""How many of the first indices or batches of a pass enter `SharedLoader.order_hash`."""
+
+_BEYOND_ALL_POSITIONS = 2**62
+
 
 class LoadedBatch(NamedTuple):
-    """A batch, and what training on it counts for."""
+    """A batch, and how far training on it advances the run."""
 
     batch: Any
     positions: int  # how many of the drawn positions it completes
-    # differs from `positions` if the ranges of a rank cut through the batches of a batch sampler
+    # This differs from `positions` if a rank's ranges cut through the batches of a batch sampler.
+    samples: int
+
+
+class _BatchRequest(NamedTuple):
+    """A `LoadedBatch` before it is loaded."""
+
+    indices: Any  # what the DataLoader expects from its sampler: one index, or a list of them
+    positions: int
     samples: int
 
 
 class SharedLoader:
-    """Wraps a DataLoader that is not sharded, so that `Averaging.batches` divides its samples among the ranks.
+    """Wraps an unsharded DataLoader, so that `Averaging.batches` divides it among the ranks.
 
     The loader's sampler or batch sampler defines the order of each pass. It is evaluated with a
     random state that depends only on `seed` and the number of the pass. A custom batch sampler must
@@ -69,40 +82,52 @@ class SharedLoader:
         self.part: tuple[int, int] = (0, 1)
         """The index and the number of the ranks of a multi-GPU node, which each load one part of
         every draw."""
-        self.skip = 0
-        """How many batches the next `__iter__` omits without loading them."""
+        self.size = 0
+        """The samples of the first pass, or 0 for a stream."""
+
+        # Where the next `__iter__` starts.
         self._pass = 0
-        # a batch may span two passes
+        self._first_batch = 0
+
+        # Two orders are cached, because a batch may span two passes.
         self._order = functools.lru_cache(maxsize=2)(self._compute_order)
-        self._stream = (
-            StreamReader(loader, seed) if isinstance(loader.dataset, IterableDataset) else None
-        )
         self._sampler: Any = index_sampler(loader)
+        self._passes = SamplerPasses(self._sampler, self.dataset, seed)
         batch_sampler: Any = loader.batch_sampler
         self.has_own_batches = batch_sampler is not None and self._sampler is batch_sampler
         """Whether the sampler yields whole batches instead of single indices."""
-        self._passes = SamplerPasses(self._sampler, self.dataset, seed)
-        self._mean_batch_size = 0  # of a custom batch sampler
         self.drop_last = not self.has_own_batches and getattr(batch_sampler, "drop_last", False)
-        self.size = 0
-        """The samples of the first pass, or 0 for a stream."""
-        if self._stream is None:
-            if not len(order := self._order(0)) or (
-                self.drop_last and len(order) < self.batch_size
-            ):
-                raise DataError(str(empty_loader_error(loader)))
-            self.size = order.positions if self.has_own_batches else len(order)
-            if self.has_own_batches:
-                self._mean_batch_size = round(self.size / len(order))
+        self._mean_batch_size = 0  # of a custom batch sampler
+
+        self._stream: StreamReader | None = None
+        if isinstance(self.dataset, IterableDataset):
+            self._stream = StreamReader(loader, seed)
+        else:
+            self._measure_first_pass()
+            # Batches come from a copy of the loader, whose sampler yields the requested indices.
+            # They must arrive in order, because `_load` pairs them with their requests.
             self._indices = _IndexQueue()
             name = "sampler" if batch_sampler is None else "batch_sampler"
             self._copy = replace_in_loader(loader, in_order=True, **{name: self._indices})
 
+    def _measure_first_pass(self) -> None:
+        """Sets the size of a pass. Raises DataError if it has no batch."""
+        order = self._order(0)  # this may find out that the sampler yields batches
+        is_dropped = self.drop_last and len(order) < self.batch_size
+        if len(order) == 0 or is_dropped:
+            raise DataError(str(empty_loader_error(self.loader)))
+        if self.has_own_batches:
+            self.size = order.positions
+            self._mean_batch_size = round(self.size / len(order))
+        else:
+            self.size = len(order)
+
     @classmethod
     def find(cls, loader: Any, world_size: int | None) -> SharedLoader | None:
-        """Wraps a DataLoader with an ElasticSampler, or a DistributedSampler over `world_size` ranks (None: any).
+        """Wraps `loader` if its sampler divides one dataset among the ranks, or returns None.
 
-        That sampler may be inside other samplers, unless these shard the data too.
+        That is an ElasticSampler, or a DistributedSampler over `world_size` ranks (None: any
+        number). It may be inside other samplers, unless these shard the data too.
         """
         if isinstance(loader, SharedLoader):
             return loader
@@ -115,9 +140,9 @@ class SharedLoader:
             return is_plain_distributed(sampler) and world_size in (None, sampler.num_replicas)
 
         samplers = sharding_samplers(index_sampler(loader))
-        return (
-            cls(loader, samplers[0].seed) if samplers and all(map(can_replace, samplers)) else None
-        )
+        if not samplers or not all(map(can_replace, samplers)):
+            return None
+        return cls(loader, samplers[0].seed)
 
     @property
     def batch_size(self) -> int:
@@ -125,11 +150,14 @@ class SharedLoader:
 
         With a custom batch sampler, it is their rounded mean in the first pass.
         """
-        return self._mean_batch_size or getattr(self.loader.batch_sampler, "batch_size", None) or 1
+        if self._mean_batch_size:
+            return self._mean_batch_size
+        # A loader without automatic batching yields single samples.
+        return getattr(self.loader.batch_sampler, "batch_size", None) or 1
 
     @property
     def is_shuffled(self) -> bool:
-        """Whether each pass is a uniformly random permutation, so that any part of it is as good as any other."""
+        """Whether each pass is a uniformly random permutation, so that all its parts are alike."""
         sampler = self._sampler
         if type(sampler) is RandomSampler:
             return not sampler.replacement and len(sampler) == len(sampler.data_source)
@@ -138,7 +166,8 @@ class SharedLoader:
     @property
     def draw_size(self) -> int:
         """The positions per step, of all ranks of a node together."""
-        return self.batch_size * self.part[1]
+        _, parts = self.part
+        return self.batch_size * parts
 
     @functools.cached_property
     def order_hash(self) -> int:
@@ -146,197 +175,261 @@ class SharedLoader:
 
         It differs between ranks with different seeds or streams.
         """
-        if self._stream is not None:
-            head = [
-                self.loader.num_workers,
-                [f"{value:.2g}" for sample in self.summaries(0) for value in sample],
-            ]
+        if self._stream is None:
+            head = [_to_list(item) for item in self._items(0)[:HASHED_ITEMS]]
         else:
-            head = [
-                item.tolist() if hasattr(item, "tolist") else item for item in self._items(0)[:64]
-            ]
+            # A stream has no indices, so its samples are hashed. They are rounded, because decoders
+            # may differ between machines. The number of workers affects the order too.
+            rounded = []
+            for summary in self.summaries(0):
+                rounded += [f"{value:.2g}" for value in summary]
+            head = [self.loader.num_workers, rounded]
         return zlib.crc32(json.dumps(head, default=str).encode())
 
     def summaries(self, seed: int) -> list[list[float]]:
         """Reads two samples with the random `seed`, and returns numbers that summarize each."""
         if self._stream is not None:
-            return list(
-                map(summarize, StreamReader(self.loader, self._seed + seed).read(((0, 2),), 0))
-            )
-        items = [self._items(0)[position] for position in (0, -1)]
+            # A reader of its own leaves the position of the training stream unchanged.
+            samples = StreamReader(self.loader, self._seed + seed).read(((0, 2),), oldest=0)
+            return [summarize(sample) for sample in samples]
+
+        first_pass = self._items(0)
+        items = [first_pass[0], first_pass[-1]]
         if self.has_own_batches and self.loader.batch_sampler is not None:
             items = [batch[0] for batch in items]
-        indices = [[_to_index(item)] for item in items]
         # A worker reads them if the loader has workers, because a dataset may open files that must
         # not be inherited.
-        options = {
-            "num_workers": min(1, self.loader.num_workers),
-            "worker_init_fn": self.loader.worker_init_fn,
-        }
-        options |= {"multiprocessing_context": self.loader.multiprocessing_context}
+        reader = DataLoader(
+            self.dataset,
+            batch_sampler=[[_to_index(item)] for item in items],
+            collate_fn=summarize,
+            num_workers=min(1, self.loader.num_workers),
+            worker_init_fn=self.loader.worker_init_fn,
+            multiprocessing_context=self.loader.multiprocessing_context,
+        )
         with use_random_state(seeded_random_state(seed)):
-            return list(
-                DataLoader(self.dataset, batch_sampler=indices, collate_fn=summarize, **options)
-            )
+            return list(reader)
+
+    # Batches at the positions that the sample schedule assigns to this rank
 
     def prepare(self, position: int) -> int:
-        """Evaluates the order of the pass that contains `position`, and returns how many positions a batch may draw.
+        """Evaluates the order of the pass that contains `position`.
 
-        Call it on the training thread, because it borrows the global random state.
+        Returns the largest number of positions that one batch may draw. Call it on the training
+        thread, because it borrows the global random state.
         """
         order = self._order(position // self.size)
         if not self.has_own_batches:
             return self.draw_size
-        # positions are drawn in whole `draw_size`s
-        return order.max_positions * self.part[1] + self.draw_size - 1
+        # Positions are drawn in multiples of `draw_size`, so a step may draw more than it needs.
+        _, parts = self.part
+        return order.max_positions * parts + self.draw_size - 1
 
     def holds_batch(self, ranges: Ranges) -> bool:
         """Returns whether drawing the positions in `ranges` yields at least one batch."""
         if self.has_own_batches:
             return any(self._batches_starting_in(ranges))
-        return count(ranges) >= (self.draw_size if self.drop_last else 1)
+        if self.drop_last:
+            return count(ranges) >= self.draw_size
+        return count(ranges) >= 1
 
     def batches(
-        self, draw: Draw, oldest: Callable[[], int] = int
+        self, draw: Draw, oldest: Callable[[], int] = lambda: 0
     ) -> Generator[LoadedBatch, None, None]:
         """Yields batches until `draw` returns no position. Workers draw ahead.
 
         `oldest` returns the lowest position that may still be drawn.
         """
-        draws = iter(lambda: draw(self.draw_size), ())
-        draws = (
-            ranges for ranges in draws if count(ranges) == self.draw_size or not self.drop_last
-        )
+        draws = self._draws(draw)
         if self._stream is not None:
             for ranges in draws:
                 samples = self._stream.read(self._own_part(ranges), oldest())
-                batch = self.loader.collate_fn(
-                    samples[0] if self.loader.batch_sampler is None else samples
-                )
-                pins = self.loader.pin_memory and torch.cuda.is_available()
-                yield LoadedBatch(
-                    pin_memory(batch) if pins else batch, count(ranges), count(ranges)
-                )
+                yield LoadedBatch(self._collate(samples), count(ranges), count(ranges))
         elif self.has_own_batches:
-            yield from self._load(self._own_batches(draws))
+            yield from self._load(self._batch_sampler_requests(draws))
         else:
-            yield from self._load(
-                (self._index(self._own_part(each)), count(each), count(each)) for each in draws
-            )
+            yield from self._load(self._sampler_requests(draws))
 
-    def _load(self, requests: Iterable[tuple[Any, int, int]]) -> Iterator[LoadedBatch]:
-        """Loads the batch of each request, which consists of the indices and the counts of a `LoadedBatch`."""
-        counts: deque[tuple[int, int]] = deque()
+    def close(self) -> None:
+        """Stops the worker processes, which garbage collection would stop only after a timeout."""
+        if self._stream is None:
+            self._copy._iterator = None  # DataLoader has no public way to stop persistent workers
+        else:
+            self._stream.reset()
+
+    def _draws(self, draw: Draw) -> Iterator[Ranges]:
+        """Yields the positions of one step after another, until there are none left."""
+        while ranges := draw(self.draw_size):
+            if count(ranges) == self.draw_size or not self.drop_last:
+                yield ranges
+
+    def _collate(self, samples: list[Any]) -> Any:
+        """Turns samples of a stream into a batch, as the DataLoader would."""
+        if self.loader.batch_sampler is None:
+            batch = self.loader.collate_fn(samples[0])
+        else:
+            batch = self.loader.collate_fn(samples)
+        if self.loader.pin_memory and torch.cuda.is_available():
+            return pin_memory(batch)
+        return batch
+
+    def _load(self, requests: Iterable[_BatchRequest]) -> Iterator[LoadedBatch]:
+        """Loads the batch of each request with the DataLoader and its workers."""
+        pending: deque[_BatchRequest] = deque()  # the workers take requests ahead of the loop
 
         def indices() -> Iterator[Any]:
-            for index, positions, samples in requests:
-                counts.append((positions, samples))
-                yield index
+            for request in requests:
+                pending.append(request)
+                yield request.indices
 
-        self._indices.items = indices()
+        self._indices.set_items(indices())
         for batch in self._copy:
-            yield LoadedBatch(batch, *counts.popleft())
+            request = pending.popleft()
+            yield LoadedBatch(batch, request.positions, request.samples)
 
-    def _own_batches(self, draws: Iterable[Ranges]) -> Iterator[tuple[Any, int, int]]:
-        """Yields a request for each batch that starts in `draws`.
+    def _sampler_requests(self, draws: Iterable[Ranges]) -> Iterator[_BatchRequest]:
+        """Yields a request for this rank's part of each draw."""
+        for ranges in draws:
+            indices = self._index(self._own_part(ranges))
+            yield _BatchRequest(indices, positions=count(ranges), samples=count(ranges))
 
-        The ranks of a node each take one of a group.
+    def _batch_sampler_requests(self, draws: Iterable[Ranges]) -> Iterator[_BatchRequest]:
+        """Yields requests for the batches of a custom batch sampler that start in `draws`.
+
+        The ranks of a node each load one of a group of consecutive batches.
         """
-        index, parts = self.part
+        part, parts = self.part
         batches = self._batches_with_positions(draws)
-        while group := list(islice(batches, parts)):
-            # all ranks of a node must take the step
-            own = group[index if index < len(group) else 0]
-            yield (
-                own[0],
-                sum(positions for _, positions in group),
-                sum(len(batch) for batch, _ in group),
-            )
+        while group := list(itertools.islice(batches, parts)):
+            if part < len(group):
+                indices, _ = group[part]
+            else:  # all ranks of a node must take the step, so this one repeats a batch
+                indices, _ = group[0]
+            positions = sum(batch_positions for _, batch_positions in group)
+            samples = sum(len(batch) for batch, _ in group)
+            yield _BatchRequest(indices, positions, samples)
 
     def _batches_with_positions(self, draws: Iterable[Ranges]) -> Iterator[tuple[Any, int]]:
-        """Yields each batch that starts in `draws`, and how many more of the drawn positions are done after it."""
-        drawn = done = 0
+        """Yields each batch that starts in `draws`, with the drawn positions that it completes."""
+        drawn = 0
+        done = 0
         for ranges in draws:
             batches = list(self._batches_starting_in(ranges))
-            # each ends where the next one starts
+            # Each batch ends where the next one starts, and the last one with the draw. The
+            # positions of a draw in which no batch starts are counted with the next batch.
             ends = [drawn + offset for offset, _ in batches[1:]]
             drawn += count(ranges)
-            for (_, batch), end in zip(batches, [*ends, drawn], strict=False):
+            ends.append(drawn)
+            for (_, batch), end in zip(batches, ends, strict=False):
                 yield batch, end - done
                 done = end
 
     def _batches_starting_in(self, ranges: Ranges) -> Iterator[tuple[int, Any]]:
-        """Yields each batch that starts in `ranges`, after the number of positions in `ranges` that precede it."""
+        """Yields (offset, batch) for each batch that starts in `ranges`.
+
+        The offset is the number of positions in `ranges` that precede the batch.
+        """
         preceding = 0
         for begin, end in ranges:
-            for number in range(begin // self.size, (end - 1) // self.size + 1):
-                first = number * self.size
-                for start, batch in self._order(number).starting_in(
-                    begin - first, min(end - first, self.size)
-                ):
-                    yield preceding + first + start - begin, batch
+            first_pass = begin // self.size
+            last_pass = (end - 1) // self.size
+            for number in range(first_pass, last_pass + 1):
+                pass_begin = number * self.size
+                end_in_pass = min(end - pass_begin, self.size)
+                batches = self._order(number).starting_in(begin - pass_begin, end_in_pass)
+                for start, batch in batches:
+                    yield preceding + pass_begin + start - begin, batch
             preceding += end - begin
 
     def _own_part(self, ranges: Ranges) -> Ranges:
-        """Returns this rank's part of a node's positions.
+        """Returns this rank's part of a node's positions."""
+        part, parts = self.part
+        size = math.ceil(count(ranges) / parts)
+        _, rest = split(ranges, part * size)
+        if not rest:  # all ranks of a node must take the step, so this one repeats the first part
+            rest = ranges
+        own, _ = split(rest, size)
+        return own
 
-        If there are too few, it repeats the first part.
-        """
-        index, parts = self.part
-        size = -(-count(ranges) // parts)
-        return split(split(ranges, index * size)[1] or ranges, size)[0]
-
-    def close(self) -> None:
-        """Stops the worker processes, which the garbage collector would stop only after a timeout."""
-        if self._stream is None:
-            self._copy._iterator = None
-        else:
-            self._stream.reset()
+    # Fixed shards, for algorithms whose ranks take equally many steps
 
     def set_epoch(self, number: int) -> None:
         """Sets the pass whose fixed shard `__iter__` yields."""
         self._pass = number
+
+    def resume_at_batch(self, number: int) -> None:
+        """Makes the next `__iter__` omit its first `number` batches, without loading them."""
+        self._first_batch = number
 
     def __iter__(self) -> Iterator[Any]:
         """Yields this rank's fixed shard of one pass, in as many batches as every other rank.
 
         A stream never ends.
         """
-        skip = self.skip
-        self.skip = 0
+        first_step = self._first_batch
+        self._first_batch = 0
         if self.has_own_batches:
-            index, shards = self.shard
-            batches = [batch for _, batch in self._order(self._pass).starting_in(0, self.size)]
-            steps = range(skip, -(-len(batches) // shards))
-            loaded = self._load(
-                (batches[(step * shards + index) % len(batches)], 0, 0) for step in steps
-            )
+            loaded_batches = self._load(self._shard_requests(first_step))
         else:
-            steps = islice(count_from(), skip, self._shard_steps(self.shard[1]) or None)
-            ranges = (self._shard_ranges(self.shard, self._pass, step) for step in steps)
-            loaded = self.batches(lambda _: next(ranges, ()), lambda: 2**62)
-        yield from (each.batch for each in loaded)
+            draws = self._shard_draws(first_step)
+            # This rank never returns to a position that it has passed, so a stream buffers none.
+            loaded_batches = self.batches(lambda _: next(draws, ()), lambda: _BEYOND_ALL_POSITIONS)
+        for loaded in loaded_batches:
+            yield loaded.batch
 
     def shard_batch(self, shard: tuple[int, int], step: int) -> tuple[int, Any]:
-        """Returns the pass and the indices of a fixed shard's batch number `step`, counted over all passes."""
-        number, step = divmod(step, self._shard_steps(shard[1]))
+        """Returns the pass and the indices of a shard's batch `step`, counted over all passes."""
+        _, shards = shard
+        number, step = divmod(step, self._shard_steps(shards))
         return number, self._index(self._shard_ranges(shard, number, step))
 
+    def _shard_requests(self, first_step: int) -> list[_BatchRequest]:
+        """Returns requests for this rank's shard of the batches of a custom batch sampler."""
+        index, shards = self.shard
+        batches = [batch for _, batch in self._order(self._pass).starting_in(0, self.size)]
+        requests = []
+        for step in range(first_step, math.ceil(len(batches) / shards)):
+            # The last step wraps around, so that all shards have equally many batches.
+            indices = batches[(step * shards + index) % len(batches)]
+            requests.append(_BatchRequest(indices, positions=0, samples=0))  # neither is used
+        return requests
+
+    def _shard_draws(self, first_step: int) -> Iterator[Ranges]:
+        """Yields the positions of each batch of this rank's shard."""
+        if self._stream is None:
+            _, shards = self.shard
+            steps = range(first_step, self._shard_steps(shards))
+        else:
+            steps = itertools.count(first_step)
+        for step in steps:
+            yield self._shard_ranges(self.shard, self._pass, step)
+
     def _shard_steps(self, shards: int) -> int:
-        return -(-self.size // (self.batch_size * shards))
+        return math.ceil(self.size / (self.batch_size * shards))
 
     def _shard_ranges(self, shard: tuple[int, int], number: int, step: int) -> Ranges:
-        begin = number * self.size + (step * shard[1] + shard[0]) * self.batch_size
+        index, shards = shard
+        begin = number * self.size + (step * shards + index) * self.batch_size
         return ((begin, begin + self.batch_size),)
 
+    # From positions to the dataset's indices
+
     def _index(self, ranges: Ranges) -> Any:
-        """Returns the index or the list of indices with which the DataLoader loads the positions in `ranges`."""
+        """Returns the index or the list of indices with which the DataLoader loads `ranges`."""
         if self.loader.batch_sampler is None:
-            return self._item(ranges[0][0])
-        positions = [position for begin, end in ranges for position in range(begin, end)]
-        if len(positions) == 1 < self.batch_size:  # BatchNorm cannot train on one sample
-            positions.append(positions[0] - 1 if positions[0] % self.size else positions[0] + 1)
-        return list(map(self._item, positions))
+            first_position, _ = ranges[0]
+            return self._item(first_position)
+
+        positions = []
+        for begin, end in ranges:
+            positions.extend(range(begin, end))
+        if len(positions) == 1 and self.batch_size > 1:
+            # BatchNorm cannot train on one sample, so a neighbour from the same pass is added.
+            (position,) = positions
+            is_first_of_pass = position % self.size == 0
+            neighbour = position + 1 if is_first_of_pass else position - 1
+            positions.append(neighbour)
+        return [self._item(position) for position in positions]
 
     def _item(self, position: int) -> Any:
         number, offset = divmod(position, self.size)
@@ -344,7 +437,9 @@ class SharedLoader:
 
     def _items(self, number: int) -> Any:
         """Returns what the sampler yields in a pass: indices or batches."""
-        return self._order(number).batches if self.has_own_batches else self._order(number)
+        if self.has_own_batches:
+            return self._order(number).batches
+        return self._order(number)
 
     def _compute_order(self, number: int) -> Any:
         """Returns the indices of a pass, or its `BatchOrder`.
@@ -352,21 +447,16 @@ class SharedLoader:
         Raises DataError if that has an unexpected length.
         """
         sampler = self._sampler
-        seed = self._seed + number
         if self.is_shuffled or type(sampler) is SequentialSampler or is_plain_distributed(sampler):
-            source: Any = sampler.dataset if isinstance(sampler, DistributedSampler) else sampler
-            if not self.is_shuffled:
-                return range(len(source))
-            return torch.randperm(
-                len(source), generator=torch.Generator().manual_seed(seed)
-            ).numpy()
+            return self._standard_order(number)
+
         items = self._passes.items(number)
         if self.loader.batch_sampler is None and _are_batches(items, self.dataset):
-            # DataLoader(dataset, batch_size=None, sampler=BatchSampler(...))
+            # This is DataLoader(dataset, batch_size=None, sampler=BatchSampler(...)).
             self.has_own_batches = True
         if self.has_own_batches:
             return BatchOrder(items, self.size)
-        if self.size not in (0, len(items)):
+        if self.size not in (0, len(items)):  # the size is 0 until the first pass is known
             raise DataError(
                 f"{type(sampler).__name__} yields {self.size:,} samples in the first pass and "
                 f"{len(items):,} in pass {number + 1}. Ranks can divide only passes of equal "
@@ -374,24 +464,52 @@ class SharedLoader:
             )
         return items
 
+    def _standard_order(self, number: int) -> Any:
+        """Returns the indices of a pass of one of PyTorch's own samplers, without running it."""
+        source: Any = self._sampler
+        if isinstance(source, DistributedSampler):
+            source = source.dataset  # the sampler's own length is that of one shard
+        length = len(source)
+        if not self.is_shuffled:
+            return range(length)
+        generator = torch.Generator().manual_seed(self._seed + number)
+        return torch.randperm(length, generator=generator).numpy()
+
 
 class _IndexQueue:
-    """A sampler whose items are replaced before each pass, so that persistent workers can be kept."""
+    """A sampler whose items are replaced before each pass, so that persistent workers are kept."""
 
-    items: Iterator[Any] = iter(())
+    def __init__(self) -> None:
+        self._items: Iterator[Any] = iter(())
+
+    def set_items(self, items: Iterator[Any]) -> None:
+        self._items = items
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self.items
+        yield from self._items
 
 
 def _are_batches(items: list[Any], dataset: Any) -> bool:
     """Returns whether the items of a sampler are batches of indices rather than single indices."""
-    first = items[0] if items else None
-    if isinstance(first, tuple):  # which may also be the key of one sample
-        are_indices = all(isinstance(each, Integral) for each in first)
+    if not items:
+        return False
+    first = items[0]
+    if isinstance(first, tuple):
+        # A tuple may also be the key of one sample. Then there are as many items as samples.
+        are_indices = all(isinstance(element, Integral) for element in first)
         return are_indices and isinstance(dataset, Sized) and len(items) < len(dataset)
     return isinstance(first, list | range) or getattr(first, "ndim", 0) == 1
 
 
 def _to_index(item: Any) -> Any:
-    return int(item) if type(item).__module__ == "numpy" and item.ndim == 0 else item
+    """Converts a NumPy scalar to the int that a dataset gets from PyTorch's samplers."""
+    if type(item).__module__ == "numpy" and item.ndim == 0:
+        return int(item)
+    return item
+
+
+def _to_list(item: Any) -> Any:
+    """Converts a tensor or a NumPy value to plain numbers, which JSON can encode."""
+    if hasattr(item, "tolist"):
+        return item.tolist()
+    return item

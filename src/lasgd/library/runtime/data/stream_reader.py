@@ -22,6 +22,11 @@ MAX_BUFFER_BYTES = 256 * 2**20
 """The approximate memory for skipped samples that this rank may still be assigned. Older ones are
 read again."""
 
+# For the estimate of a sample's memory.
+_MIN_SAMPLE_BYTES = 1024
+_CONTAINER_BYTES = 64
+_UNKNOWN_OBJECT_BYTES = 256 * 2**10  # such as an image
+
 
 class StreamReader:
     """Gives access by position to the endless repetition of the IterableDataset of a DataLoader.
@@ -34,7 +39,7 @@ class StreamReader:
         self._loader = loader
         self._seed = seed
         self._skipped: OrderedDict[int, Any] = OrderedDict()  # by position, ascending
-        self._capacity = 0
+        self._capacity = 0  # of `_skipped`, in samples; it is estimated from the first one
         self.reset()
 
     def reset(self) -> None:
@@ -46,16 +51,18 @@ class StreamReader:
 
     @staticmethod
     def _repeat(loader: DataLoader[Any]) -> Iterator[Any]:
-        batches = BatchSampler(loader.sampler, SAMPLES_PER_TRANSFER, drop_last=False)
-        options = {
-            "collate_fn": list,
-            "drop_last": False,
-            "pin_memory": False,
-            "generator": None,
-            "in_order": True,
-        }
+        """Yields the samples of one pass after another, without collating them."""
+        # The order must be the same on all ranks. So it depends neither on a rank's batch size, nor
+        # on its own generator, nor on which worker is faster.
         loader = replace_in_loader(
-            loader, batch_sampler=batches, batch_size=SAMPLES_PER_TRANSFER, **options
+            loader,
+            batch_sampler=BatchSampler(loader.sampler, SAMPLES_PER_TRANSFER, drop_last=False),
+            batch_size=SAMPLES_PER_TRANSFER,
+            collate_fn=list,
+            drop_last=False,
+            pin_memory=False,
+            generator=None,
+            in_order=True,
         )
         for number in count():
             set_epoch(loader.dataset, number)
@@ -71,34 +78,47 @@ class StreamReader:
 
         No later call is expected to ask for a position below `oldest`.
         """
-        wanted = [position for begin, end in positions for position in range(begin, end)]
-        if any(position < self._position and position not in self._skipped for position in wanted):
-            self.reset()
+        wanted = []
+        for begin, end in positions:
+            wanted.extend(range(begin, end))
+        if any(self._is_lost(position) for position in wanted):
+            self.reset()  # a stream cannot seek, so it is read again from its beginning
+
+        # The samples that are still ahead are None for now. The keys fix the order of the result.
         samples = {position: self._skipped.pop(position, None) for position in wanted}
         with use_random_state(self._random):
             for position in range(self._position, max(wanted) + 1):
-                (samples if position in samples else self._skipped)[position] = sample = next(
-                    self._samples
-                )
+                sample = next(self._samples)
                 self._position = position + 1
-                self._capacity = self._capacity or 1 + MAX_BUFFER_BYTES // max(
-                    1024, _size_bytes(sample)
-                )
-                while self._skipped and (
-                    len(self._skipped) > self._capacity or next(iter(self._skipped)) < oldest
-                ):
-                    self._skipped.popitem(last=False)
+                if position in samples:
+                    samples[position] = sample
+                else:
+                    self._skipped[position] = sample
+                if not self._capacity:
+                    sample_bytes = max(_MIN_SAMPLE_BYTES, _size_bytes(sample))
+                    self._capacity = 1 + MAX_BUFFER_BYTES // sample_bytes
+                self._evict(oldest)
         return list(samples.values())
+
+    def _is_lost(self, position: int) -> bool:
+        """Returns whether the stream has passed `position`, and its sample is not buffered."""
+        return position < self._position and position not in self._skipped
+
+    def _evict(self, oldest: int) -> None:
+        """Drops the buffered samples below `oldest`, and the lowest ones that do not fit."""
+        while self._skipped:
+            lowest = next(iter(self._skipped))
+            if lowest >= oldest and len(self._skipped) <= self._capacity:
+                return
+            del self._skipped[lowest]
 
 
 def _size_bytes(sample: Any) -> int:
-    """Estimates the memory of a nested sample.
-
-    An object of unknown size, such as an image, counts as 256 KiB.
-    """
-    if isinstance(sample, Mapping | list | tuple):
-        return 64 + sum(
-            map(_size_bytes, sample.values() if isinstance(sample, Mapping) else sample)
-        )
-    is_plain = sample is None or isinstance(sample, int | float | str | bytes)
-    return sys.getsizeof(sample) + (0 if is_plain else getattr(sample, "nbytes", 2**18))
+    """Estimates the memory of a nested sample."""
+    if isinstance(sample, Mapping):
+        sample = list(sample.values())
+    if isinstance(sample, list | tuple):
+        return _CONTAINER_BYTES + sum(map(_size_bytes, sample))
+    if sample is None or isinstance(sample, int | float | str | bytes):
+        return sys.getsizeof(sample)
+    return sys.getsizeof(sample) + getattr(sample, "nbytes", _UNKNOWN_OBJECT_BYTES)
