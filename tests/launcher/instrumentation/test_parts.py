@@ -165,8 +165,8 @@ def test_a_new_sampler_is_not_taken_for_a_deleted_one_that_had_its_id():
     program, passes = Program(ProgramSettings(seed=0)), []
     for batch_size in range(1, 30):  # as in a search for the batch size
         loader = DataLoader(range(100), batch_size)  # type: ignore[arg-type]
-        assert program.add_loader(loader) is loader.batch_sampler
-        passes.append(program._loaders[id(loader.batch_sampler)])
+        assert program.samplers.add_loader(loader) is loader.batch_sampler
+        passes.append(program.samplers._loaders[id(loader.batch_sampler)])
         del loader
 
 

@@ -1,4 +1,14 @@
 """Makes an unchanged single-process training program a rank of a run.
 
-See docs/design/0043-unchanged-programs.md.
+docs/design/0043-unchanged-programs.md gives the reasons. Read the modules in this order:
+
+1. `settings`, `bootstrap` and `startup` reach the program's Python, and `torch_patches` lists every
+   change to PyTorch.
+2. `program` starts the run at the first optimizer step. `process_role` connects the process, `plan`
+   and `speed` determine its share, and `discovery` finds its models and optimizers.
+3. `sampler_observer` and `batch_observer` follow the data loaders. `data_sharing` divides a loader
+   with indices, and `streams` one without.
+4. `model_observer` notices evaluations and checkpoints. `program_run` then obtains the mean through
+   `status_exchange`, and `weight_swap` puts it into the model.
+5. `learning_rate` keeps the ranks on one schedule, and `seeds` makes their random numbers differ.
 """

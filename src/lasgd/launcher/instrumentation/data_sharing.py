@@ -26,8 +26,9 @@ from lasgd.library.runtime.engine.rank_context import RankContext
 
 MIN_SURPLUS_SHARE = 0.05
 MIN_SURPLUS_BATCHES = 3
-"""A program is offered more batches than its loader's length only if so many are left over for it.
-"""
+"""A program is offered more batches than its loader's length only if so many are left for it."""
+MAX_OPEN_PASS_PROGRESS = 0.999
+"""The progress within a pass that exceeds its length. It is below 1, which would mean its end."""
 
 
 @dataclass(eq=False)
@@ -62,15 +63,16 @@ class PassTracker:
     def __init__(self) -> None:
         self.current: Pass | None = None
         """The latest pass over the training loader in which an optimizer has stepped."""
-        self.last_drawn: tuple[Pass, int] | None = None
-        """The pass that has just yielded a batch, and the number of batches that it has yielded."""
+        # The pass that has just yielded a batch, and the number of batches that it has yielded.
+        self._last_drawn: tuple[Pass, int] | None = None
+        # By iterator, the batches that have been drawn but not received, in the same form.
         self._in_flight: weakref.WeakKeyDictionary[Any, deque[tuple[Pass, int]]] = (
             weakref.WeakKeyDictionary()
         )
-        # by iterator
+        # By iterator, the pass of the batch that it has returned last.
         self._latest: weakref.WeakKeyDictionary[Any, Pass] = weakref.WeakKeyDictionary()
-        self._passes = 0
-        self._lookahead: int | None = None
+        self._passes = 0  # with optimizer steps
+        self._lookahead: int | None = None  # the batches that the program fetches ahead, if known
 
     @property
     def trained(self) -> int:
@@ -78,32 +80,42 @@ class PassTracker:
 
         Some loaders fetch one batch ahead.
         """
-        if (current := self.current) is None:
+        current = self.current
+        if current is None:
             return 0
-        is_ahead = current.is_direct and not current.is_closed
-        return current.received - (self._lookahead or 0) * is_ahead
+        if self._lookahead and current.is_direct and not current.is_closed:
+            return current.received - self._lookahead
+        return current.received
 
     def on_reset(self, iterator: Any) -> None:
-        """Forgets the batches that were being loaded when an iterator with persistent workers starts again."""
+        """Forgets the batches in flight when an iterator with persistent workers starts again."""
         in_flight = self._in_flight.get(iterator, deque())
+        # The new pass may have drawn batches already, and those are at the end.
         while in_flight and in_flight[0][0] is not in_flight[-1][0]:
             in_flight.popleft()
 
+    def on_yielded(self, source: Pass) -> None:
+        """Counts a batch that a sampler is about to yield. `on_drawn` then finds its iterator."""
+        source.drawn += 1
+        self._last_drawn = source, source.drawn
+
     def on_drawn(self, iterator: Any) -> None:
         """Assigns the batch that was just drawn to the `iterator` of a DataLoader."""
-        drawn = self.last_drawn
-        self.last_drawn = None
+        drawn = self._last_drawn
+        self._last_drawn = None
         if drawn is not None:
-            drawn[0].is_direct = iterator._index_sampler is drawn[0].loader.sampler()
+            source, _ = drawn
+            source.is_direct = iterator._index_sampler is source.loader.sampler()
             self._in_flight.setdefault(iterator, deque()).append(drawn)
 
     def on_received(self, iterator: Any) -> Pass | None:
-        """Records that `iterator` has returned a batch, and returns its pass if the loader is a known one."""
+        """Records that `iterator` has returned a batch, and returns its pass if that is known."""
         in_flight = self._in_flight.get(iterator)
         if not in_flight:
             return None
         latest, received = in_flight.popleft()
-        latest.received, self._latest[iterator] = received, latest
+        latest.received = received
+        self._latest[iterator] = latest
         return latest
 
     def pass_of(self, iterator: Any) -> Pass | None:
@@ -113,8 +125,10 @@ class PassTracker:
     def on_step(self, stepped: Pass) -> None:
         """Records an optimizer step on batches of the pass `stepped`."""
         if stepped.number is None:
-            stepped.number, self._passes = self._passes, self._passes + 1
-        self.current, counts = stepped, stepped.received_at_steps
+            stepped.number = self._passes
+            self._passes += 1
+        self.current = stepped
+        counts = stepped.received_at_steps
         if len(counts) < 2 and stepped.received not in counts:
             counts.append(stepped.received)
             # A skipped step, as of a GradScaler, resembles fetching ahead. A later pass corrects
@@ -124,14 +138,18 @@ class PassTracker:
 
 
 def _estimate_lookahead(first: int, second: int) -> int | None:
-    """Returns 1 if a program fetches a batch ahead, from the batches received at its first two steps, or else 0.
+    """Returns 1 if a program fetches a batch ahead, or else 0.
+
+    The arguments are the numbers of batches that it had received at its first two steps.
 
     Returns None if steps have been skipped before the first one, and the answer cannot be known.
     """
     batches_per_step = second - first
-    if batches_per_step > 1:
+    if batches_per_step > 1:  # gradient accumulation
         return int(first % batches_per_step == 1)
-    return first - 1 if first <= 2 else None
+    if first > 2:
+        return None
+    return first - 1
 
 
 def create_schedule(
@@ -142,38 +160,52 @@ def create_schedule(
     It begins with the planned `shares`, so that a resumed program skips the batches on which it has
     trained before.
     """
-    size = max(each.positions for each in batchings.values())
-    batch_sizes = {rank: each.batch_size for rank, each in batchings.items()}
+    size = max(batching.positions for batching in batchings.values())
+    batch_sizes = {rank: batching.batch_size for rank, batching in batchings.items()}
     step_times = {
         rank: batch_size / shares.get(rank, 1.0) for rank, batch_size in batch_sizes.items()
     }
-    speeds = {
-        rank: (batch_sizes[rank], each / max(step_times.values()))
-        for rank, each in step_times.items()
-    }
-    return replace(SampleSchedule.create((size, 0), (size, 1), None, batch_sizes), speeds=speeds)
+    slowest = max(step_times.values())
+    speeds = {rank: (batch_sizes[rank], step_times[rank] / slowest) for rank in batch_sizes}
+    schedule = SampleSchedule.create((size, 0), (size, 1), None, batch_sizes)
+    return replace(schedule, speeds=speeds)
 
 
 class SharedEpochs:
     """This rank's share of the training data.
 
     Only the thread that iterates over the loader uses it.
+
+    Args:
+        loader: The training loader.
+        seed: The seed of the order of the samples, which all ranks have in common.
+        share: This rank's expected fraction of an epoch.
+        tracker: Knows the pass that the program is training on.
+        is_flexible: Returns whether any rank has trained on more than its `length` in a pass.
+        may_exceed_length: Returns whether this rank's program may be offered more than that.
+        is_cut_short: Returns whether passes end after their first batch, because the run is over.
     """
 
-    def __init__(self, loader: LoaderInfo, seed: int, share: float, tracker: PassTracker):
+    def __init__(
+        self,
+        loader: LoaderInfo,
+        seed: int,
+        share: float,
+        tracker: PassTracker,
+        *,
+        is_flexible: Callable[[], bool],
+        may_exceed_length: Callable[[], bool],
+        is_cut_short: Callable[[], bool],
+    ):
         self.key = loader.key
         self.batch_size = loader.batch_size
         self._batches = loader.batches
         self.share = share
-        """This rank's expected fraction of an epoch."""
         self.length = max(1, round(share * loader.batches))
         """The number of batches that the program is told to expect in a pass."""
-        self.is_flexible: Callable[[], bool] = bool
-        """Returns whether any rank has trained on more than its `length` in a pass."""
-        self.may_exceed_length: Callable[[], bool] = bool
-        """Returns whether this rank's program is known to be able to."""
-        self.is_cut_short: Callable[[], bool] = bool
-        """Returns whether passes should end after their first batch, because the run is over."""
+        self.is_cut_short = is_cut_short
+        self._is_flexible = is_flexible
+        self._may_exceed_length = may_exceed_length
         self._seed = seed
         self._tracker = tracker
         self._cursor: SampleCursor | None = None
@@ -191,11 +223,11 @@ class SharedEpochs:
             return 0.0
         if current.is_closed or trained == self.length:
             return current.number + 1.0
-        return current.number + min(0.999, trained / self.length)
+        return current.number + min(MAX_OPEN_PASS_PROGRESS, trained / self.length)
 
     @property
     def exceeds_length(self) -> bool:
-        """Whether the program has taken more batches in its current pass than it was told to expect."""
+        """Whether the program has taken more batches in its current pass than `length`."""
         return self._tracker.trained > self.length
 
     def start(self, context: RankContext, first_pass: Pass | None, has_joined: bool) -> None:
@@ -218,25 +250,25 @@ class SharedEpochs:
     def initial_order(
         self, loader: LoaderInfo, rank: int, shares: Mapping[int, float]
     ) -> Iterator[Any]:
-        """Yields all batches of the first epoch, beginning with this rank's, for passes before the first step."""
-        queue = (
-            create_schedule(dict.fromkeys(shares, loader.batching), shares)
-            .extended(rank, 1)
-            .queue(rank)
-        )
-        first = queue[0][0] // self.batch_size
+        """Yields all batches of the first epoch, beginning with this rank's.
+
+        It serves the passes that begin before the first step, when there is no schedule yet.
+        """
+        schedule = create_schedule(dict.fromkeys(shares, loader.batching), shares)
+        begin, _ = schedule.extended(rank, 1).queue(rank)[0]
+        first = begin // self.batch_size
         for offset in range(self._batches):
             yield loader.batch((first + offset) % self._batches, self._seed)
 
     def iterate(self, current: Pass, all_batches: Iterator[Any]) -> Iterator[Any]:
-        """Yields the indices of the batches of a pass, from `all_batches` for as long as it is not shared."""
+        """Yields the indices of each batch of a pass, from `all_batches` until it is shared."""
         while True:
+            # The first optimizer step in a pass makes it shared, so this is checked every time.
             batch = self._draw(current) if current.is_shared else next(all_batches, None)
             if batch is None:
                 current.is_exhausted = True
                 return
-            current.drawn += 1
-            self._tracker.last_drawn = current, current.drawn
+            self._tracker.on_yielded(current)
             yield batch
 
     def on_received(self, received: Pass) -> None:
@@ -251,30 +283,38 @@ class SharedEpochs:
         assert cursor is not None
         if current is not previous:
             self._last_shared = current
+            # A wrapper that repeats the sampler still delivers what the previous pass has drawn.
+            # Otherwise the batches that were loaded ahead have been discarded, and are drawn again.
             is_continued = previous is not None and previous.is_exhausted and not previous.is_direct
-            # the batches that the previous pass has loaded ahead were discarded
             if not is_continued:
                 cursor.rewind(keep=0)
         if current.drawn and self._is_complete(current, cursor):
             return None
-        if drawn := cursor.draw(self.batch_size):
+        drawn = cursor.draw(self.batch_size)
+        if drawn:
             return current.loader.batch_at(drawn, self._epoch_size, self._seed)
         # A rank that has just joined is not in the schedule until the next round.
-        return current.loader.batch(
-            self.first_epoch * self._batches + current.drawn % self._batches, self._seed
-        )
+        number = self.first_epoch * self._batches + current.drawn % self._batches
+        return current.loader.batch(number, self._seed)
 
     def _is_complete(self, current: Pass, cursor: SampleCursor) -> bool:
+        """Returns whether a shared pass ends after the batches that it has drawn."""
         if self.is_cut_short():
             return True
         if current.number is None or not current.is_direct:
             return current.drawn >= self.length
         epoch_end = (self.first_epoch + current.number + 1) * self._epoch_size
-        if self.is_flexible() or current.drawn > self.length:
-            return cursor.next_position() is not None and not cursor.peek(
-                self.batch_size, epoch_end
-            )
+        if self._is_flexible() or current.drawn > self.length:
+            # The pass lasts until the schedule has nothing left for this rank in this epoch.
+            if cursor.next_position() is None:
+                return False
+            return not cursor.peek(self.batch_size, epoch_end)
         if current.drawn < self.length:
             return False
-        surplus = max(MIN_SURPLUS_BATCHES, round(MIN_SURPLUS_SHARE * self.length)) * self.batch_size
-        return not self.may_exceed_length() or count(cursor.peek(surplus, epoch_end)) < surplus
+        # The pass has its announced length. Exceeding it may break the program, so it needs a
+        # large enough surplus.
+        if not self._may_exceed_length():
+            return True
+        surplus_batches = max(MIN_SURPLUS_BATCHES, round(MIN_SURPLUS_SHARE * self.length))
+        surplus = surplus_batches * self.batch_size
+        return count(cursor.peek(surplus, epoch_end)) < surplus

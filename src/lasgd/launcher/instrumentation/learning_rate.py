@@ -1,4 +1,4 @@
-"""Keeps the learning rates of all ranks on one schedule, although the ranks take different numbers of steps."""
+"""Keeps the learning rates of all ranks on one schedule, despite different numbers of steps."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ MIN_BATCHES_FOR_LENGTH_CHECK = 20
 
 
 def find_leading(statuses: Sequence[ProgramStatus]) -> ProgramStatus:
-    """Returns the status of the rank whose schedule is furthest advanced, whether that counts epochs or steps."""
+    """Returns the status of the rank whose schedule has advanced most, in epochs or in steps."""
+    # A rank that reports no learning rates has none that the others could follow.
     statuses = [status for status in statuses if any(status.learning_rates)] or statuses
     foremost = max(status.position.epochs for status in statuses)
     candidates = [
@@ -39,7 +40,7 @@ def _groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
 
 
 def find_undivided_length(scheduler: Any, samples: int, batch_size: int) -> int | None:
-    """Returns the length of a schedule in steps if that is an integer number of passes over all `samples`."""
+    """Returns the steps of a schedule if they make a whole number of passes over all `samples`."""
     lengths = [getattr(scheduler, name, None) for name in ("T_max", "total_steps", "total_iters")]
     for function in getattr(scheduler, "lr_lambdas", ()):
         lengths += getattr(function, "keywords", {}).values()  # of a functools.partial
@@ -47,19 +48,24 @@ def find_undivided_length(scheduler: Any, samples: int, batch_size: int) -> int 
     if batches < MIN_BATCHES_FOR_LENGTH_CHECK:
         return None
     for length in lengths:
-        if not isinstance(length, int) or (epochs := round(length / batches)) < 1:
+        if not isinstance(length, int):
             continue
-        if length in (
+        epochs = round(length / batches)
+        if epochs < 1:
+            continue
+        # A program may drop an incomplete batch, count it, or round only the total.
+        plausible_lengths = (
             epochs * math.floor(batches),
             epochs * math.ceil(batches),
             epochs * samples // batch_size,
-        ):
+        )
+        if length in plausible_lengths:
             return length
     return None
 
 
 class LearningRateOverride:
-    """Substitutes another rank's learning rates during an optimizer step, so that schedulers do not see them."""
+    """Substitutes another rank's learning rates during an optimizer step, unseen by schedulers."""
 
     def __init__(self) -> None:
         self._originals: list[tuple[dict[str, Any], float]] = []
@@ -84,14 +90,14 @@ class LearningRateOverride:
 
 
 class SchedulerPacing:
-    """Advances a scheduler that steps with every batch as far in each pass as if that had the announced length."""
+    """Advances per-batch schedulers in each pass as if the pass had its announced length."""
 
     def __init__(self) -> None:
         self.has_manual_schedule = False
         """Whether the learning rate has changed within a pass without a scheduler, so that it
         cannot be paced."""
         self._calls: Counter[Any] = Counter()  # in the current pass
-        # of the latest step, unless a scheduler has been called since
+        # The rates of the latest step, unless a scheduler has been called since.
         self._rates: Sequence[float] | None = None
         self._is_stepping = False
 
@@ -102,7 +108,8 @@ class SchedulerPacing:
 
     def observe_step(self, rates: Sequence[float]) -> None:
         """Records the learning rates of an optimizer step."""
-        self.has_manual_schedule |= self._rates is not None and rates != self._rates
+        if self._rates is not None and rates != self._rates:
+            self.has_manual_schedule = True
         self._rates = rates
 
     def step(self, original: Callable[[Any], Any], scheduler: Any, exceeds_length: bool) -> Any:
@@ -110,6 +117,7 @@ class SchedulerPacing:
         if self._is_stepping:  # it is part of another scheduler
             return original(scheduler)
         self._rates = None
+        # A scheduler that has been called at most once in this pass counts epochs, not batches.
         if exceeds_length and self._calls[scheduler] > 1:
             return None
         # Pacing may be off by a step, and this scheduler raises an error after its last one.
@@ -123,8 +131,8 @@ class SchedulerPacing:
             self._is_stepping = False
 
     def make_up(self, trained: int, missing: int) -> None:
-        """Adds the steps for `missing` batches, at the rate of the calls during the `trained` ones."""
+        """Adds the steps for `missing` batches, at the rate of calls during the `trained` ones."""
         for scheduler, calls in list(self._calls.items()):
-            if calls > 1:
+            if calls > 1:  # it counts batches
                 for _ in range(missing * calls // trained):
                     scheduler.step()

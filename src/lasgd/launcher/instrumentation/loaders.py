@@ -1,4 +1,4 @@
-"""Describes a DataLoader of the program, and computes the order of its batches that all ranks have in common."""
+"""Describes a DataLoader of the program, and computes the order of batches that all ranks share."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from lasgd.library.runtime.data.random_state import seeded_random_state, use_ran
 from lasgd.library.runtime.data.sampler_tree import copy_for_pass, nested_samplers
 
 SUMMARY_READS = 8
-"""The compared samples are read this often, to tell their constant parts from random augmentation.
-"""
+"""The compared samples are read this often, to tell constant parts from random augmentation."""
 HASHED_INDICES = 8
 MIN_TRAINING_RATIO = 2
 """A loader is not for training, even if it is shuffled, if an earlier one has this many times its
@@ -26,15 +25,17 @@ samples."""
 
 
 def batch_sampler_of(loader: DataLoader[Any]) -> Any:
-    """Returns the object that yields the indices of each batch, or None if the loader reads a stream."""
+    """Returns the object that yields the indices of each batch, or None for a stream."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    is_indexed = not isinstance(loader.dataset, IterableDataset) and isinstance(
-        loader.dataset, Sized
-    )
-    has_own_class = type(sampler).__module__ != "builtins"
-    inner = [each for each in nested_samplers(sampler) if isinstance(each, Sampler)]
-    is_finite = isinstance(sampler, Sized) and all(isinstance(each, Sized) for each in inner)
-    return sampler if is_indexed and has_own_class and is_finite else None
+    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
+        return None
+    if type(sampler).__module__ == "builtins":  # a list, for example, whose class cannot be patched
+        return None
+    inner = [nested for nested in nested_samplers(sampler) if isinstance(nested, Sampler)]
+    is_finite = isinstance(sampler, Sized) and all(isinstance(nested, Sized) for nested in inner)
+    if not is_finite:
+        return None
+    return sampler
 
 
 class LoaderInfo:
@@ -42,23 +43,28 @@ class LoaderInfo:
 
     def __init__(self, loader: DataLoader[Any], sampler: Any):
         self.sampler = weakref.ref(sampler)
-        self.samples, self.batches = len(loader.dataset), len(sampler)  # type: ignore[arg-type]
+        self.samples = len(loader.dataset)  # type: ignore[arg-type]
+        self.batches = len(sampler)
         self.has_plain_batches = type(sampler) is BatchSampler
         """Whether a batch is any `batch_size` consecutive samples of the order, so that ranks may
         use other sizes."""
-        mean_size = max(1, round(self.samples / max(1, self.batches)))
-        self.batch_size: int = (
-            sampler.batch_size if self.has_plain_batches else loader.batch_size or mean_size
-        )
+        if self.has_plain_batches:
+            batch_size = sampler.batch_size
+        else:
+            mean_size = max(1, round(self.samples / max(1, self.batches)))
+            batch_size = loader.batch_size or mean_size
+        self.batch_size: int = batch_size
         """The usual number of samples in a batch."""
         self.is_shuffled = not any(map(_is_sequential, nested_samplers(sampler)))
         self.reported_length: int | None = None
         """The number of batches in the pass that has just ended, by which the program may divide
         its sums."""
-        self._dataset = (
-            weakref.ref(loader.dataset) if hasattr(loader.dataset, "__weakref__") else None
-        )
-        self._held_dataset = loader.dataset if self._dataset is None else None
+        self._dataset: weakref.ref[Any] | None = None
+        self._held_dataset = None
+        if hasattr(loader.dataset, "__weakref__"):
+            self._dataset = weakref.ref(loader.dataset)
+        else:  # a list, for example
+            self._held_dataset = loader.dataset
         # A dataset may open files that the workers must not inherit, so it is read by a worker if
         # there are any.
         self._worker_options: dict[str, Any] = {
@@ -71,7 +77,9 @@ class LoaderInfo:
     @property
     def dataset(self) -> Any:
         """The loader's dataset."""
-        return self._held_dataset if self._dataset is None else self._dataset()
+        if self._dataset is None:
+            return self._held_dataset
+        return self._dataset()
 
     @property
     def key(self) -> tuple[int, int, bool]:
@@ -93,7 +101,7 @@ class LoaderInfo:
             with use_random_state(seeded_random_state(0)):
                 summaries = [summary[:MAX_SUMMARY_LENGTH] for summary in reads]
         except Exception:
-            # the dataset takes other keys than integers, or has an error that the program will meet
+            # The keys are not integers, or the dataset has an error that the program will report.
             summaries = []
         return DataDescription(self.samples, summaries)
 
@@ -101,20 +109,21 @@ class LoaderInfo:
         """Returns the indices of a batch, where `number` counts the batches of all epochs."""
         epoch, offset = divmod(number, self.batches)
         order = self._order(epoch, seed)
-        # a sampler that drops incomplete buckets may yield fewer than its length
+        # A sampler that drops incomplete buckets may yield fewer batches than its length.
         return order[offset % len(order)]
 
     def batch_at(self, positions: Ranges, epoch_size: int, seed: int) -> Any:
-        """Returns the indices of the batch at these `positions` of a schedule with `epoch_size` of them per epoch."""
+        """Returns the indices at `positions` of a schedule whose epochs have `epoch_size`."""
         begin, end = positions[0]
         is_own_batch = epoch_size == self.batching.positions and begin % self.batch_size == 0
         if not self.has_plain_batches or (is_own_batch and end - begin == self.batch_size):
             return self.batch(begin // self.batch_size, seed)
-        return [
-            self._index_at(position, epoch_size, seed)
-            for each in positions
-            for position in range(*each)
-        ]
+        # The positions are not one of this loader's batches, as when ranks differ in batch size.
+        indices = []
+        for begin, end in positions:
+            for position in range(begin, end):
+                indices.append(self._index_at(position, epoch_size, seed))
+        return indices
 
     def _index_at(self, position: int, epoch_size: int, seed: int) -> Any:
         epoch, offset = divmod(position, epoch_size)
@@ -124,13 +133,12 @@ class LoaderInfo:
         return order[number][index]
 
     def order_hash(self, seed: int) -> int:
-        """Returns a checksum of the first indices, which differs if the sampler has its own source of randomness."""
+        """Returns a checksum of the first indices, which reveals a sampler's own randomness."""
         order = self._order(0, seed)
-        first = (
-            list(islice(chain.from_iterable(order), HASHED_INDICES))
-            if self.has_plain_batches
-            else order[0]
-        )
+        if self.has_plain_batches:  # the checksum must not depend on the batch size
+            first = list(islice(chain.from_iterable(order), HASHED_INDICES))
+        else:
+            first = order[0]
         return zlib.crc32(repr(summarize(first)).encode())
 
     def _order(self, epoch: int, seed: int) -> list[Any]:
@@ -140,28 +148,37 @@ class LoaderInfo:
                 batches: Iterable[Any] = copy_for_pass(
                     self.sampler(), self.dataset, epoch, epoch_seed
                 )
-                # Samplers may reuse the list that they yield.
-                order = [list(batch) if isinstance(batch, list) else batch for batch in batches]
+                order = [_copy_batch(batch) for batch in batches]
+            # Only adjacent epochs are kept, because the batches near a boundary may come from both.
             self._orders = {
-                other: each for other, each in self._orders.items() if abs(other - epoch) == 1
+                other: self._orders[other] for other in self._orders if abs(other - epoch) == 1
             }
             self._orders[epoch] = order
         return self._orders[epoch]
 
 
 def guess_training_loader(loaders: Sequence[LoaderInfo], latest: LoaderInfo) -> LoaderInfo | None:
-    """Returns the likeliest training loader among `loaders`, which are in the order of their creation."""
+    """Returns the likeliest training loader among `loaders`, given in the order of creation."""
     candidates = []
     most_samples = 0
     for loader in loaders:
         if loader.batches and MIN_TRAINING_RATIO * loader.samples > most_samples:
             candidates.append(loader)
         most_samples = max(most_samples, loader.samples)
-    # In a tie `latest` wins, because the others may be left over from attempts with other batch
-    # sizes.
-    return max(
-        candidates, key=lambda each: (each.is_shuffled, each.samples, each is latest), default=None
-    )
+
+    def likelihood(loader: LoaderInfo) -> tuple[bool, int, bool]:
+        # In a tie `latest` wins, because the others may be left over from attempts with other
+        # batch sizes.
+        return loader.is_shuffled, loader.samples, loader is latest
+
+    return max(candidates, key=likelihood, default=None)
+
+
+def _copy_batch(batch: Any) -> Any:
+    # Samplers may reuse the list that they yield.
+    if isinstance(batch, list):
+        return list(batch)
+    return batch
 
 
 def _is_sequential(sampler: Any) -> bool:

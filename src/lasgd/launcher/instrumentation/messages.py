@@ -1,4 +1,4 @@
-"""What an instrumented rank prints: what it has found, its progress, and what each rank has contributed."""
+"""The texts that an instrumented rank prints: what it has found, its progress, and warnings."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ from lasgd.library.common.errors import escape_controls, format_count, format_ra
 from lasgd.library.runtime.monitoring.stats import TrainingStats
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
+NO_TRAINING_LOADER = (
+    "data: no DataLoader of known length. Each rank takes the program's number of steps. It draws "
+    "other random numbers than the other ranks, and trains on its own part of a stream"
+)
 FOREIGN_WEIGHTS = (
     "the program evaluates or saves weights that it has written into the model itself, such as a "
     "moving average. They are not replaced by the mean, so they may differ slightly between the "
@@ -35,6 +39,8 @@ NEVER_SHOWN = (
     "mean. Call model.eval() before that"
 )
 
+_ERASE_LINE = "\r\x1b[K"
+
 
 def say(text: str) -> None:
     """Prints lines to standard error.
@@ -43,7 +49,9 @@ def say(text: str) -> None:
     """
     with contextlib.suppress(OSError, ValueError, AttributeError):
         lines = "".join(f"lasgd: {line}\n" for line in escape_controls(text).splitlines())
-        sys.stderr.write(f"\r\x1b[K{lines}" if sys.stderr.isatty() else lines)
+        if sys.stderr.isatty():
+            lines = _ERASE_LINE + lines
+        sys.stderr.write(lines)
         sys.stderr.flush()
 
 
@@ -64,12 +72,17 @@ def describe_objects(objects: TrainedObjects) -> str:
 
 
 def _describe_model(model: nn.Module, optimized: set[int]) -> str:
-    trained = sum(
-        each.numel() for each in model.parameters() if each.requires_grad and id(each) in optimized
-    )
-    others = sum(parameter.numel() for parameter in model.parameters()) - trained
+    trained = 0
+    others = 0
+    for parameter in model.parameters():
+        if parameter.requires_grad and id(parameter) in optimized:
+            trained += parameter.numel()
+        else:
+            others += parameter.numel()
     description = f"{type(model).__name__} with {trained:,} trained parameters"
-    return f"{description} and {others:,} others" if others else description
+    if others:
+        description += f" and {others:,} others"
+    return description
 
 
 def describe_data(samples: int, batches: int, length: int, plan: Plan) -> str:
@@ -83,7 +96,9 @@ def describe_data(samples: int, batches: int, length: int, plan: Plan) -> str:
 
 def describe_progress(stats: TrainingStats, unit: str) -> str:
     """Returns the periodic progress line."""
-    speed = f", {stats.samples_per_s:,.1f} per second" if stats.samples_per_s else ""
+    speed = ""
+    if stats.samples_per_s:
+        speed = f", {stats.samples_per_s:,.1f} per second"
     return (
         f"{format_count(len(stats.ranks), 'rank')}, {stats.samples:,} {unit}{speed}, "
         f"{stats.rounds:,} averaging rounds"
@@ -124,7 +139,7 @@ def describe_unshared_loader(samples: int, batches: int) -> str:
 
 
 def describe_undivided_schedule(scheduler: object, length: int, share: float) -> str:
-    """Returns the warning that a learning rate schedule of `length` steps counts the batches of all ranks."""
+    """Returns the warning that a schedule of `length` steps counts the batches of all ranks."""
     return (
         f"warning: the {length:,} steps of {type(scheduler).__name__} seem to count all batches of "
         f"the dataset, but this rank takes only {share:.0%} of them, so the schedule will not "
@@ -142,7 +157,7 @@ def describe_duplicate_batches(ranks: Sequence[int]) -> str:
 
 
 def describe_simultaneous_end(rank: int) -> str:
-    """Returns the warning that this program has ended before it could learn that the program of `rank` has."""
+    """Returns the warning that this program has ended at the same time as that of `rank`."""
     return (
         f"warning: this program and that of rank {rank} have ended at the same time after "
         "different amounts of training. Their last checkpoints hold means from different moments, "
@@ -151,7 +166,7 @@ def describe_simultaneous_end(rank: int) -> str:
 
 
 def describe_sized_stream(ranks: int) -> str:
-    """Returns the warning that the program has asked for the length of a loader over an IterableDataset."""
+    """Returns the warning that the program has used the length of an IterableDataset."""
     return (
         f"warning: the length of the program's IterableDataset counts the data of all {ranks} "
         "ranks, and each one gets only its part. A learning rate schedule that is computed from "

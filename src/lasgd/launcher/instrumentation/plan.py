@@ -1,4 +1,7 @@
-"""Agrees on the seed, the dataset and each rank's share of an epoch, before the program asks how long an epoch is."""
+"""Agrees with the other ranks on the seed, the dataset and each rank's share of an epoch.
+
+This must happen before the program learns the length of its loader.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class Batching(NamedTuple):
 
     @property
     def positions(self) -> int:
-        """The size of an epoch in the sample schedule, in which the last batch counts as a full one."""
+        """The size of an epoch in the sample schedule, where the last batch counts as full."""
         return self.batches * self.batch_size
 
 
@@ -74,23 +77,24 @@ def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
             proposals = decode_all(payloads, group.members, "its data and speed", schema=Proposal)
             group.rendezvous.share_startup_value("plan", encode(proposals))
             return proposals
+        # A rank that joins later reads what the initial ranks have stored.
         stored = group.rendezvous.share_startup_value("plan", b"") or b""
-        return decode(
-            stored,
-            "the lighthouse",
-            "the plan",
-            schema=Annotated[list[Proposal], Meta(min_length=1)],
-        )
+        schema = Annotated[list[Proposal], Meta(min_length=1)]
+        return decode(stored, "the lighthouse", "the plan", schema=schema)
 
     initial = group.wait_retrying(exchange, timeout_s)
+    seed = initial[0].seed
+    initial_speeds = [proposal.speed for proposal in initial]
     if group.is_joining:
         _check_same_data(["the running job", "this machine"], [initial[0].data, own.data])
-        (*speeds, own_speed), basis = relative_speeds([each.speed for each in [*initial, own]])
-        return Plan(initial[0].seed, {group.rank: min(1.0, own_speed / sum(speeds))}, basis)
-    _check_same_data([f"rank {rank}" for rank in group.members], [each.data for each in initial])
-    speeds, basis = relative_speeds([each.speed for each in initial])
+        speeds, basis = relative_speeds([*initial_speeds, own.speed])
+        own_share = min(1.0, speeds[-1] / sum(speeds[:-1]))
+        return Plan(seed, {group.rank: own_share}, basis)
+    owners = [f"rank {rank}" for rank in group.members]
+    _check_same_data(owners, [proposal.data for proposal in initial])
+    speeds, basis = relative_speeds(initial_speeds)
     shares = {rank: speed / sum(speeds) for rank, speed in zip(group.members, speeds, strict=True)}
-    return Plan(initial[0].seed, shares, basis)
+    return Plan(seed, shares, basis)
 
 
 def wait_batchings(group: RankGroup, own: Batching | None, timeout_s: float) -> dict[int, Batching]:
@@ -104,11 +108,8 @@ def wait_batchings(group: RankGroup, own: Batching | None, timeout_s: float) -> 
             return {}
         payloads = group.wait_exchange("batching", encode(own), timeout_s)
         batchings = decode_all(payloads, group.members, "its batch size", schema=Batching | None)
-        return {
-            rank: each
-            for rank, each in zip(group.members, batchings, strict=True)
-            if each is not None
-        }
+        by_rank = zip(group.members, batchings, strict=True)
+        return {rank: batching for rank, batching in by_rank if batching is not None}
 
     return group.wait_retrying(exchange, timeout_s)
 

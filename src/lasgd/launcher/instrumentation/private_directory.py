@@ -1,4 +1,4 @@
-"""Gives each further rank of a machine its own working directory, so that ranks do not overwrite each other's files.
+"""Gives each further rank of a machine its own working directory, to keep their files apart.
 
 The directory mirrors the real one with symbolic links. A link is replaced by a copy before it is
 opened for writing.
@@ -51,8 +51,12 @@ def copy_on_write(mirror: str) -> None:
     """Makes this process call `detach` for every file that Python opens for writing."""
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            detach(arguments[0], mirror, keeps_content=not arguments[2] & os.O_TRUNC)
+        if event != "open":
+            return
+        path = arguments[0]
+        flags = arguments[2]
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            detach(path, mirror, keeps_content=not flags & os.O_TRUNC)
 
     sys.addaudithook(on_event)
 
@@ -62,7 +66,7 @@ def detach(path: object, mirror: str, keeps_content: bool) -> None:
 
     With `keeps_content`, a copy of the linked file takes its place.
     """
-    if not isinstance(path, str | bytes | os.PathLike):
+    if not isinstance(path, str | bytes | os.PathLike):  # a file descriptor or a file object
         return
     link = Path(os.fsdecode(path))
     if not (link.is_symlink() and link.is_file() and link.parent.resolve().is_relative_to(mirror)):

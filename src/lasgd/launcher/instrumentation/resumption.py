@@ -21,16 +21,17 @@ from lasgd.library.runtime.membership.initial_sync import unique_state
 
 
 def count_earlier_steps(optimizers: Sequence[Optimizer], schedulers: Iterable[Any]) -> int:
-    """Returns how many steps the loaded state of the optimizers and schedulers shows, or 0 for a new training."""
-    states = [
-        state
-        for optimizer in optimizers
-        for state in optimizer.state.values()
-        if isinstance(state, dict)
-    ]
-    counts = [state.get("step", 1) for state in states if state]
-    counts += [getattr(scheduler, "last_epoch", 0) for scheduler in schedulers]
-    return max([0, *(int(count) for count in counts if _is_number(count))])
+    """Returns the steps in the loaded state of the optimizers and schedulers, or 0 without one."""
+    counts = []
+    for optimizer in optimizers:
+        for state in optimizer.state.values():
+            if isinstance(state, dict) and state:
+                # SGD with momentum has a state but no counter, and has taken at least one step.
+                counts.append(state.get("step", 1))
+    for scheduler in schedulers:
+        counts.append(getattr(scheduler, "last_epoch", 0))
+    steps = [int(count) for count in counts if _is_number(count)]
+    return max([0, *steps])
 
 
 def wait_newest_weights(
@@ -45,7 +46,8 @@ def wait_newest_weights(
     Collective. Raises PeerError.
     """
     tensors = list(unique_state(model).values())
-    structure = zlib.crc32(repr([(each.shape, each.dtype) for each in tensors]).encode())
+    signature = [(tensor.shape, tensor.dtype) for tensor in tensors]
+    structure = zlib.crc32(repr(signature).encode())
 
     def synchronize() -> None:
         if group.is_joining:  # it receives the mean

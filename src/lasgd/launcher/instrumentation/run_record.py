@@ -9,7 +9,7 @@ from lasgd.library.recording.recorder import Recorder
 
 
 class ProgramRecorder(Recorder):
-    """A recorder that saves no model, because the program does, and that waits for no other rank at the end."""
+    """A recorder that leaves saving the model to the program, and waits for no rank at the end."""
 
     def wait_finalized(self) -> None:
         """Writes run.json from the status of the latest round, on the leader of the run folder."""

@@ -31,7 +31,7 @@ class ProgramSettings:
     """The working directory, if it is a mirror that belongs to this rank alone."""
 
     def environment(self) -> dict[str, str]:
-        """Returns the variables that make the Python processes of a command load the instrumentation."""
+        """Returns the variables that make a command's Python processes load the instrumentation."""
         path = [str(Path(__file__).with_name("bootstrap")), os.environ.get("PYTHONPATH", "")]
         return {
             SETTINGS_VARIABLE: json.dumps(asdict(self)),
@@ -42,6 +42,8 @@ class ProgramSettings:
 
     @staticmethod
     def from_environment() -> ProgramSettings | None:
-        """Returns the settings of this process, or None if `lasgd run` has not asked for instrumentation."""
+        """Returns the settings of this process, or None if it is not to be instrumented."""
         text = os.environ.get(SETTINGS_VARIABLE)
-        return ProgramSettings(**json.loads(text)) if text else None
+        if not text:
+            return None
+        return ProgramSettings(**json.loads(text))

@@ -1,4 +1,4 @@
-"""Estimates how fast this rank trains before it has taken a step, and remembers measured speeds for later runs."""
+"""Estimates a rank's speed before its first step, and remembers measured speeds for later runs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import torch
 from msgspec import Meta
 
 BENCHMARK_S = 0.25
+BENCHMARK_MATRIX_SIZES = {"cuda": 2048, "cpu": 256}
 SIMILAR_RATIO = 1.3
 """Speeds within this ratio count as equal, so that noise does not change the length of an epoch
 between runs."""
@@ -32,16 +33,17 @@ class Speed(NamedTuple):
 
 
 def relative_speeds(speeds: Sequence[Speed]) -> tuple[list[float], str]:
-    """Returns the best comparable value for each of `speeds`, and a phrase that says where these come from."""
-    if any(each.given for each in speeds):
-        return [each.given or 1.0 for each in speeds], "--speed"
-    measured = [each.measured for each in speeds if each.measured]
+    """Returns the best comparable value for each of `speeds`, and a phrase for their source."""
+    if any(speed.given for speed in speeds):
+        return [speed.given or 1.0 for speed in speeds], "--speed"
+    measured = [speed.measured for speed in speeds if speed.measured]
     if len(measured) == len(speeds):
         return _merge_similar(measured), "the speeds in an earlier run"
-    return _merge_similar([each.benchmark for each in speeds]), "a benchmark of the devices"
+    return _merge_similar([speed.benchmark for speed in speeds]), "a benchmark of the devices"
 
 
 def _merge_similar(values: Sequence[float]) -> list[float]:
+    """Replaces each value by the largest one of its group of similar values."""
     merged = {}
     fastest = max(values)
     for value in sorted(values, reverse=True):
@@ -70,8 +72,10 @@ class SpeedMemory:
         self._write(self.speed._replace(measured=samples_per_s))
 
     def _read(self) -> Speed | None:
+        if self._path is None:
+            return None
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            return self._path and msgspec.json.decode(self._path.read_bytes(), type=Speed)
+            return msgspec.json.decode(self._path.read_bytes(), type=Speed)
         return None
 
     def _write(self, speed: Speed) -> None:
@@ -87,13 +91,13 @@ def benchmark_device() -> float:
     It counts the fastest repetition, which other processes that are starting at the same time
     disturb least.
     """
-    has_gpu = torch.cuda.is_available()
-    size = 2048 if has_gpu else 256
-    matrix = torch.ones(size, size, dtype=torch.float32, device="cuda" if has_gpu else "cpu")
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    size = BENCHMARK_MATRIX_SIZES[device]
+    matrix = torch.ones(size, size, dtype=torch.float32, device=device)
 
     def time_product() -> float:
         begin_s = time.perf_counter()
-        (matrix @ matrix)[0, 0].item()
+        (matrix @ matrix)[0, 0].item()  # reading a value waits for the GPU
         return time.perf_counter() - begin_s
 
     fastest_s = time_product()  # which initializes the device

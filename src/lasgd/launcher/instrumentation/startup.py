@@ -1,4 +1,4 @@
-"""Runs when a Python process of the command starts, and instruments PyTorch as soon as the program has imported it.
+"""Runs when a Python process of the command starts, and instruments PyTorch once it is imported.
 
 Importing PyTorch here would slow down helper processes, and precede the program's own environment
 variables.
@@ -20,13 +20,16 @@ from lasgd.launcher.instrumentation.settings import ProgramSettings
 
 
 def install() -> None:
-    """Gives the process the run's seed, so that all ranks build the same model and the same validation split."""
+    """Seeds the process, and arranges for PyTorch to be patched.
+
+    All ranks get the same seed, so that they build the same model and the same validation split.
+    """
     settings = ProgramSettings.from_environment()
     if settings is None:
         return
 
     def instrument(torch: Any) -> None:
-        # the program uses lasgd itself, whose modules are not complete yet
+        # The program uses lasgd itself, whose modules are only partly initialized at this point.
         if _is_importing_lasgd():
             return
         from lasgd.launcher.instrumentation.torch_patches import patch_torch
@@ -42,10 +45,11 @@ def install() -> None:
 
 
 def _is_importing_lasgd() -> bool:
-    frames = (
-        frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "<module>"
-    )
-    return any(str(frame.f_globals.get("__name__")).startswith("lasgd.") for frame in frames)
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module_name = str(frame.f_globals.get("__name__"))
+        if frame.f_code.co_name == "<module>" and module_name.startswith("lasgd."):
+            return True
+    return False
 
 
 def after_import(name: str, callback: Callable[[Any], None]) -> None:
@@ -57,7 +61,7 @@ def after_import(name: str, callback: Callable[[Any], None]) -> None:
 
 
 class _ImportWatcher:
-    """A finder that lets the other finders locate one module, and calls back after its execution."""
+    """A finder that lets the other finders locate one module, and calls back after its import."""
 
     def __init__(self, name: str, callback: Callable[[Any], None]):
         self._name = name
@@ -69,6 +73,7 @@ class _ImportWatcher:
     ) -> ModuleSpec | None:
         if name != self._name or self._is_searching:
             return None
+        # `find_spec` asks all finders, including this one.
         self._is_searching = True
         try:
             spec = importlib.util.find_spec(name)

@@ -1,4 +1,4 @@
-"""Divides a stream, whose batches have no indices: every rank reads all batches, and trains on its part."""
+"""Divides a stream of batches without indices: each rank reads all, and trains on its part."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 class SharedStream:
-    """The iterator of a loader over an IterableDataset, from the first optimizer step on its batches."""
+    """The iterator of a loader over an IterableDataset, from the first step on its batches."""
 
     def __init__(self, undivided: int):
         """`undivided` is the number of batches that the program has read before that step."""
@@ -18,13 +18,11 @@ class SharedStream:
     def on_step(self) -> None:
         """Records an optimizer step.
 
-        The second one reveals whether the program has skipped batches.
-
-        A resumed program skips as many batches as it has trained on, and the other ranks have used
-        as many each.
+        The second one reveals whether the program has skipped batches. A resumed program skips as
+        many batches as it has trained on, and each of the other ranks has used as many.
         """
         if self._divided:
-            lookahead = 1
+            lookahead = 1  # a batch that was fetched ahead has not been skipped
             self._to_discard += max(0, self._undivided - self._divided - lookahead)
             self._undivided = 0
 
@@ -36,4 +34,6 @@ class SharedStream:
             read()
         batches = [read() for _ in members]
         self._divided += 1
-        return batches[members.index(rank) if rank in members else 0]
+        if rank not in members:
+            return batches[0]
+        return batches[members.index(rank)]

@@ -1,6 +1,6 @@
 """Every change that the instrumentation makes to PyTorch.
 
-Each one only reports a call to the process's `Program`.
+Each one only reports a call to the process's `Program`, or to one of its observers.
 
 Classes are patched instead of registering hooks on the program's objects, because those hooks would
 be copied and pickled into its checkpoints.
@@ -44,8 +44,8 @@ def patch_torch(settings: ProgramSettings) -> None:
     _patch_distributed(program)
 
     def save(original: Replacement, obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        program.before_save()
-        if settings.private_directory:  # the file is opened in C++
+        program.model.before_save()
+        if settings.private_directory:  # the file is opened in C++, which the audit hook misses
             detach(f, settings.private_directory, keeps_content=False)
         return original(obj, f, *args, **kwargs)
 
@@ -53,7 +53,7 @@ def patch_torch(settings: ProgramSettings) -> None:
 
 
 def _patch(owner: Any, name: str, replacement: Replacement) -> None:
-    """Replaces a function of a class or module, unless it already has, or inherits, a replacement."""
+    """Replaces a function of a class or module, unless it has or inherits a replacement."""
     original = getattr(owner, name)
     if getattr(original, _MARK, False):
         return
@@ -81,11 +81,11 @@ def _then(callback: Callable[[Any], None]) -> Replacement:
 def _patch_modules(program: Program) -> None:
     def train(original: Replacement, module: nn.Module, mode: bool = True) -> Any:
         if not mode and not torch.compiler.is_compiling():
-            program.before_eval(module)
+            program.model.before_eval(module)
         return original(module, mode)
 
     def read_state(original: Replacement, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        with program.reading_state(module):
+        with program.model.reading_state(module):
             return original(module, *args, **kwargs)
 
     _patch(nn.Module, "__init__", _then(program.add_module))
@@ -93,7 +93,7 @@ def _patch_modules(program: Program) -> None:
     _patch(nn.Module, "train", train)
     _patch(nn.Module, "state_dict", read_state)
     _patch(nn.Module, "__getstate__", read_state)
-    _patch(nn.Module, "load_state_dict", _then(program.after_load))
+    _patch(nn.Module, "load_state_dict", _then(program.model.after_load))
 
 
 def _patch_optimizers(program: Program) -> None:
@@ -121,9 +121,10 @@ def _patch_optimizers(program: Program) -> None:
 
 def _patch_data_loading(program: Program) -> None:
     def add_loader(loader: DataLoader[Any]) -> None:
-        if (sampler := program.add_loader(loader)) is not None:
-            _patch(type(sampler), "__iter__", program.iterate_sampler)
-            _patch(type(sampler), "__len__", program.sampler_length)
+        sampler = program.samplers.add_loader(loader)
+        if sampler is not None:
+            _patch(type(sampler), "__iter__", program.samplers.iterate_sampler)
+            _patch(type(sampler), "__len__", program.samplers.sampler_length)
 
     def patch_subclass(subclass: type, **kwargs: Any) -> None:
         """Some subclasses, such as torchdata's, do not call the constructor of DataLoader."""
@@ -132,12 +133,12 @@ def _patch_data_loading(program: Program) -> None:
 
     _patch(DataLoader, "__init__", _then(add_loader))
     DataLoader.__init_subclass__ = classmethod(patch_subclass)  # type: ignore[assignment]
-    _patch(_BaseDataLoaderIter, "__init__", _then(program.after_iterator_created))
+    _patch(_BaseDataLoaderIter, "__init__", _then(program.samplers.after_iterator_created))
     # Workers load ahead, so only the iterator knows which of a sampler's batches the program has
     # received.
-    _patch(_BaseDataLoaderIter, "_reset", _then(program.after_iterator_reset))
-    _patch(_BaseDataLoaderIter, "_next_index", _then(program.after_index_drawn))
-    _patch(_BaseDataLoaderIter, "__next__", program.next_batch)
+    _patch(_BaseDataLoaderIter, "_reset", _then(program.batches.after_iterator_reset))
+    _patch(_BaseDataLoaderIter, "_next_index", _then(program.batches.after_index_drawn))
+    _patch(_BaseDataLoaderIter, "__next__", program.batches.next_batch)
 
 
 def _patch_distributed(program: Program) -> None:
@@ -147,12 +148,13 @@ def _patch_distributed(program: Program) -> None:
     )
 
     def init_process_group(original: Replacement, *args: Any, **kwargs: Any) -> Any:
-        if str(kwargs.get("world_size", os.environ.get("WORLD_SIZE"))) != "1":
-            program.reject(f"the program starts its own distributed training. {remedy}")
+        world_size = kwargs.get("world_size", os.environ.get("WORLD_SIZE"))
+        if str(world_size) != "1":
+            program.role.reject(f"the program starts its own distributed training. {remedy}")
         return original(*args, **kwargs)
 
     def wrap_with_ddp(original: Replacement, *args: Any, **kwargs: Any) -> Any:
-        program.reject(f"the program wraps its model with DistributedDataParallel. {remedy}")
+        program.role.reject(f"the program wraps its model with DistributedDataParallel. {remedy}")
         return original(*args, **kwargs)
 
     _patch(nn.parallel.DistributedDataParallel, "__init__", wrap_with_ddp)

@@ -1,4 +1,4 @@
-"""Puts a snapshot of the mean into the program's model, and this rank's replica back before the next step."""
+"""Puts a snapshot of the mean into the program's model, and the replica back before a step."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ back."""
 
 
 class WeightSwap:
-    """Owned by the training thread.
+    """Exchanges the weights of a model. Owned by the training thread.
 
     It writes through `.data`, because a backward pass may be pending.
     """
 
     def __init__(self, model: nn.Module):
         self._model = model
-        # with the replica's and the shown values
+        # Each overwritten tensor, with the values of the replica and those of the snapshot.
         self._replaced: list[tuple[FlatTensorEntry, Tensor, Tensor]] = []
         self._counters: list[tuple[Tensor, Tensor]] = []
 
@@ -51,7 +51,7 @@ class WeightSwap:
 
     @torch.no_grad()
     def swap_out(self) -> None:
-        """Restores the replica, except for the tensors that the program has written to since `swap_in`."""
+        """Restores the replica, except for tensors that the program has changed since `swap_in`."""
         for slot, own, shown in self._replaced:
             tensor = slot.tensor().data
             if tensor.shape == own.shape and _is_unchanged(tensor, shown):

@@ -1,1 +1,1 @@
-"""The folder that `lasgd run` puts on PYTHONPATH, so that Python imports its sitecustomize.py at startup."""
+"""The folder that `lasgd run` puts on PYTHONPATH, so that Python imports its sitecustomize.py."""

@@ -24,6 +24,7 @@ if __name__ == "sitecustomize":
             + ", which cannot import lasgd. Install lasgd into that "
             "environment, which needs Python 3.11 or later"
         )
+        # This is the format of `rank_process.record_error`, which cannot be imported here.
         details = {"kind": "ConfigurationError", "text": text, "time_s": time.time()}
         report = {"message": {"message": text, "extraInfo": {"py_callstack": ""}}, "lasgd": details}
         with open(os.environ["TORCHELASTIC_ERROR_FILE"], "w") as file:
