@@ -32,7 +32,7 @@ class Run:
             has_started=has_started, has_ended=False, exited=frozenset()
         )
         self.registry = MachineRegistry(self.membership, machines, lambda: self.now_s)
-        self.registry.host = host * 16
+        self.registry.set_host(host * 16)
         self.report("a")
         self.report("b")
 

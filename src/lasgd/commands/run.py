@@ -198,9 +198,9 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
         max_restarts,
         node_size=node_size,
         sets_torchrun_variables=not is_instrumented,
+        on_lost=_report_failure,
+        forwards_sigterm=True,
     )
-    ranks.on_lost = _report_failure
-    ranks.supervisor.forwards_sigterm = True
     print_line(f"starting {format_ranks(list(ranks.local_ranks))} on this machine")
     if is_instrumented:
         _warn_of_silence(ranks)

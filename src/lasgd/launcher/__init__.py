@@ -1,1 +1,12 @@
-"""The launcher behind `lasgd run` and `lasgd train`: invitations, the lighthouse, and the ranks of one machine."""
+"""Starts and supervises the ranks of one machine, for `lasgd run` and `lasgd train`.
+
+Read the modules in this order:
+
+1. `invitation` and `lighthouse`: how the machines of a run find each other.
+2. `program_command` and `import_search`: the command line of a rank.
+3. `local_ranks` and `rank_outcomes`: starting and replacing ranks, and the exit code.
+4. `machine_link` and `machine_registry`: how all launchers learn the outcome of the run.
+
+`processes` manages child processes, `instrumentation` turns an unchanged program into a rank, and
+`ray` starts the ranks with Ray Train instead.
+"""

@@ -1,4 +1,4 @@
-"""Finds out whether a script imports a package, directly or through the modules beside it, without running it."""
+"""Finds out whether a script imports a package, directly or indirectly, without running it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def imports_package(script: Path, package: str, root: Path) -> bool:
-    """Returns whether `script`, or a module below `root` that it imports, has an import statement for `package`.
+    """Returns whether `script`, or a module below `root` that it imports, imports `package`.
 
     Files that cannot be read or parsed count as importing nothing, because Python reports them
     itself.
@@ -28,7 +28,7 @@ def imports_package(script: Path, package: str, root: Path) -> bool:
 
 
 def _imports_in(file: Path, root: Path) -> Iterator[tuple[Path, str]]:
-    """Yields each dotted name that `file` imports, after the folder that the name is relative to."""
+    """Yields the folder that each import of `file` is relative to, and its dotted name."""
     try:
         with warnings.catch_warnings(action="ignore"):  # such as for invalid escape sequences
             tree = ast.parse(file.read_bytes())
@@ -36,17 +36,21 @@ def _imports_in(file: Path, root: Path) -> Iterator[tuple[Path, str]]:
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            yield from ((root, alias.name) for alias in node.names)
+            for alias in node.names:
+                yield root, alias.name
         elif isinstance(node, ast.ImportFrom):
             folder = root
             if node.level > 0:
-                folder = file.parent.joinpath(*[".."] * (node.level - 1))
+                parents = [".."] * (node.level - 1)
+                folder = file.parent.joinpath(*parents)
             prefix = f"{node.module}." if node.module else ""
-            yield from ((folder, prefix + alias.name) for alias in node.names)
+            # The imported name may be a submodule. If it is not, no file matches its last part.
+            for alias in node.names:
+                yield folder, prefix + alias.name
 
 
 def _files_of_module(folder: Path, name: str) -> Iterator[Path]:
-    """Yields the files that importing `name` from `folder` executes, including those of its parent packages."""
+    """Yields the files that importing `name` from `folder` executes, with parent packages."""
     for part in name.split("."):
         folder = folder / part
         yield from filter(Path.is_file, [folder.with_suffix(".py"), folder / "__init__.py"])

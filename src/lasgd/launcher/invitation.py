@@ -1,4 +1,4 @@
-"""The invitation, one word that holds the protocol version, the address of a run's lighthouse and the run's secret.
+"""The invitation: one word with the protocol version, the lighthouse's address and the secret.
 
 An invitation is as confidential as the secret, so no error message quotes one.
 """
@@ -21,6 +21,7 @@ from lasgd.library.communication.network.sockets import parse_address
 
 INVITATION = re.compile(r"lasgd-(\d[\w.+]{0,30})-([A-Z2-7]{20,})", re.ASCII)
 MAX_FILE_BYTES = 2**14
+CHECKSUM_BYTES = 4  # a CRC-32, which tells a mistyped invitation from a wrong secret
 STARTUP_RETRIES = 3  # the first machine may have been started at the same time
 PROBE_TIMEOUT_S = 8.0
 """The timeout of one round trip. It allows for router buffers of 2 s in both directions, and for
@@ -40,7 +41,7 @@ class Invitation(NamedTuple):
     def encode(self) -> str:
         """Returns the text for `--join`, in which no character is special to a shell."""
         payload = f"{self.address} {self.secret.environment()['LASGD_SECRET']}".encode()
-        code = base64.b32encode(zlib.crc32(payload).to_bytes(4) + payload)
+        code = base64.b32encode(_checksum(payload) + payload)
         return f"lasgd-{self.version}-{code.decode().rstrip('=')}"
 
     @staticmethod
@@ -52,26 +53,23 @@ class Invitation(NamedTuple):
         if os.path.exists(text):
             try:
                 with open(text, encoding="utf-8-sig", errors="replace") as file:
-                    text, source = file.read(MAX_FILE_BYTES), f"{source}: {text}"
+                    content = file.read(MAX_FILE_BYTES)
             except OSError as error:
                 raise ConfigurationError(
                     f"{source}: cannot read {text}: {error.strerror}"
                 ) from error
+            source = f"{source}: {text}"
+            text = content
         elif ADDRESS.fullmatch(text):
-            if (secret := Secret.from_environment()) is None:
+            secret = Secret.from_environment()
+            if secret is None:
                 raise ConfigurationError(
                     f"{source} {text}: give the run's invitation instead, or set LASGD_SECRET"
                 )
             return Invitation(text, secret)
-        # terminals and mail programs wrap long lines
-        if match := INVITATION.fullmatch("".join(text.split())):
-            with contextlib.suppress(ValueError):
-                data = base64.b32decode(match[2] + "=" * (-len(match[2]) % 8))
-                if data[:4] == zlib.crc32(data[4:]).to_bytes(4):
-                    address, secret_text = data[4:].decode().split(" ", 1)
-                    # both go into environment variables
-                    if ADDRESS.fullmatch(address) and "\0" not in secret_text:
-                        return Invitation(address, Secret(secret_text), match[1])
+        invitation = _decode(text)
+        if invitation is not None:
+            return invitation
         raise ConfigurationError(
             f"{source}: the invitation is incomplete or mistyped, or its file does not exist. Copy "
             f"all of it from the first machine; it looks like lasgd-{PROTOCOL_VERSION}-ABC..."
@@ -79,12 +77,17 @@ class Invitation(NamedTuple):
 
     @staticmethod
     def wait_given(join: str | None, address: str | None = None) -> Invitation | None:
-        """Returns the checked invitation of `--join` or LASGD_INVITATION, if any, with another `address` if given."""
+        """Returns the checked invitation of `--join` or LASGD_INVITATION, or None without one.
+
+        `address`, if given, replaces the one in the invitation.
+        """
         if join is None and not os.environ.get("LASGD_INVITATION"):
             return None
-        source = "LASGD_INVITATION" if join is None else "--join"
-        invitation = Invitation.read(os.environ[source] if join is None else join, source)
-        if address and not re.search(r":\d+$", address):
+        if join is None:
+            invitation = Invitation.read(os.environ["LASGD_INVITATION"], "LASGD_INVITATION")
+        else:
+            invitation = Invitation.read(join, "--join")
+        if address and not re.search(r":\d+$", address):  # it has no port
             address += f":{parse_address(invitation.address)[1]}"
         invitation = invitation._replace(address=address or invitation.address)
         invitation.wait_checked()
@@ -95,43 +98,77 @@ class Invitation(NamedTuple):
 
         `timeout_s` applies to each round trip.
         """
+        check_protocol(self.version, "the invitation")
+        # ZeroMQ reconnects silently, so a plain socket finds out why a connection fails.
+        _wait_greeting(self.address, timeout_s)
+        if self._wait_rejected(timeout_s):
+            raise ConfigurationError(
+                f"the lighthouse at {self.address} rejects this invitation or secret, which "
+                "belongs to another run. Get the current invitation from the first machine"
+            )
+
+    def _wait_rejected(self, timeout_s: float) -> bool:
+        """Returns whether the lighthouse closes the connection during the handshake."""
         import zmq
         from zmq.utils.monitor import recv_monitor_message
 
         from lasgd.library.communication.network.authentication import configure_client
 
-        check_protocol(self.version, "the invitation")
-        problem = f"no lighthouse can be reached at {self.address}"
-        try:
-            with _wait_connected(self.address, timeout_s) as probe:
-                problem = f"{self.address} accepts connections, but no lighthouse answers there"
-                if probe.recv(1) != b"\xff":  # the first byte of ZeroMQ's greeting
-                    raise OSError("another program, or a port mapping that leads nowhere")
-        except (OSError, OverflowError, ValueError) as error:
-            raise PeerError(
-                f"{problem} ({getattr(error, 'strerror', None) or error}). Check that the first "
-                "machine's command is still running and that its firewall allows this port. If it "
-                "is behind NAT, give it --address"
-            ) from error
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+        handshake_timeout_ms = int(2000 * timeout_s)  # two round trips
+        event = None
         with zmq.Context() as context, context.socket(zmq.DEALER) as client:
             client.linger = 0
             client.ipv6 = True
             configure_client(client, self.secret)
             with client.get_monitor_socket(events) as monitor:
                 client.connect(f"tcp://{self.address}")
-                event = (
-                    recv_monitor_message(monitor)["event"]
-                    if monitor.poll(int(2000 * timeout_s))
-                    else None
-                )
+                if monitor.poll(handshake_timeout_ms):
+                    event = recv_monitor_message(monitor)["event"]
                 client.disable_monitor()
-        # the wait was too short for the server to time out a slow handshake
-        if event == zmq.EVENT_DISCONNECTED:
-            raise ConfigurationError(
-                f"the lighthouse at {self.address} rejects this invitation or secret, which "
-                "belongs to another run. Get the current invitation from the first machine"
-            )
+        # The wait is too short for the server to time out a slow handshake, so a disconnection
+        # means a wrong secret.
+        return event == zmq.EVENT_DISCONNECTED
+
+
+def _checksum(payload: bytes) -> bytes:
+    return zlib.crc32(payload).to_bytes(CHECKSUM_BYTES)
+
+
+def _decode(text: str) -> Invitation | None:
+    """Parses the result of `Invitation.encode`. Returns None for anything else."""
+    # Terminals and mail programs wrap long lines.
+    match = INVITATION.fullmatch("".join(text.split()))
+    if match is None:
+        return None
+    version, code = match.groups()
+    padding = "=" * (-len(code) % 8)
+    with contextlib.suppress(ValueError):
+        data = base64.b32decode(code + padding)
+        payload = data[CHECKSUM_BYTES:]
+        if data[:CHECKSUM_BYTES] != _checksum(payload):
+            return None
+        address, secret_text = payload.decode().split(" ", 1)
+        # Both go into environment variables.
+        if ADDRESS.fullmatch(address) and "\0" not in secret_text:
+            return Invitation(address, Secret(secret_text), version)
+    return None
+
+
+def _wait_greeting(address: str, timeout_s: float) -> None:
+    """Raises PeerError unless a ZeroMQ socket answers at `address`."""
+    problem = f"no lighthouse can be reached at {address}"
+    try:
+        with _wait_connected(address, timeout_s) as probe:
+            problem = f"{address} accepts connections, but no lighthouse answers there"
+            if probe.recv(1) != b"\xff":  # the first byte of ZeroMQ's greeting
+                raise OSError("another program, or a port mapping that leads nowhere")
+    except (OSError, OverflowError, ValueError) as error:
+        cause = getattr(error, "strerror", None) or error
+        raise PeerError(
+            f"{problem} ({cause}). Check that the first machine's command is still running and "
+            "that its firewall allows this port. If it is behind NAT, give it --address"
+        ) from error
 
 
 def _wait_connected(address: str, timeout_s: float) -> socket.socket:

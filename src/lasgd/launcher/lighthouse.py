@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import signal
+import socket
 import sys
 import tempfile
 import time
@@ -42,6 +43,8 @@ RECOVERY_S = 20.0
 """How long a restarted lighthouse waits for the ranks that it served. Otherwise it could start a
 second run."""
 
+_ANNOUNCED_ADDRESS = re.compile(r"([\w.-]*|\[[\w:]+\])(?::(\d{1,5}))?")  # HOST or HOST:PORT
+
 
 @dataclass(frozen=True, kw_only=True)
 class LighthouseOptions:
@@ -69,74 +72,56 @@ class Lighthouse(contextlib.AbstractContextManager):
     """
 
     def __init__(self, options: LighthouseOptions, command: str, name: str = "", ranks: int = 1):
-        """Prints `command`, if any, in which "{}" stands for the invitation.
-
-        Raises ConfigurationError.
+        """Starts the server, and prints `command`, in which "{}" stands for the invitation.
 
         The working directory, `name` and the port identify the run. Its start waits for at least
-        `ranks` ranks.
+        `ranks` ranks. An empty `command` is not printed. Raises ConfigurationError.
         """
-        announced = re.fullmatch(r"([\w.-]*|\[[\w:]+\])(?::(\d{1,5}))?", options.address or "")
+        announced = _ANNOUNCED_ADDRESS.fullmatch(options.address or "")
         if announced is None or options.machines < 1:
             raise ConfigurationError(
                 "--address should be HOST or HOST:PORT, and --machines at least 1"
             )
+        announced_host, announced_port = announced.groups()
         key = hashlib.sha256(os.fsencode(f"{os.getcwd()} {name} {options.port}")).hexdigest()[:12]
         folder = private_folder()
         supplied = Secret.from_environment()
         self._file = options.invitation_file or folder / f"invitation-{key}"
         self._marker = folder / f"serving-{key}"  # exists while ranks depend on this lighthouse
-        stored = (
-            Invitation.read(str(self._file), "--invitation-file") if self._file.exists() else None
-        )
-        secret = supplied or (stored.secret if stored else Secret.generate())
-        port = options.port or (sockets.parse_address(stored.address)[1] if stored else 0)
-        default = local_address("", configured_interface())
-        if is_loopback(default) and not configured_interface():  # a network without a default route
-            default = next(
-                (a for each in interfaces().values() for a in each if "." in a and a[:4] != "127."),
-                default,
-            )
-        host = options.host or (
-            "::" if ":" in announced[1] else "0.0.0.0" if options.address else default
-        )
-        try:
-            listener = sockets.listen(host, port)
-        except OSError as error:
-            hint = (
-                "Choose another --port, or join the run that uses it"
-                if error.errno == errno.EADDRINUSE
-                else ""
-            )
-            cause = os.strerror(errno.EADDRINUSE) if hint else str(error).rstrip(".")
-            reason = f"{cause}. {hint or 'Check --host and --port'}"
-            raise ConfigurationError(
-                f"the lighthouse cannot listen on port {port} of {host}: {reason}"
-            ) from error
-        host, port = listener.getsockname()[:2]
-        host = default if host == "0.0.0.0" else "::1" if host == "::" else host
+        self._status = ""  # the line that `report` has printed last
+        self._reported_failures: set[str] = set()  # by the name of the machine
+
+        # After a restart, the other machines still use the secret and port of the old invitation.
+        stored = None
+        port = options.port
+        if self._file.exists():
+            stored = Invitation.read(str(self._file), "--invitation-file")
+            port = port or sockets.parse_address(stored.address)[1]
+        if supplied:
+            secret = supplied
+        elif stored:
+            secret = stored.secret
+        else:
+            secret = Secret.generate()
+
+        listener, host, port = _listen(options, announced_host, port)
         self.local = Invitation(sockets.format_address(host, port), secret)
         """The invitation for this machine's ranks, which may be unable to reach the announced
         address."""
         address = sockets.format_address(
-            announced[1].strip("[]") or host, int(announced[2] or port)
+            announced_host.strip("[]") or host, int(announced_port or port)
         )
         with listener:
-            self._announce(
-                Invitation(address, secret),
-                command,
-                stores=not supplied or bool(options.invitation_file),
-            )
+            writes_file = not supplied or bool(options.invitation_file)
+            self._announce(Invitation(address, secret), command, writes_file)
             recovery_s = RECOVERY_S if os.path.exists(self._marker) else HEARTBEAT_TIMEOUT_S
+            # No rank of an earlier lighthouse can know a secret that has just been generated.
             is_new = not (stored or supplied)
-            machines = options.machines
             self.service = MembershipService(
-                ranks, is_new=is_new, machines=machines, recovery_s=recovery_s
+                ranks, is_new=is_new, machines=options.machines, recovery_s=recovery_s
             )
-            self.machines = MachineRegistry(self.service, machines)
+            self.machines = MachineRegistry(self.service, options.machines)
             self._server = StoreServer(host, port, secret, [self.service, self.machines], listener)
-            self._status = ""
-        self._reported_failures: set[str] = set()  # by the name of the machine
 
     def __exit__(self, *_: object) -> None:
         self._server.close()
@@ -145,19 +130,17 @@ class Lighthouse(contextlib.AbstractContextManager):
             self._mark(False)
 
     def report(self) -> None:
-        """Prints the members, the number of machines that are still missing, and failures, when they change."""
+        """Prints changes of the members and of the number of missing machines, and new failures."""
         self._report_failures()
         members = self.service.present
         missing = self.service.missing_machines
-        status = (
-            f"{format_count(len(members), 'rank')}: {', '.join(map(str, members))}"
-            if members
-            else ""
-        )
-        status = status or (
-            f"waiting for {format_count(missing, 'more machine')}" if missing else ""
-        )
-        if status not in ("", self._status) and not self.service.has_ended:
+        if members:
+            status = f"{format_count(len(members), 'rank')}: {', '.join(map(str, members))}"
+        elif missing:
+            status = f"waiting for {format_count(missing, 'more machine')}"
+        else:
+            return
+        if status != self._status and not self.service.has_ended:
             self._status = status
             self._mark(bool(members))
             print_line(f"{time.strftime('%H:%M:%S')}  {status}")
@@ -173,14 +156,15 @@ class Lighthouse(contextlib.AbstractContextManager):
                 )
 
     def serve_others(self) -> str:
-        """Blocks, after this machine's ranks have exited, until the other machines are done or a signal arrives.
+        """Blocks until the other machines are done or a signal arrives.
 
-        Returns why the run has failed, or "" if it has not or if that is unknown.
+        Call it after this machine's ranks have exited. Returns why the run has failed, or "" if it
+        has not or if that is unknown.
         """
         service = self.service
         machines = self.machines
         interrupts = InterruptCounter()
-        # the latest members, which may have another launcher that does not report
+        # The latest members. They count too, because their launcher may not send reports.
         others: set[int] = set()
         seen_s = time.monotonic()
         has_announced = False
@@ -188,9 +172,11 @@ class Lighthouse(contextlib.AbstractContextManager):
         with interrupts.install([signal.SIGINT, signal.SIGTERM]):
             while not interrupts.count:
                 self._report_failures()
-                if present := set(service.present) - service.exited:
+                present = set(service.present) - service.exited
+                if present:
                     others = present
                     seen_s = time.monotonic()
+                # A member that has neither left nor exited may only have lost its connection.
                 may_return = not service.has_ended and bool(others - service.left - service.exited)
                 is_waiting = may_return and time.monotonic() - seen_s < SILENT_TIMEOUT_S
                 if not (present or is_waiting or machines.is_needed):
@@ -207,25 +193,21 @@ class Lighthouse(contextlib.AbstractContextManager):
 
     def _mark(self, is_serving: bool) -> None:
         with contextlib.suppress(OSError):
-            (self._marker.touch if is_serving else self._marker.unlink)()
+            if is_serving:
+                self._marker.touch()
+            else:
+                self._marker.unlink()
 
-    def _announce(self, invitation: Invitation, command: str, stores: bool) -> None:
+    def _announce(self, invitation: Invitation, command: str, writes_file: bool) -> None:
         """Prints the command for the other machines.
 
-        It includes the secret only if that is new, on a terminal.
+        It includes the secret only on a terminal, which keeps it out of logs, and never one that
+        the user has supplied.
         """
         intro = "Run this on the other machines, with the same LASGD_SECRET:"
         argument = invitation.address
-        if stores:
-            try:
-                with tempfile.TemporaryDirectory(dir=self._file.parent) as folder:
-                    (draft := Path(folder, "invitation")).touch(0o600)
-                    draft.write_text(invitation.encode() + "\n")
-                    draft.replace(self._file)
-            except OSError as error:
-                raise ConfigurationError(
-                    f"cannot write the invitation to {self._file}: {error.strerror}"
-                ) from error
+        if writes_file:
+            self._write_file(invitation)
             intro = "Copy this invitation file to the other machines, and run there:"
             argument = str(self._file)
             if sys.stdout is not None and sys.stdout.isatty() and Secret.from_environment() is None:
@@ -235,3 +217,65 @@ class Lighthouse(contextlib.AbstractContextManager):
             return
         print_line(f"The lighthouse is at {invitation.address}. {intro}")
         print_line(f"\n    {command.replace('{}', shlex.quote(argument), 1)}\n")
+
+    def _write_file(self, invitation: Invitation) -> None:
+        # The rename ensures that the file is never incomplete, or readable by other users.
+        try:
+            with tempfile.TemporaryDirectory(dir=self._file.parent) as folder:
+                draft = Path(folder, "invitation")
+                draft.touch(0o600)
+                draft.write_text(invitation.encode() + "\n")
+                draft.replace(self._file)
+        except OSError as error:
+            raise ConfigurationError(
+                f"cannot write the invitation to {self._file}: {error.strerror}"
+            ) from error
+
+
+def _listen(
+    options: LighthouseOptions, announced_host: str, port: int
+) -> tuple[socket.socket, str, int]:
+    """Returns a listening socket, and the host and port at which this machine reaches it."""
+    default_host = _default_host()
+    if options.host:
+        host = options.host
+    elif ":" in announced_host:  # an IPv6 address
+        host = "::"
+    elif options.address:  # a port mapping or a tunnel may lead to any local address
+        host = "0.0.0.0"
+    else:
+        host = default_host
+
+    try:
+        listener = sockets.listen(host, port)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            cause = os.strerror(errno.EADDRINUSE)
+            remedy = "Choose another --port, or join the run that uses it"
+        else:
+            cause = str(error).rstrip(".")
+            remedy = "Check --host and --port"
+        raise ConfigurationError(
+            f"the lighthouse cannot listen on port {port} of {host}: {cause}. {remedy}"
+        ) from error
+
+    host, port = listener.getsockname()[:2]
+    # A wildcard is no address to connect to.
+    if host == "0.0.0.0":
+        host = default_host
+    elif host == "::":
+        host = "::1"
+    return listener, host, port
+
+
+def _default_host() -> str:
+    """Returns the local address that other machines are most likely to reach."""
+    host = local_address("", configured_interface())
+    if not is_loopback(host) or configured_interface():
+        return host
+    # The network has no default route, so take the first IPv4 address that is not a loopback.
+    for addresses in interfaces().values():
+        for address in addresses:
+            if "." in address and not address.startswith("127."):
+                return address
+    return host

@@ -39,8 +39,7 @@ from lasgd.library.communication.rendezvous.lighthouse_client import allocate_ra
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""
 ROOT_CAUSE_TIMEOUT_S = 2.0
-"""After a PeerError in a node, how long its other ranks get to report the error that has caused it.
-"""
+"""After a PeerError in a node, how long its other ranks get to report the error that caused it."""
 
 
 class RankLauncher:
@@ -62,24 +61,38 @@ class RankLauncher:
         grace_s: float = 5.0,
         node_size: int = 1,
         sets_torchrun_variables: bool = True,
+        *,
+        on_lost: Callable[[RankExit, str], None],
+        forwards_sigterm: bool,
+        survives_lost_rank: bool = True,
     ):
         """Reserves `count` ranks, which start when `supervisor` is entered.
 
-        Raises LasgdError if that is refused.
+        Args:
+            lighthouse: The lighthouse that runs in this process, or the invitation to another one.
+            command: Takes a rank and its local rank, and describes the process. Its environment
+                variables take precedence over the launcher's.
+            count: The number of ranks on this machine.
+            stack: Releases the launcher's resources.
+            max_restarts: How many lost nodes are replaced. Default: `DEFAULT_RESTARTS`.
+            grace_s: The time between SIGTERM and SIGKILL.
+            node_size: The number of ranks in a node.
+            sets_torchrun_variables: False for a program that should believe that it runs alone.
+            on_lost: Called with a message for each failure, up to the first one that ends the
+                other ranks.
+            forwards_sigterm: See `ProcessSupervisor`.
+            survives_lost_rank: If false, any failure ends all ranks, without a call of `on_lost`.
 
-        `command(rank, local_rank)` describes a process, and its variables take precedence. `stack`
-        releases the launcher's resources. A program that should believe that it runs alone must not
-        get torchrun's variables.
+        Raises LasgdError if the lighthouse refuses the ranks.
         """
         self.local_ranks: dict[int, int] = {}
         """The local rank of every rank that this machine has started."""
         self.script_failure: RankExit | None = None
         """The first rank whose program has failed by itself, even if it was replaced."""
-        self.on_lost: Callable[[RankExit, str], None] = lambda status, message: None
-        """Called with a message for each failure, up to the first one that ends the other ranks."""
         self.last_reported: RankExit | None = None
         """The failure for which `on_lost` was called last."""
         self._command = command
+        self._on_lost = on_lost
         self._node_size = node_size
         self._has_failed = False
         self._sets_torchrun_variables = sets_torchrun_variables
@@ -87,14 +100,17 @@ class RankLauncher:
         self._nodes: dict[int, tuple[int, ...]] = {}  # by rank
         self._last_failures: dict[int, str] = {}  # by the first local rank of the node
         self._lost: set[int] = set()  # the ranks of the nodes that have failed
-        # those whose errors can only be the result of their node's first failure
-        self._doomed: set[int] = set()
+        # The ranks whose errors can only be a consequence of the first failure in their node.
+        self._secondary: set[int] = set()
         self._abort_reason = ""  # why ranks were terminated that could never have joined the run
         self._lighthouse = lighthouse
-        address, secret, _ = lighthouse.local if isinstance(lighthouse, Lighthouse) else lighthouse
+
         name = os.urandom(8).hex()
         if isinstance(lighthouse, Lighthouse):
-            lighthouse.machines.host = name
+            lighthouse.machines.set_host(name)
+            address, secret, _ = lighthouse.local
+        else:
+            address, secret, _ = lighthouse
         self._link = stack.enter_context(closing(MachineLink(address, secret, name)))
         self._link.wait_reported()  # from here on, the lighthouse stays for this machine
         if isinstance(self._link.problem, OSError):
@@ -108,16 +124,16 @@ class RankLauncher:
             "LASGD_LIGHTHOUSE": address,
             "LASGD_INVITATION": "",
             "LASGD_MACHINE": f"{name}/{count // node_size}",
-            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS")
-            or str(max(1, usable_cores() // count)),
-            # keeps the log of a killed rank complete
-            "PYTHONUNBUFFERED": os.environ.get("PYTHONUNBUFFERED") or "1",
+            **_default_environment(count),
         }
-        commands = (
-            item for first in range(0, count, node_size) for item in self._allocate(first).items()
+
+        commands: dict[int, RankCommand] = {}
+        for first in range(0, count, node_size):
+            commands |= self._allocate(first)
+        tolerate_failure = self._tolerate_failure if survives_lost_rank else None
+        self.supervisor = ProcessSupervisor(
+            commands, grace_s, tolerate_failure=tolerate_failure, forwards_sigterm=forwards_sigterm
         )
-        self.supervisor = ProcessSupervisor(dict(commands), grace_s)
-        self.supervisor.tolerate_failure = self._tolerate_failure
         self.supervisor.poll_callbacks.append(self._poll)
         if isinstance(lighthouse, Lighthouse):
             self.supervisor.poll_callbacks.append(lighthouse.report)
@@ -125,14 +141,13 @@ class RankLauncher:
     def start_rank(self, local_rank: int | None = None, waits: bool = False) -> int | None:
         """Starts one more node during the run.
 
-        Returns its first rank, or None if the run accepts no more ranks.
-
-        With `waits`, it waits for up to ten minutes for an unreachable lighthouse, which may be
-        restarting.
+        Returns its first rank, or None if the run accepts no more ranks. With `waits`, it waits for
+        up to ten minutes for an unreachable lighthouse, which may be restarting.
         """
+        if local_rank is None:
+            local_rank = max(self.local_ranks.values()) + 1
         try:
-            first = max(self.local_ranks.values()) + 1 if local_rank is None else local_rank
-            commands = self._allocate(first, lambda: waits and not self.supervisor.is_ending)
+            commands = self._allocate(local_rank, lambda: waits and not self.supervisor.is_ending)
         except LasgdError:
             return None
         for rank, command in commands.items():
@@ -156,7 +171,7 @@ class RankLauncher:
         return judge_machine(ranks, self.script_failure, cause, stop_signal, has_ended)
 
     def wait_run_ended(self, result: MachineResult) -> str:
-        """Reports this machine's `result`, and stays while the run needs this command or its outcome is open.
+        """Reports this machine's `result`, and waits while the run needs it or is undecided.
 
         The machine of the lighthouse serves the others. Another one waits if it has finished, for
         the leader's script. Returns why the run has failed, or "" if it has not or if that is
@@ -171,7 +186,9 @@ class RankLauncher:
         link.wait_reported()
         if isinstance(self._lighthouse, Lighthouse):
             is_cancelled = self.supervisor.is_ending and not self._link.status.has_started
-            return "" if is_cancelled else self._lighthouse.serve_others()
+            if is_cancelled:
+                return ""
+            return self._lighthouse.serve_others()
         has_remote_leader = result.leader is not None and result.leader not in exit_codes
         if (result.state == "finished" and has_remote_leader) or result.state == "lost":
             return link.wait_outcome()
@@ -179,17 +196,21 @@ class RankLauncher:
 
     @property
     def has_connected(self) -> bool:
-        """Whether any rank of this machine has contacted the other ranks, as far as its files tell."""
+        """Whether any rank of this machine has contacted the others, judging by its files."""
         return any(self._folder.iterdir())
 
     def _read_state(self, rank: int) -> tuple[str, int | None]:
         """Returns the state that a rank has last reported, and the leader if it has finished."""
         path = self._folder / str(rank)
-        state, _, leader = (path.read_text() if path.exists() else "").partition(" ")
-        return state, int(leader) if leader else None
+        if not path.exists():
+            return "", None
+        state, _, leader = path.read_text().partition(" ")
+        if not leader:
+            return state, None
+        return state, int(leader)
 
     def _poll(self) -> None:
-        """Reports exits to the lighthouse, and terminates ranks that wait in vain to begin training."""
+        """Reports exits to the lighthouse, and terminates ranks that can never begin training."""
         exit_codes = self.supervisor.exit_codes
         status = self._link.status
         self._link.update(exit_codes=exit_codes)
@@ -205,15 +226,15 @@ class RankLauncher:
             self.supervisor.abort()
 
     def _tolerate_failure(self, status: RankExit) -> bool:
-        """Returns whether the other ranks continue after a failure, and replaces the rank if that may help."""
-        if is_script_failure(status) and status.rank not in self._doomed:
+        """Returns whether the other ranks continue after a failure, and may replace the rank."""
+        if is_script_failure(status) and status.rank not in self._secondary:
             self.script_failure = self.script_failure or status
-        if (
-            status.rank in self._lost
-            or self._has_failed
-            or (self.supervisor.is_ending and status.code < 0)
-        ):
-            return not self._has_failed
+        if self._has_failed:
+            return False
+        if status.rank in self._lost:  # the first failure in its node has been handled
+            return True
+        if self.supervisor.is_ending and status.code < 0:  # the forwarded signal has killed it
+            return True
         state, _ = self._read_state(status.rank)
         self._end_node(status)
         new_rank = self._replace(status, state)
@@ -222,7 +243,7 @@ class RankLauncher:
         self._has_failed = new_rank is None and not is_transient(status, state) and not is_over
         outcome = "it is not replaced" if new_rank is None else f"rank {new_rank} replaces it"
         self.last_reported = status
-        self.on_lost(status, f"rank {status.rank} {status.description}; {outcome}")
+        self._on_lost(status, f"rank {status.rank} {status.description}; {outcome}")
         return not self._has_failed
 
     def _end_node(self, status: RankExit) -> None:
@@ -230,18 +251,21 @@ class RankLauncher:
         node = self._nodes[status.rank]
         self._lost.update(node)
         if status.is_peer_error:
+            # Another rank of the node may be the cause, and may not have recorded its error yet.
             deadline_s = time.monotonic() + ROOT_CAUSE_TIMEOUT_S
-            while time.monotonic() < deadline_s and any(
-                self.supervisor.signal_rank(rank, 0) for rank in node
-            ):
+            while time.monotonic() < deadline_s and self._is_any_running(node):
                 time.sleep(POLL_INTERVAL_S)
         else:
-            self._doomed.update(node)
+            self._secondary.update(node)
         for rank in node:
             self.supervisor.signal_rank(rank, signal.SIGKILL)
 
+    def _is_any_running(self, ranks: tuple[int, ...]) -> bool:
+        # Signal 0 is not delivered, and only tests whether the process exists.
+        return any(self.supervisor.signal_rank(rank, 0) for rank in ranks)
+
     def _replace(self, status: RankExit, state: str) -> int | None:
-        """Starts a replacement for a failed rank's node if that may help, and returns its first rank.
+        """Replaces a failed rank's node if that may help, and returns the first new rank.
 
         A rank that was lost during training is always replaced. So is one that was lost earlier, or
         whose program raised an exception during training, unless its predecessor failed in the same
@@ -252,32 +276,31 @@ class RankLauncher:
         is_repeated = self._last_failures.get(first) == failure
         was_lost = state == "training" and is_transient(status, state)
         self._last_failures[first] = "" if was_lost else failure
-        if (
-            is_repeated
-            or not may_replace(status, state)
-            or not self._restarts_left
-            or self.supervisor.is_ending
-        ):
+        if is_repeated or not may_replace(status, state):
             return None
+        if not self._restarts_left or self.supervisor.is_ending:
+            return None
+        # Waiting for a lighthouse that is down is worthwhile only if the rank was not at fault.
         waits = state == "training" and not is_script_failure(status)
-        # only a rank that was not at fault is worth waiting for a lighthouse that is down
         if not waits:
             self._link.wait_reported()
             if isinstance(self._link.problem, OSError):
                 return None
         new_rank = self.start_rank(first, waits)
-        self._restarts_left -= new_rank is not None
+        if new_rank is not None:
+            self._restarts_left -= 1
         return new_rank
 
     def _allocate(
         self, first: int, should_retry: Callable[[], bool] = lambda: True
     ) -> dict[int, RankCommand]:
-        """Reserves the ranks of the node that begins with the local rank `first`, and returns their commands."""
+        """Reserves the ranks of a node, from the local rank `first`, and returns their commands."""
         commands = {}
         group_variables = torchrun_environment(self._node_size)
         for index in range(self._node_size):
             rank = allocate_rank(self._store, should_retry)
-            self.local_ranks[rank], command = first + index, self._command(rank, first + index)
+            command = self._command(rank, first + index)
+            self.local_ranks[rank] = first + index
             environment = self._environment | {
                 "LASGD_RANK": str(rank),
                 STATE_FILE: str(self._folder / str(rank)),
@@ -287,6 +310,14 @@ class RankLauncher:
             commands[rank] = replace(command, environment=environment | command.environment)
         self._nodes |= dict.fromkeys(commands, tuple(commands))
         return commands
+
+
+def _default_environment(ranks: int) -> dict[str, str]:
+    """Returns the variables for a machine with this many `ranks` that the user may override."""
+    threads = os.environ.get("OMP_NUM_THREADS") or str(max(1, usable_cores() // ranks))
+    # Unbuffered output keeps the log of a killed rank complete.
+    unbuffered = os.environ.get("PYTHONUNBUFFERED") or "1"
+    return {"OMP_NUM_THREADS": threads, "PYTHONUNBUFFERED": unbuffered}
 
 
 def torchrun_environment(world_size: int) -> dict[str, str]:

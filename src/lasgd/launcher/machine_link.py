@@ -27,6 +27,8 @@ at once."""
 DELIVERY_TIMEOUT_S = 5.0
 """How long the launcher waits for the reply to a report before it continues without one."""
 ANNOUNCE_AFTER_S = 3.0
+"""The launcher says that it waits for the leader's script only if that takes this long."""
+POLL_INTERVAL_S = 0.1
 
 
 class MachineLink:
@@ -50,7 +52,7 @@ class MachineLink:
         threading.Thread(target=self._send_reports, name="lasgd-machine", daemon=True).start()
 
     def close(self) -> None:
-        """Closes the connection, which tells the lighthouse that this machine no longer needs it."""
+        """Closes the connection, which tells the lighthouse that this machine is done with it."""
         self._is_closed = True
         self._changed.set()
         self._client.close()
@@ -63,7 +65,10 @@ class MachineLink:
             self._changed.set()
 
     def wait_reported(self, timeout_s: float = DELIVERY_TIMEOUT_S) -> None:
-        """Sends the report now, and waits up to `timeout_s` until `status` or `problem` holds the result."""
+        """Sends the report now, and waits until `status` or `problem` holds the result.
+
+        It returns without a result after `timeout_s`.
+        """
         attempted = threading.Event()
         self._waiters.put(attempted)
         self._changed.set()
@@ -72,10 +77,8 @@ class MachineLink:
     def wait_outcome(self, timeout_s: float = LEADER_TIMEOUT_S) -> str:
         """Waits until the leader's script has ended on another machine.
 
-        Returns why the run has failed, or "".
-
-        If the outcome cannot be learned, or a signal arrives, the exit code of the leader's machine
-        has to tell it.
+        Returns why the run has failed, or "". If the outcome cannot be learned, or a signal
+        arrives, it returns "", and only the exit code of the leader's machine tells the outcome.
         """
         leader = self.report.leader
         begin_s = time.monotonic()
@@ -84,6 +87,7 @@ class MachineLink:
         with interrupts.install([signal.SIGINT, signal.SIGTERM]):
             while not self.status.is_decided:
                 waited_s = time.monotonic() - begin_s
+                # The lighthouse is gone, and the leader was still running on its machine.
                 if self.problem and leader is not None and leader in self.status.host_ranks:
                     return leader_failure(leader)
                 if self.problem or interrupts.count or waited_s > timeout_s:
@@ -98,14 +102,16 @@ class MachineLink:
                         "waiting for the leader's script to end on another machine; Ctrl-C stops "
                         "waiting"
                     )
-                time.sleep(WAITING_INTERVAL_S / 5)
+                time.sleep(POLL_INTERVAL_S)
         return self.status.failure
 
     def _send_reports(self) -> None:
         while True:
+            # Clear the event before reading the report, so that a later change is sent at once.
             self._changed.clear()
             if self._is_closed:
                 return
+            # A caller that begins to wait after this point needs a newer request.
             waiters = [self._waiters.get() for _ in range(self._waiters.qsize())]
             try:
                 [reply] = self._client.request_values(
@@ -118,6 +124,7 @@ class MachineLink:
             for attempted in waiters:
                 attempted.set()
             is_training = self.status.has_started and not self.status.has_ended
-            self._changed.wait(
-                TRAINING_INTERVAL_S if is_training and not self.problem else WAITING_INTERVAL_S
-            )
+            if is_training and not self.problem:
+                self._changed.wait(TRAINING_INTERVAL_S)
+            else:
+                self._changed.wait(WAITING_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""The lighthouse's record of the launchers of a run, from which it decides whether the run has succeeded.
+"""The lighthouse's record of the launchers, from which it decides whether the run has succeeded.
 
 The membership service knows only the ranks that have connected. A launcher also knows those that
 failed before that, and how their scripts ended afterwards. Like the membership service, the
@@ -50,8 +50,7 @@ class MachineReport:
     """The random name of the launcher's connection."""
     state: MachineState = "running"
     exit_codes: dict[int, int | None] = field(default_factory=dict)
-    """The exit code of every rank that the launcher has started, or None for one that is running.
-    """
+    """The exit code of every rank that the launcher has started, or None while it runs."""
     failure: str = ""
     leader: int | None = None
     """The rank whose script is expected to save the model, if this machine has finished the run."""
@@ -97,7 +96,7 @@ class RunStatus:
 
 
 def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str | None:
-    """Returns why the run has failed, "" if it has not, or None while that is open.
+    """Returns why the run has failed, "" if it has not, or None while that is undecided.
 
     Args:
         machines: The latest reports. Those of machines that are no longer running are in the order
@@ -110,6 +109,7 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
         return f"the run cannot start, because a machine has failed: {failures[0]}"
     leaders = [machine.leader for machine in machines if machine.leader is not None]
     if leaders:
+        # The leader's script saves the model, so its end decides, whatever the others have done.
         verdicts = {"running": None, "succeeded": "", "failed": leader_failure(leaders[-1])}
         return verdicts[script_state(machines, leaders[-1])]
     states = [machine.state for machine in machines]
@@ -119,10 +119,8 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
         return None
     if not machines or states[-1] == "left":
         return ""
-    return (
-        "no machine has finished the run. The last one has failed: "
-        f"{machines[-1].failure or 'its ranks were lost'}"
-    )
+    reason = machines[-1].failure or "its ranks were lost"
+    return f"no machine has finished the run. The last one has failed: {reason}"
 
 
 def script_state(
@@ -130,10 +128,13 @@ def script_state(
 ) -> Literal["running", "succeeded", "failed"]:
     """Returns what has become of the script of `rank`.
 
-    One that no launcher knows is not held against the run.
+    A rank that no launcher has reported counts as succeeded.
     """
-    machine = next((each for each in reversed(machines) if rank in each.exit_codes), None)
-    if machine is None or machine.exit_codes[rank] == 0:
+    owners = [machine for machine in machines if rank in machine.exit_codes]
+    if not owners:
+        return "succeeded"
+    machine = owners[-1]
+    if machine.exit_codes[rank] == 0:
         return "succeeded"
     if machine.exit_codes[rank] is None and machine.state == "running":
         return "running"
@@ -187,21 +188,28 @@ class MachineRegistry:
         now_s: Callable[[], float] = time.monotonic,
     ):
         """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
-        self.host = ""
-        """The name of the launcher in whose process the lighthouse runs, if any."""
         self.status = RunStatus()
         self.others: tuple[MachineReport, ...] = ()
         """The latest reports of all machines except the host."""
         self.is_needed = False
         """Whether another machine is still running, or waits for the outcome of the run."""
+        self._host = ""  # see `set_host`
         self._membership = membership
         self._required = machines
         self._now_s = now_s
         self._machines: dict[str, _Machine] = {}
-        self._undecided_s = now_s()  # when the outcome was last open
+        self._undecided_s = now_s()  # when the outcome was last undecided
+
+    def set_host(self, name: str) -> None:
+        """Names the launcher in whose process the lighthouse runs, before its first report."""
+        self._host = name
 
     def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
-        """Handles a launcher's report, a rank's question about the leader, or the relay's notice of a disconnection."""
+        """Handles one of the `operations`.
+
+        They are a launcher's report, a rank's question about the script of the leader, and the
+        relay's notice that a connection was closed.
+        """
         if len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
         try:
@@ -215,29 +223,37 @@ class MachineRegistry:
             return script_state(self._reports(now_s), rank).encode()
         if operation == "machine":
             self._record(MachineReport.decode(argument), now_s)
-        elif machine := self._machines.get(decode_text(argument)):
-            # After a longer silence, it is the lighthouse that has given up on the connection,
-            # during an outage.
-            is_sudden = now_s - machine.seen_s < MAX_REPORT_INTERVAL_S
-            machine.closed_s = now_s if is_sudden else math.inf
+        else:
+            self._record_disconnection(decode_text(argument), now_s)
         self.tick(now_s)
         return self.status.encode()
 
     def _record(self, report: MachineReport, now_s: float) -> None:
         previous = self._machines.get(report.name)
-        if (
-            previous is None
-            and not self.host
-            and self.status.is_decided
-            and not self.status.has_ended
-        ):
-            # a lighthouse of its own serves the next attempt, whatever the last one did
-            self._machines.clear()
-        if previous is None and len(self._machines) >= MAX_MACHINES:
-            raise RequestRejected(f"{MAX_MACHINES:,} machines are registered already")
-        machine = self._machines[report.name] = _Machine(report, now_s)
+        if previous is None:
+            # A standalone lighthouse serves the next attempt, whose outcome must not depend on the
+            # machines of the last one.
+            is_attempt_over = self.status.is_decided and not self.status.has_ended
+            if is_attempt_over and not self._host:
+                self._machines.clear()
+            if len(self._machines) >= MAX_MACHINES:
+                raise RequestRejected(f"{MAX_MACHINES:,} machines are registered already")
+        machine = _Machine(report, now_s)
+        self._machines[report.name] = machine
         if report.state != "running":
-            machine.ended_s = now_s if previous is None else min(now_s, previous.ended_s)
+            # Reports are repeated, and the first one determines the order of the ends.
+            machine.ended_s = now_s
+            if previous is not None:
+                machine.ended_s = min(now_s, previous.ended_s)
+
+    def _record_disconnection(self, name: str, now_s: float) -> None:
+        machine = self._machines.get(name)
+        if machine is None:
+            return
+        # After a longer silence, it is the lighthouse that has closed the connection, during an
+        # outage from which the machine may recover.
+        is_sudden = now_s - machine.seen_s < MAX_REPORT_INTERVAL_S
+        machine.closed_s = now_s if is_sudden else math.inf
 
     def _reports(self, now_s: float) -> list[MachineReport]:
         machines = sorted(self._machines.values(), key=lambda machine: machine.end_s)
@@ -248,36 +264,43 @@ class MachineRegistry:
         reports = self._reports(now_s)
         running = [report for report in reports if report.state == "running"]
         membership = self._membership
-        membership.exited = frozenset(
-            rank
-            for report in reports
-            for rank, code in report.exit_codes.items()
-            if code is not None or report.state == "lost"
-        )
+        membership.exited = _exited_ranks(reports)
 
-        missing_for_start = 0 if membership.has_started else self._required - len(running)
+        missing_for_start = 0
+        if not membership.has_started:
+            missing_for_start = self._required - len(running)
         failure = judge_run(reports, missing_for_start)
         if failure is None:
             self._undecided_s = now_s
-        host_codes = (
-            self._machines[self.host].report.exit_codes if self.host in self._machines else {}
-        )
-        host_ranks = tuple(rank for rank, code in host_codes.items() if code is None)
         self.status = RunStatus(
-            membership.has_started,
-            membership.has_ended,
-            failure is not None,
-            failure or "",
-            host_ranks,
+            has_started=membership.has_started,
+            has_ended=membership.has_ended,
+            is_decided=failure is not None,
+            failure=failure or "",
+            host_ranks=self._running_host_ranks(),
         )
+        self.others = tuple(report for report in reports if report.name != self._host)
 
-        others = [
-            machine for machine in self._machines.values() if machine.report.name != self.host
-        ]
-        is_connected = any(
-            machine.closed_s > now_s and machine.lost_s > now_s for machine in others
-        )
-        self.others = tuple(report for report in reports if report.name != self.host)
-        self.is_needed = failure is None or (
-            is_connected and now_s < self._undecided_s + MAX_REPORT_INTERVAL_S
-        )
+        # A connected launcher learns the outcome from the reply to its next report.
+        may_be_uninformed = now_s < self._undecided_s + MAX_REPORT_INTERVAL_S
+        self.is_needed = failure is None or (may_be_uninformed and self._is_other_connected(now_s))
+
+    def _running_host_ranks(self) -> tuple[int, ...]:
+        host = self._machines.get(self._host)
+        if host is None:
+            return ()
+        return tuple(rank for rank, code in host.report.exit_codes.items() if code is None)
+
+    def _is_other_connected(self, now_s: float) -> bool:
+        others = [machine for name, machine in self._machines.items() if name != self._host]
+        return any(machine.closed_s > now_s and machine.lost_s > now_s for machine in others)
+
+
+def _exited_ranks(reports: Sequence[MachineReport]) -> frozenset[int]:
+    """Returns the ranks that have an exit code, and all ranks of the lost machines."""
+    exited = set()
+    for report in reports:
+        for rank, code in report.exit_codes.items():
+            if code is not None or report.state == "lost":
+                exited.add(rank)
+    return frozenset(exited)

@@ -15,6 +15,9 @@ from lasgd.library.common.errors import ConfigurationError
 RANK_PLACEHOLDER = "{rank}"
 """In an argument, it stands for the number of the rank among those of its machine."""
 
+_RANK_PROCESS = "lasgd.launcher.processes.rank_process"
+_COMMAND_PROCESS = "lasgd.launcher.processes.command_process"
+
 
 @dataclass(frozen=True)
 class ProgramCommand:
@@ -56,13 +59,14 @@ class ProgramCommand:
     def argv(self, local_rank: int) -> tuple[str, ...]:
         """Returns the command line of the process that the supervisor starts."""
         name, *arguments = (word.replace(RANK_PLACEHOLDER, str(local_rank)) for word in self.words)
+        # -P keeps files in the working directory from shadowing the imports of the entry point.
         python = (sys.executable, "-P", "-m")
         is_file = os.path.isfile(name)
         if self.is_module:
-            return (*python, "lasgd.launcher.processes.rank_process", "-m", name, *arguments)
+            return (*python, _RANK_PROCESS, "-m", name, *arguments)
         if is_file and name.endswith(".sh") and not os.access(name, os.X_OK):
-            return (*python, "lasgd.launcher.processes.command_process", "bash", name, *arguments)
+            return (*python, _COMMAND_PROCESS, "bash", name, *arguments)
         if is_file and (name.endswith(".py") or not os.access(name, os.X_OK)):
-            return (*python, "lasgd.launcher.processes.rank_process", "--", name, *arguments)
+            return (*python, _RANK_PROCESS, "--", name, *arguments)
         executable = shutil.which(name) or os.path.abspath(name)
-        return (*python, "lasgd.launcher.processes.command_process", executable, *arguments)
+        return (*python, _COMMAND_PROCESS, executable, *arguments)

@@ -1,4 +1,4 @@
-"""Decides from the exits of a machine's ranks which ones to replace, and whether its command has succeeded.
+"""Decides from the exits of a machine's ranks which ones to replace, and the command's exit code.
 
 The functions are pure. docs/design/0039-leader-and-exit-codes.md explains the rules.
 """
@@ -26,8 +26,7 @@ TRANSIENT_ERRORS = {
     "OutOfMemoryError",
     "AcceleratorError",  # raised by torch when a GPU fails
 }
-"""Exception types that another attempt may not meet again, because they depend on the host or its
-network."""
+"""Exception types that may not recur, because they depend on the host or its network."""
 
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
 """The signals that a process causes itself."""
@@ -61,7 +60,7 @@ class MachineResult:
 
 
 def is_script_failure(status: RankExit) -> bool:
-    """Returns whether the program has failed by itself, rather than being killed or losing the other ranks."""
+    """Returns whether the program has failed by itself, not from a kill or a lost peer."""
     if status.error is not None:
         return status.error.kind not in ("PeerError", "KeyboardInterrupt")
     if status.code < 0:
@@ -75,14 +74,14 @@ def describe_script_failure(status: RankExit) -> str:
 
 
 def is_transient(status: RankExit, state: str) -> bool:
-    """Returns whether a failure in this `state` says nothing about the other ranks of the machine."""
+    """Returns whether a failure in this `state` is unlikely to affect the other local ranks."""
     if status.error is not None:
         return status.error.kind in TRANSIENT_ERRORS
     return status.code < 0 or state == "training"
 
 
 def may_replace(status: RankExit, state: str) -> bool:
-    """Returns whether a new process has a chance of continuing the work of a rank that has failed in this `state`."""
+    """Returns whether a new process might continue the work of a rank that failed in `state`."""
     if state in ("finished", "left"):
         return False
     if status.is_peer_error and MODEL_LOST_MESSAGE in status.description:
@@ -108,6 +107,7 @@ def judge_machine(
     """
     finished = [rank for rank in ranks if rank.state == "finished"]
     leader = finished[-1].leader if finished else None
+    # This comes first, so that neither a replacement nor Ctrl-C hides an error of the script.
     if script_failure is not None:
         return MachineResult("failed", 1, describe_script_failure(script_failure), leader)
     if stop_signal == signal.SIGINT or any(rank.exit.code == INTERRUPTED for rank in ranks):

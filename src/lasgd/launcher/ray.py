@@ -31,8 +31,7 @@ except ImportError:
     raise
 
 COLLECTIVE_TIMEOUT_VARIABLE = "RAY_TRAIN_COLLECTIVE_TIMEOUT_S"
-"""Ray's setting for how long `ray.train.report` and `ray.train.collective` wait for the other
-workers."""
+"""Ray's setting for how long `ray.train.report` and `ray.train.collective` wait for all workers."""
 FATAL_ERROR_KEY = "ray/fatal error"
 """The key in the lighthouse's store for an error that replacing the worker cannot repair."""
 LIGHTHOUSE_TIMEOUT_S = 30.0
@@ -95,13 +94,17 @@ class _ElasticConfig(TorchConfig):
 
 
 class _LighthouseBackend(Backend):
-    """Runs the lighthouse inside Ray's controller process, and tells the workers where to find it."""
+    """Runs the lighthouse in Ray's controller process, and gives the workers its address."""
 
     has_replica_groups = True  # Ray then restarts only the workers that have failed
     _server: StoreServer | None = None
 
     def on_start(self, worker_group: Any, backend_config: Any) -> None:
-        """Called with all workers when Ray starts or restarts the run, and with a single one for a replacement."""
+        """Prepares the environment of new workers.
+
+        Ray calls it with all workers when it starts or restarts the run, and with a single one for
+        a replacement.
+        """
         world_size = worker_group.execute(_world_size)[0]
         is_replacement = len(worker_group) < world_size
         if not is_replacement:

@@ -107,12 +107,11 @@ def launch(
             settings.max_restarts,
             grace_s,
             node_size,
+            on_lost=lambda _, message: notes.append(message),
+            forwards_sigterm=join is not None,
+            survives_lost_rank=settings.policy.survives_lost_rank,
         )
-        ranks.on_lost = lambda _, message: notes.append(message)
         with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
-            supervisor.forwards_sigterm = join is not None
-            if not settings.policy.survives_lost_rank:
-                supervisor.tolerate_failure = lambda _: False
             if shows_progress:
                 display = displays.enter_context(ProgressDisplay(str(out)))
                 supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)

@@ -19,10 +19,14 @@ signal.pause()
 
 
 @pytest.fixture
-def supervisor(tmp_path):
-    command = RankCommand(
+def command(tmp_path):
+    return RankCommand(
         (sys.executable, "-S", "-c", ENDS_CLEANLY), {}, tmp_path / "error.json", log=None
     )
+
+
+@pytest.fixture
+def supervisor(command):
     with ProcessSupervisor({0: command}) as supervisor:
         yield supervisor
 
@@ -43,11 +47,11 @@ def test_a_signal_that_is_no_ctrl_c_often_comes_twice_and_counts_once(supervisor
 
 @pytest.mark.processes
 def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_the_others(
-    supervisor,
+    command,
 ):
-    supervisor.forwards_sigterm = True
-    send_twice(signal.SIGTERM)
-    assert not supervisor.wait_ended(30).interrupted
+    with ProcessSupervisor({0: command}, forwards_sigterm=True) as supervisor:
+        send_twice(signal.SIGTERM)
+        assert not supervisor.wait_ended(30).interrupted
 
 
 @pytest.mark.processes

@@ -1,10 +1,9 @@
-"""Decides which process of a command is its rank, and tells apart the ways in which that process can end."""
+"""Locks the rank for one process of a command, and observes how that process ends."""
 
 from __future__ import annotations
 
 import atexit
 import builtins
-import contextlib
 import fcntl
 import functools
 import multiprocessing
@@ -16,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
-from lasgd.launcher.processes.rank_process import pid_file, record_error
+from lasgd.launcher.processes.rank_process import exit_immediately, pid_file, record_error
 from lasgd.library.common.rank_state_file import STATE_FILE
 
 
@@ -31,6 +30,7 @@ def claim_rank() -> bool:
     descriptor = os.open(pid_file(state_file), os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # The lock ends with its process, but the state file shows that one has trained before.
         is_free = not state_file.exists()
     except OSError:
         is_free = False
@@ -45,10 +45,7 @@ def claim_rank() -> bool:
 def exit_with_error(error: BaseException) -> NoReturn:
     """Ends the process at once. The launcher prints the error."""
     record_error(error)
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):
-            stream.flush()
-    os._exit(1)
+    exit_immediately(1)
 
 
 class ExitMonitor:
@@ -64,18 +61,23 @@ class ExitMonitor:
         sys.excepthook = self._on_exception
         for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
             if hasattr(module, name):
-                setattr(
-                    module, name, functools.partial(self._on_exit_request, getattr(module, name))
-                )
+                original = getattr(module, name)
+                setattr(module, name, functools.partial(self._on_exit_request, original))
 
     def call_at_exit(self, callback: Callable[[], None]) -> None:
         """Makes `callback` the first exit handler of this process, in place of an earlier one."""
+
+        def call_unless_forked() -> None:
+            # A forked child inherits the exit handlers, but its end is not that of the rank.
+            if os.getpid() == self._pid:
+                callback()
+
         if self._handler is not None:
             atexit.unregister(self._handler)
-        self._handler = atexit.register(lambda: callback() if os.getpid() == self._pid else None)
+        self._handler = atexit.register(call_unless_forked)
 
     def handle_stop_signals(self) -> None:
-        """Leaves the stop signals to `attach`, or observes them if the program has handlers of its own."""
+        """Leaves the stop signals to `attach`, or observes them if the program handles them."""
         if threading.current_thread() is not threading.main_thread():
             return
         for signum in (signal.SIGINT, signal.SIGTERM):

@@ -1,4 +1,4 @@
-"""Starts, signals and stops child processes: the ranks of a run, and the runs of `lasgd compare` and `lasgd chaos`.
+"""Starts, signals and stops child processes: ranks, and the runs of `lasgd compare` and `chaos`.
 
 Each child has its own process group, so the terminal's Ctrl-C reaches only the parent, which
 forwards it.
@@ -12,7 +12,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,12 @@ from lasgd.library.common.signals import InterruptCounter, signal_handler
 
 POLL_INTERVAL_S = 0.05
 LOG_TAIL_BYTES = 4096
+FORWARDED_INTERRUPTS = 2
+"""`run_child` forwards this many interrupts as SIGINT, and kills the child at the next one."""
+LIMIT_GRACE_S = 30.0
+"""How long a child gets to exit after it has reached its time limit."""
+ERROR_GRACE_S = 5.0
+"""The same after an error in the parent."""
 
 _TORCHRUN_VARIABLES = (
     "RANK",
@@ -44,7 +50,10 @@ class ChildProcess(subprocess.Popen[bytes]):
         # only handlers.
         with signal_handler(lambda *_: None, [signal.SIGINT], replaces=signal.SIG_IGN):
             try:
-                with open(log, "ab") if log else nullcontext() as output:
+                with ExitStack() as stack:
+                    output = None
+                    if log:
+                        output = stack.enter_context(open(log, "ab"))
                     super().__init__(
                         argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options
                     )
@@ -63,15 +72,16 @@ def wait_stopped(
     grace_s: float,
     should_kill: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Sends `signum` to the children, and kills those still running after `grace_s` or once `should_kill()` is true."""
+    """Sends `signum` to the children, and waits until they have exited.
+
+    It kills those that are still running after `grace_s`, or once `should_kill()` is true.
+    """
     for child in children:
         child.send_signal(signum)
     deadline_s = time.monotonic() + grace_s
-    while (
-        any(child.poll() is None for child in children)
-        and time.monotonic() < deadline_s
-        and not should_kill()
-    ):
+    while any(child.poll() is None for child in children):
+        if time.monotonic() >= deadline_s or should_kill():
+            break
         time.sleep(POLL_INTERVAL_S)
     for child in children:
         child.kill()
@@ -80,13 +90,12 @@ def wait_stopped(
 
 
 def describe_exit(code: int) -> str:
-    """Formats a return code as `exited with code 3` or, if it is negative, as `was killed by SIGKILL`."""
+    """Formats a return code as `exited with code 3`, or a negative one as `was killed by ...`."""
+    if code >= 0:
+        return f"exited with code {code}"
     names = {-signum: signum.name for signum in signal.Signals}
-    return (
-        f"was killed by {names.get(code, f'signal {-code}')}"
-        if code < 0
-        else f"exited with code {code}"
-    )
+    name = names.get(code, f"signal {-code}")
+    return f"was killed by {name}"
 
 
 def run_child(
@@ -97,13 +106,14 @@ def run_child(
     keep_open: Sequence[int] = (),
     limit_s: float | None = None,
 ) -> int:
-    """Runs a command with its output in `log` and returns its exit code, which is negative if a signal killed it.
+    """Runs a command with its output in `log`, and returns its exit code or negated signal.
 
     The first two `interrupts` are forwarded as SIGINT and the third as SIGKILL. `watch` is called
     ten times per second. The child inherits the file descriptors `keep_open`. After `limit_s`
     seconds it is interrupted, and killed 30 s later. Raises LasgdError if the command cannot be
     started.
     """
+    # The child starts a run of its own, so it must not take itself for a part of the parent's.
     environment = {
         name: value for name, value in os.environ.items() if name not in _TORCHRUN_VARIABLES
     }
@@ -116,15 +126,18 @@ def run_child(
         while time.monotonic() < deadline_s:
             if forwarded < interrupts.count:
                 forwarded += 1
-                child.send_signal(signal.SIGINT if forwarded < 3 else signal.SIGKILL)
+                if forwarded <= FORWARDED_INTERRUPTS:
+                    child.send_signal(signal.SIGINT)
+                else:
+                    child.send_signal(signal.SIGKILL)
             with suppress(subprocess.TimeoutExpired):
                 return child.wait(2 * POLL_INTERVAL_S)
             watch()
-        wait_stopped([child], signal.SIGINT, 30.0, lambda: interrupts.count > forwarded)
+        wait_stopped([child], signal.SIGINT, LIMIT_GRACE_S, lambda: interrupts.count > forwarded)
         return child.wait()
     finally:
-        # an error in this process must not leave the child running
-        wait_stopped([child], signal.SIGINT, 5.0)
+        # An error in this process must not leave the child running.
+        wait_stopped([child], signal.SIGINT, ERROR_GRACE_S)
 
 
 def last_line(log: Path) -> str:

@@ -1,4 +1,6 @@
-"""Entry point of a rank that is any command: `python -m lasgd.launcher.processes.command_process COMMAND ARGUMENTS`.
+"""Entry point of a rank that is an arbitrary command.
+
+Usage: `python -m lasgd.launcher.processes.command_process COMMAND ARGUMENTS`.
 
 The process that trains may be a descendant of the command, as with a shell script, which would not
 pass signals on. This parent forwards them, and kills all processes of the command when the launcher
@@ -29,19 +31,21 @@ SHELL_SIGNAL_OFFSET = 128
 
 def main(command: list[str]) -> None:
     """Runs `command`, and ends in the same way."""
+    # SIGKILL would end only this process when the launcher dies, so a handler kills the group.
     signal.signal(signal.SIGUSR1, lambda *_: os.killpg(0, signal.SIGKILL))
     die_with_parent(int(os.environ[SUPERVISOR_PID_VARIABLE]), signal.SIGUSR1)
-    # ranks run in the terminal's background, but may write to it
+    # Ranks run in the terminal's background, but may write to it.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, _forward)
-    # the supervisor blocked SIGINT while Python started
+    # The supervisor has blocked SIGINT while Python started.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     try:
         code = subprocess.call(command)
     except OSError as error:
         record_error(ConfigurationError(f"{command[0]} cannot be started: {error.strerror}"))
         sys.exit(1)
+    # A rank that was killed inside a shell script counts as lost, not as a failure of the script.
     if code - SHELL_SIGNAL_OFFSET in (signal.SIGKILL, signal.SIGTERM):
         code = SHELL_SIGNAL_OFFSET - code
     if code < 0:
@@ -51,7 +55,9 @@ def main(command: list[str]) -> None:
 
 def _forward(signum: int, frame: object) -> None:
     try:
-        os.kill(int(pid_file(Path(os.environ[STATE_FILE])).read_text()), signum)
+        state_file = Path(os.environ[STATE_FILE])
+        training_pid = int(pid_file(state_file).read_text())
+        os.kill(training_pid, signum)
     except (OSError, ValueError):  # no process trains, so there is nothing to save
         _die(signum)
 

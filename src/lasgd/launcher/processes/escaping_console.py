@@ -15,7 +15,7 @@ from lasgd.library.common.errors import escape_controls
 
 
 class EscapingConsole(Console):
-    """A rich console that escapes control characters, so that file names cannot inject terminal commands."""
+    """A rich console that escapes control characters, with which text could control a terminal."""
 
     def render(self, *args: Any, **kwargs: Any) -> Iterator[Segment]:
         """Renders an object to segments and escapes their text.
@@ -23,4 +23,6 @@ class EscapingConsole(Console):
         Rich's own control codes are left unchanged.
         """
         for text, style, control in super().render(*args, **kwargs):
-            yield Segment(text if control else escape_controls(text), style, control)
+            if not control:
+                text = escape_controls(text)
+            yield Segment(text, style, control)

@@ -1,4 +1,6 @@
-"""Entry point of a supervised rank: `python -m lasgd.launcher.processes.rank_process MODULE ARGUMENTS`.
+"""Entry point of a rank that is a Python module or script.
+
+Usage: `python -m lasgd.launcher.processes.rank_process MODULE ARGUMENTS`.
 
 It runs MODULE and dies with its supervisor. Until MODULE installs a handler, Ctrl-C terminates it
 without a traceback. With `-m MODULE` or `-- SCRIPT`, it runs a user's program with the `sys.path`
@@ -20,6 +22,8 @@ import time
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
+from types import TracebackType
+from typing import NoReturn
 
 from lasgd.library.common.errors import escape_controls
 
@@ -49,10 +53,8 @@ def pid_file(state_file: Path) -> Path:
 def die_with_parent(parent: int, signum: int = signal.SIGKILL) -> None:
     """Makes the kernel signal this process when its parent, whose process ID is `parent`, exits.
 
-    Linux only.
-
-    The signal is sent when the *thread* that started this process exits. Child processes do not
-    inherit the setting.
+    This works only on Linux. The signal is sent when the *thread* that started this process exits.
+    Child processes do not inherit the setting.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum)
@@ -82,7 +84,7 @@ def record_error(error: BaseException) -> None:
 
 
 def read_error(path: Path) -> RankErrorReport | None:
-    """Returns the exception stored in a rank's error file, or None if the file is missing or incomplete."""
+    """Returns the exception in a rank's error file, or None if that is missing or incomplete."""
     try:
         report = json.loads(path.read_text(encoding="utf-8"))
         details = report["lasgd"]
@@ -97,52 +99,71 @@ def read_error(path: Path) -> RankErrorReport | None:
 
 
 def main(argv: list[str]) -> None:
-    """Runs module `argv[0]` as `__main__` with the remaining arguments, and exits immediately if it fails."""
+    """Runs the program in `argv` as `__main__`, and exits immediately if it fails."""
     supervisor = os.environ.get(SUPERVISOR_PID_VARIABLE)
     if supervisor:
         die_with_parent(int(supervisor))
-    # ranks run in the terminal's background, but may write to it
+    # Ranks run in the terminal's background, but may write to it.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    # before training there is nothing to save: exit without a traceback
+    # Before training there is nothing to save, so Ctrl-C exits without a traceback.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # the supervisor blocked SIGINT while Python started
+    # The supervisor has blocked SIGINT while Python started.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     faulthandler.enable()
-    mode, sys.argv = (argv[0], argv[1:]) if argv[0] in ("-m", "--") else ("", list(argv))
-    if mode:
-        sys.path.insert(
-            0, os.getcwd() if mode == "-m" else os.path.dirname(os.path.realpath(sys.argv[0]))
-        )
     try:
-        if mode == "--":
-            runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
-        else:
-            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-        return
+        _run_program(argv)
     except SystemExit as exit_request:
-        code = (
-            exit_request.code
-            if isinstance(exit_request.code, int)
-            else int(exit_request.code is not None)
-        )
         if isinstance(exit_request.code, str):
             print(exit_request.code, file=sys.stderr)
+        code = _exit_code(exit_request)
         if code == 0:
             raise
+        exit_immediately(code)
     except BaseException as error:
-        frames = error.__traceback__
-        while frames is not None and frames.tb_frame.f_code.co_filename in (
-            __file__,
-            "<frozen runpy>",
-        ):
-            frames = frames.tb_next
-        record_error(error.with_traceback(frames))
-        code = 1
+        record_error(error.with_traceback(_program_frames(error)))
+        exit_immediately(1)
+
+
+def exit_immediately(code: int) -> NoReturn:
+    """Flushes the output, and ends the process without running its exit handlers."""
     # Threads and process groups of a failed rank may never finish, so do not wait for them.
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
     os._exit(code)
+
+
+def _run_program(argv: list[str]) -> None:
+    if argv[0] == "--":
+        sys.argv = argv[1:]
+        script = sys.argv[0]
+        sys.path.insert(0, os.path.dirname(os.path.realpath(script)))
+        runpy.run_path(os.path.abspath(script), run_name="__main__")
+        return
+    if argv[0] == "-m":
+        sys.argv = argv[1:]
+        sys.path.insert(0, os.getcwd())
+    else:  # a module of lasgd, which needs no entry in `sys.path`
+        sys.argv = list(argv)
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+def _exit_code(exit_request: SystemExit) -> int:
+    """Returns the code with which Python would exit."""
+    if exit_request.code is None:
+        return 0
+    if isinstance(exit_request.code, int):
+        return exit_request.code
+    return 1
+
+
+def _program_frames(error: BaseException) -> TracebackType | None:
+    """Returns the traceback of `error` without the frames that have started the program."""
+    own_files = (__file__, "<frozen runpy>")
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename in own_files:
+        frames = frames.tb_next
+    return frames
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""Safe printing: escapes control characters, and keeps a run alive if stdout fails, as in `lasgd train | head`."""
+"""Prints text with control characters escaped, and keeps a run alive if its output fails.
+
+That happens, for example, in `lasgd train | head`.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,8 @@ def fail_safe_output() -> Iterator[FailSafeStream | None]:
     Yields the wrapped `sys.stdout`, or None if the process has no standard output.
     """
     original = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = (_wrap(stream) for stream in original)
+    sys.stdout = _wrap(sys.stdout)
+    sys.stderr = _wrap(sys.stderr)
     try:
         yield sys.stdout
     finally:
@@ -64,9 +68,9 @@ def fail_safe_output() -> Iterator[FailSafeStream | None]:
 
 
 def _wrap(stream: TextIO | None) -> Any:
-    return (
-        stream if stream is None or isinstance(stream, FailSafeStream) else FailSafeStream(stream)
-    )
+    if stream is None or isinstance(stream, FailSafeStream):
+        return stream
+    return FailSafeStream(stream)
 
 
 def print_line(line: str) -> None:

@@ -37,8 +37,8 @@ from lasgd.library.common.signals import (
     signal_handler,
 )
 
-# after a PeerError, how long to wait for the error of the rank that caused it
 _ROOT_CAUSE_TIMEOUT_S = 2.0
+"""After a PeerError, how long to wait for the error of the rank that caused it."""
 
 
 @dataclass(frozen=True)
@@ -63,12 +63,12 @@ class RankExit:
 
     @property
     def is_peer_error(self) -> bool:
-        """Whether the rank failed only because another rank was lost, timed out or was configured differently."""
+        """Whether the rank failed only because a peer was lost, late or configured differently."""
         return self.error is not None and self.error.kind == "PeerError"
 
     @property
     def is_lasgd_error(self) -> bool:
-        """Whether lasgd raised the exception, whose message then explains it without a traceback."""
+        """Whether lasgd raised the exception, whose message then needs no traceback."""
         return self.error is not None and hasattr(lasgd.library.common.errors, self.error.kind)
 
     @property
@@ -76,7 +76,8 @@ class RankExit:
         """A phrase for messages, such as `was killed by SIGKILL` or `failed: out of memory`."""
         if self.error is None:
             return describe_exit(self.code)
-        return "failed: " + (self.error.text.strip().partition("\n")[0] or self.error.kind)
+        first_line = self.error.text.strip().partition("\n")[0]
+        return f"failed: {first_line or self.error.kind}"
 
 
 @dataclass
@@ -91,26 +92,37 @@ class SupervisorResult:
 class ProcessSupervisor:
     """A context manager that runs one process per rank and leaves none of them running on exit.
 
-    Within the block, SIGTERM and SIGHUP are treated like Ctrl-C. `grace_s` is the time between
-    SIGTERM and SIGKILL.
+    Within the block, SIGTERM and SIGHUP are treated like Ctrl-C.
+
+    Args:
+        commands: The processes to start, by rank.
+        grace_s: The time between SIGTERM and SIGKILL.
+        tolerate_failure: Called once per failed rank. It returns whether the other ranks continue,
+            and may `start` a replacement. Without it, any failure ends all ranks.
+        forwards_sigterm: If true, SIGTERM is forwarded unchanged, so that the local ranks leave a
+            run that continues elsewhere.
     """
 
-    def __init__(self, commands: Mapping[int, RankCommand], grace_s: float = 5.0) -> None:
+    def __init__(
+        self,
+        commands: Mapping[int, RankCommand],
+        grace_s: float = 5.0,
+        *,
+        tolerate_failure: Callable[[RankExit], bool] | None = None,
+        forwards_sigterm: bool = False,
+    ) -> None:
         self.poll_callbacks: list[Callable[[], None]] = []
         """Functions that are called about 20 times per second while ranks are running."""
-        self.tolerate_failure: Callable[[RankExit], bool] = lambda status: False
-        """Called once per failed rank. Returns whether the other ranks continue, and may `start` a
-        replacement."""
-        self.forwards_sigterm = False
-        """If true, SIGTERM is forwarded unchanged, so that the local ranks leave a run that
-        continues elsewhere."""
+        self._tolerate_failure = tolerate_failure
+        self._forwards_sigterm = forwards_sigterm
         self._commands = dict(commands)
         self._grace_s = grace_s
         self._running: dict[int, ChildProcess] = {}
         self._result = SupervisorResult()
         self._tolerated: set[int] = set()
         self._interrupts = InterruptCounter()
-        self._is_leaving = self._is_aborted = False
+        self._is_leaving = False  # whether SIGTERM has been forwarded
+        self._is_aborted = False
 
     def __enter__(self) -> ProcessSupervisor:
         with ExitStack() as stack:
@@ -118,6 +130,7 @@ class ProcessSupervisor:
             stack.callback(self._wait_stopped, signal.SIGKILL)
             for rank, command in self._commands.items():
                 self._running[rank] = _start_rank(command)
+            # If a rank cannot be started, the stack kills the earlier ones. Otherwise it is kept.
             self._cleanup = stack.pop_all()
         return self
 
@@ -132,30 +145,23 @@ class ProcessSupervisor:
         start_s = time.monotonic()
         first_failure_s: float | None = None
         while self._running:
-            # Causes come first: a killed process makes those that depend on it raise exceptions.
-            for status in sorted(
-                self._reap(), key=lambda status: (status.error is not None, status.time_s)
-            ):
-                if status.code not in (0, INTERRUPTED) and self.tolerate_failure(status):
-                    self._tolerated.add(status.rank)
+            self._handle_exits()
             if self._interrupts.count and not self._result.interrupted:
                 self._result.interrupted = True
                 self._signal_all(signal.SIGINT)
-            if (
-                self._interrupts.count > 1
-                or self._is_aborted
-                or self._was_interrupted_during_startup()
-            ):
+            if self._interrupts.count > 1 or self._is_aborted:
                 break
-            if failures := self._fatal_failures():
+            if self._was_interrupted_during_startup():
+                break
+            failures = self._fatal_failures()
+            if failures:
                 first_failure_s = first_failure_s or time.monotonic()
-                cause = self._result.cause = min(
-                    failures, key=lambda status: (status.is_peer_error, status.time_s)
-                )
-                if (
-                    not cause.is_peer_error
-                    or time.monotonic() - first_failure_s >= _ROOT_CAUSE_TIMEOUT_S
-                ):
+                cause = min(failures, key=lambda status: (status.is_peer_error, status.time_s))
+                self._result.cause = cause
+                if not cause.is_peer_error:
+                    break
+                # A PeerError is usually a consequence of another failure, which may follow shortly.
+                if time.monotonic() - first_failure_s >= _ROOT_CAUSE_TIMEOUT_S:
                     break
             if timeout_s is not None and time.monotonic() - start_s > timeout_s:
                 raise TimeoutError(
@@ -165,7 +171,10 @@ class ProcessSupervisor:
                 for callback in self.poll_callbacks:
                     callback()
                 time.sleep(POLL_INTERVAL_S)
-        self._wait_stopped(signal.SIGKILL if self._interrupts.count > 1 else signal.SIGTERM)
+        if self._interrupts.count > 1:
+            self._wait_stopped(signal.SIGKILL)
+        else:
+            self._wait_stopped(signal.SIGTERM)
         return self._result
 
     @property
@@ -178,14 +187,15 @@ class ProcessSupervisor:
         """The signal, SIGINT or SIGTERM, with which the ranks are asked to stop, or None."""
         if self._interrupts.count:
             return signal.SIGINT
-        return signal.SIGTERM if self._is_leaving else None
+        if self._is_leaving:
+            return signal.SIGTERM
+        return None
 
     @property
     def exit_codes(self) -> dict[int, int | None]:
         """The exit code of every rank, or None for one that is not known to have exited."""
-        return dict.fromkeys(self._commands) | {
-            rank: status.code for rank, status in self._result.ended.items()
-        }
+        known_codes = {rank: status.code for rank, status in self._result.ended.items()}
+        return dict.fromkeys(self._commands) | known_codes
 
     def abort(self) -> None:
         """Makes `wait_ended` terminate all ranks and return, as after a failure."""
@@ -212,31 +222,44 @@ class ProcessSupervisor:
         return True
 
     def _handle_signal(self, signum: int, frame: object) -> None:
-        if signum != signal.SIGTERM or not self.forwards_sigterm:
+        if signum != signal.SIGTERM or not self._forwards_sigterm:
             self._interrupts(signum, frame)  # `wait_ended` acts on the count
         elif not self._is_leaving:
             self._is_leaving = True
             self._signal_all(signal.SIGTERM)
 
+    def _handle_exits(self) -> None:
+        """Records the ranks that have exited, and asks which of their failures are tolerated."""
+        statuses = self._reap()
+        # Causes come first: a killed process makes those that depend on it raise exceptions.
+        statuses.sort(key=lambda status: (status.error is not None, status.time_s))
+        for status in statuses:
+            if status.code in (0, INTERRUPTED) or self._tolerate_failure is None:
+                continue
+            if self._tolerate_failure(status):
+                self._tolerated.add(status.rank)
+
     def _was_interrupted_during_startup(self) -> bool:
-        """Returns whether Ctrl-C killed a rank before it started training, so the others cannot stop gracefully."""
+        """Returns whether Ctrl-C has killed a rank before it started training.
+
+        The other ranks then cannot stop gracefully.
+        """
         killed = {
             status.rank for status in self._result.ended.values() if status.code == -signal.SIGINT
         }
         return self._result.interrupted and bool(killed - self._tolerated)
 
     def _fatal_failures(self) -> list[RankExit]:
-        """Returns the rank failures that were not tolerated, or all of them if every rank has failed."""
+        """Returns the failures that were not tolerated, or all of them if every rank has failed."""
+        normal_codes = [0, INTERRUPTED]
         # A forwarded signal kills a rank that has not started training yet, which is not a failure.
-        forwarded = (
-            signal.SIGINT if self._result.interrupted else signal.SIGTERM if self._is_leaving else 0
-        )
-        failures = [
-            status
-            for status in self._result.ended.values()
-            if status.code not in (0, INTERRUPTED, -forwarded)
-        ]
-        if self._running or len(failures) < len(self._result.ended):
+        if self._result.interrupted:
+            normal_codes.append(-signal.SIGINT)
+        elif self._is_leaving:
+            normal_codes.append(-signal.SIGTERM)
+        ended = self._result.ended.values()
+        failures = [status for status in ended if status.code not in normal_codes]
+        if self._running or len(failures) < len(ended):
             return [status for status in failures if status.rank not in self._tolerated]
         return failures
 
@@ -244,20 +267,22 @@ class ProcessSupervisor:
         """Records and returns the statuses of the ranks that have exited since the last call."""
         statuses = []
         for rank, process in list(self._running.items()):
-            if (code := process.poll()) is not None:
-                del self._running[rank]
-                # Kill any children that the rank left. A process group ID is not reused while the
-                # group has members.
-                process.signal_group(signal.SIGKILL)
-                error = read_error(self._commands[rank].error_file)
-                statuses.append(
-                    RankExit(rank, code, time.time() if error is None else error.time_s, error)
-                )
-                self._result.ended[rank] = statuses[-1]
+            code = process.poll()
+            if code is None:
+                continue
+            del self._running[rank]
+            # Kill any children that the rank left. A process group ID is not reused while the
+            # group has members.
+            process.signal_group(signal.SIGKILL)
+            error = read_error(self._commands[rank].error_file)
+            time_s = time.time() if error is None else error.time_s
+            status = RankExit(rank, code, time_s, error)
+            self._result.ended[rank] = status
+            statuses.append(status)
         return statuses
 
     def _wait_stopped(self, signum: int) -> None:
-        """Sends `signum` to all ranks, and kills those still running after the grace period or another Ctrl-C."""
+        """Sends `signum` to all ranks, and kills them after the grace period or another Ctrl-C."""
         count = self._interrupts.count
         wait_stopped(
             self._running.values(), signum, self._grace_s, lambda: self._interrupts.count > count
