@@ -582,3 +582,20 @@ def test_a_python_without_lasgd_fails_when_it_imports_torch(machines):
     )
     assert command.wait() == 1
     assert "cannot import lasgd. Install lasgd into that environment" in command.err
+
+
+@pytest.mark.slow
+def test_a_pass_continues_after_another_loader_was_briefly_taken_for_the_training_loader(machines):
+    body = """
+batches = iter(loader)
+first = next(batches)
+larger = DataLoader(ConcatDataset([data, data]), 4, shuffle=True)
+len(larger)
+result["seen"].append([])
+step(*first)
+epoch(batches)
+"""
+    machines.write(body)
+    command = machines.start("a", "--check", "../program.py")
+    assert command.wait() == 0, command.err
+    assert "data: 400 samples" in command.err and "the check has passed" in command.err

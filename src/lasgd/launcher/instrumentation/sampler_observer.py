@@ -54,23 +54,19 @@ class SamplerObserver:
         self._run: ProgramRun | None = None
         # By the ID of a live sampler. The garbage collector removes the entries.
         self._loaders: dict[int, LoaderInfo] = {}
+        self._guesses: dict[object, SharedEpochs] = {}  # all values that `data` has had
 
     def select_loader(self, loader: LoaderInfo | None) -> None:
         """Makes `loader` the training loader. The process must be connected."""
-        assert self._role.group is not None
         if loader is None:
             self.data = None
         elif not self.is_training_loader(loader):
-            plan = self._role.plan
-            self.data = SharedEpochs(
-                loader,
-                plan.seed,
-                plan.shares[self._role.group.rank],
-                self._tracker,
-                is_flexible=self._is_flexible,
-                may_exceed_length=self._may_exceed_length,
-                is_cut_short=self._is_cut_short,
-            )
+            # The guess may return to an earlier loader. An open pass over it still draws from
+            # the `SharedEpochs` of that time, so the run must start that same object.
+            key = (loader.key, loader.batch_size)
+            if key not in self._guesses:
+                self._guesses[key] = self._create_epochs(loader)
+            self.data = self._guesses[key]
 
     def is_training_loader(self, loader: LoaderInfo) -> bool:
         """Returns whether `loader` is the selected one, or another loader of the same data."""
@@ -156,6 +152,19 @@ class SamplerObserver:
         group = self._role.group
         if loader is not None and group is not None and self.is_training_loader(loader):
             iterator._base_seed = (iterator._base_seed + group.rank * RANK_STRIDE) % 2**62
+
+    def _create_epochs(self, loader: LoaderInfo) -> SharedEpochs:
+        assert self._role.group is not None
+        plan = self._role.plan
+        return SharedEpochs(
+            loader,
+            plan.seed,
+            plan.shares[self._role.group.rank],
+            self._tracker,
+            is_flexible=self._is_flexible,
+            may_exceed_length=self._may_exceed_length,
+            is_cut_short=self._is_cut_short,
+        )
 
     def _is_evaluated(self, loader: LoaderInfo) -> bool:
         """Returns whether gradients are disabled, outside of a training pass over `loader`."""
