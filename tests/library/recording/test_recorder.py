@@ -48,7 +48,9 @@ def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
     assert [rank.local_steps for rank in run.ranks] == [
         averaging.runtime.counters.local_steps for _, averaging in found
     ]
-    assert run.samples == found[0][1].run_state.samples and run.settings["optimizer"] == "SGD"
+    assert (
+        run.samples == found[0][1].runtime.run_state.samples and run.settings["optimizer"] == "SGD"
+    )
     saved = safetensors.torch.load((out / "model.safetensors").read_bytes())
     for _, averaging in found:
         assert all(

@@ -45,13 +45,13 @@ def test_all_ranks_end_in_the_same_step_with_equal_replicas_and_have_waited(algo
     for model, averaging in ended:
         assert torch.equal(values(model), first)
         assert averaging.runtime.run_state.end is EndReason.SAMPLES
-        assert averaging.runtime.counters.local_steps == ended[0][1].counters.local_steps
+        assert averaging.runtime.counters.local_steps == ended[0][1].runtime.counters.local_steps
         assert averaging.runtime.counters.waited_s > 0
 
 
 def test_synchronous_sgd_is_sgd_on_the_mean_gradient():
     ended = raise_any(run_attached(2, "sync_sgd", until_finished, samples=10))
-    steps = ended[0][1].counters.local_steps
+    steps = ended[0][1].runtime.counters.local_steps
     reference = small_model(seed=0)
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.05, momentum=0.9)
     for step in range(steps):
@@ -202,7 +202,7 @@ def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     ended = raise_any(run_attached(3, "local_sgd", loop, steps_per_round=2, samples=36))
     assert all(values(model).isfinite().all() for model, _ in ended)
     assert all(torch.equal(values(model), values(ended[0][0])) for model, _ in ended)
-    assert [sickness.rank for sickness in ended[0][1].run_state.health_incidents] == [1]
+    assert [sickness.rank for sickness in ended[0][1].runtime.run_state.health_incidents] == [1]
 
 
 @pytest.mark.parametrize("algorithm", WAITING)

@@ -411,7 +411,7 @@ def test_without_it_the_model_to_call_is_the_model():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     with alone(model, optimizer, algorithm="sync_sgd", samples=2) as averaging:
         assert averaging.model is model
-        assert averaging.runtime.workers.ddp.waited_s == 0.0
+        assert averaging.runtime.workers.ddp is None
         while not averaging.finished:
             train_step(model, optimizer, seed=1)
 

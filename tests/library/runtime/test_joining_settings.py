@@ -35,4 +35,4 @@ def test_a_rank_that_joins_later_in_a_momentum_schedule_adopts_the_outer_momentu
         wait_until(lambda: len(runs) == 2 or second.done(), "the second rank has joined or failed")
         runs[0].stop(final_average=True)
         first.result(), second.result()
-    assert [run.algorithm.outer_momentum for run in runs] == [0.9, 0.9]
+    assert [run.runtime.algorithm.outer_momentum for run in runs] == [0.9, 0.9]

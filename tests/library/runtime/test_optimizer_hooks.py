@@ -55,7 +55,7 @@ def loop(model, optimizer, steps):
     ids=["adamw", "fused adamw", "fused sgd", "foreach sgd", "adagrad", "rmsprop"],
 )
 def test_any_first_order_optimizer_counts_one_boundary_a_step(make):
-    assert both(loop, make).counters.local_steps == 6
+    assert both(loop, make).runtime.counters.local_steps == 6
 
 
 def test_a_closure_runs_inside_the_step():
@@ -71,7 +71,7 @@ def test_a_closure_runs_inside_the_step():
 
             assert optimizer.step(closure).item() > 0
 
-    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).counters.local_steps == 6
+    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).runtime.counters.local_steps == 6
 
 
 def test_lbfgs_is_refused():
@@ -144,7 +144,7 @@ def test_a_step_that_raises_and_is_retried_is_one_local_step():
                 optimizer.step()
             optimizer.zero_grad()
 
-    assert both(train, lambda p: FailingOptimizer(p, lr=0.1)).counters.local_steps == 6
+    assert both(train, lambda p: FailingOptimizer(p, lr=0.1)).runtime.counters.local_steps == 6
 
 
 def test_two_optimizers_share_a_boundary_so_that_a_graph_may_live_between_their_steps():
@@ -271,7 +271,7 @@ def test_gradient_accumulation_counts_optimizer_steps_not_micro_batches():
             optimizer.step()
             optimizer.zero_grad()
 
-    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).counters.local_steps == 6
+    assert both(train, lambda p: torch.optim.SGD(p, lr=0.1)).runtime.counters.local_steps == 6
 
 
 def test_clipping_a_scheduler_and_bf16_autocast_work_as_ever():
