@@ -51,7 +51,7 @@ def layer_of(module: str) -> str:
 @pytest.mark.parametrize("name", MODULES)
 def test_a_module_imports_only_from_lower_layers(name):
     allowed = LAYERS[: LAYERS.index(layer_of(name)) + 1]
-    imported = imports_of_lasgd(MODULES[name]) - {"lasgd"}
+    imported = imports_of_lasgd(MODULES[name])
     assert {module for module in imported if layer_of(module) not in allowed} == set()
 
 
@@ -67,6 +67,16 @@ def test_only_the_policy_compares_policies_and_no_module_tests_the_class_of_a_re
 def test_no_two_modules_need_each_other():
     """Not even by an import that is hidden in a function. Raises CycleError, naming them."""
     TopologicalSorter({name: imports_of_lasgd(path) for name, path in MODULES.items()}).prepare()
+
+
+def test_no_two_folders_need_each_other():
+    """The modules directly in a folder may import from its subfolders, but not the reverse."""
+    imported = {path.parent: set() for path in MODULES.values()}
+    for path in MODULES.values():
+        folders = {MODULES[name].parent for name in imports_of_lasgd(path)}
+        assert not folders & set(path.parent.parents), f"{path} imports from a folder above it"
+        imported[path.parent] |= folders - {path.parent}
+    TopologicalSorter(imported).prepare()
 
 
 def test_every_layer_exists():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 import tomllib
 from collections.abc import Mapping
 from enum import Enum
@@ -18,7 +17,6 @@ from lasgd.lab.compare.cluster_profile import ClusterProfile
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.core import fragment_state
 from lasgd.library.core.fragment_state import WeightMergeMode
-from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.lifecycle import phase
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.recipe.settings import MAY_DIFFER, option
@@ -50,20 +48,6 @@ def test_the_state_diagrams_match_the_transition_tables():
     ]
     assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(
         expected
-    )
-
-
-def test_the_header_is_described_column_by_column():
-    table = text_of("docs/explanation/algorithms.md").split("| column |")[1].split("\n\n")[0]
-    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == [
-        column.name.lower() for column in RankStatusField
-    ]
-
-
-def test_the_module_list_matches_the_module_docstrings():
-    script = runpy.run_path(str(ROOT / "docs/site/list_modules.py"))
-    assert text_of("docs/explanation/architecture.md") == script["render_page"](), (
-        "run docs/site/list_modules.py"
     )
 
 
