@@ -34,7 +34,7 @@ from lasgd.launcher.instrumentation.resumption import count_earlier_steps, wait_
 from lasgd.launcher.instrumentation.sampler_observer import SamplerObserver
 from lasgd.launcher.instrumentation.seeds import decorrelate_generators
 from lasgd.launcher.instrumentation.settings import ProgramSettings
-from lasgd.library.argument_validation import unwrap_optimizers
+from lasgd.library.arguments import unwrap_optimizers
 from lasgd.library.config.averaging_config import AveragingConfig
 
 CHECK_STEPS = 10
