@@ -79,7 +79,7 @@ def draw_accuracy(data: Mapping[str, Any]) -> None:
     save(figure, ACCURACY, data)
 
 
-# Accuracy against seconds with more and more ranks, for docs/results/many_ranks.md
+# Accuracy against seconds with more and more ranks, for docs/results/accuracy.md
 
 NAMES = {
     "lasgd": "lasgd",
@@ -128,7 +128,7 @@ def draw_many_ranks(panels: Mapping[str, Mapping[str, Sequence[Sequence[float]]]
 
 
 def language_model_data(result: Result) -> dict[str, list[list[float]]]:
-    """Returns (seconds, held-out loss) of each entry, from the pretrained model to the final one."""
+    """Returns (seconds, held-out loss) of each entry, from the pretrained to the final model."""
     runs, curves = result["figures"]["runs"], {}
     for entry, run in best_runs(runs).items():
         points = [[0.0, runs["initial"]["loss"]], *run["curve"], [run["wall_s"], run["loss"]]]

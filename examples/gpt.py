@@ -1,7 +1,9 @@
 """Trains a small character-level GPT on Python's built-in documentation.
 
-torchrun --nproc-per-node 2 gpt.py                  takes a minute
-torchrun --nproc-per-node 2 gpt.py --steps 300      takes a few seconds; too short to generate readable text
+torchrun --nproc-per-node 2 gpt.py
+    takes a minute
+torchrun --nproc-per-node 2 gpt.py --steps 300
+    takes a few seconds; too short to generate readable text
 """
 
 import argparse

@@ -1,7 +1,9 @@
 """Trains a ResNet-18 on a folder of images: FOLDER/train/<class>/* and FOLDER/val/<class>/*.
 
-torchrun --nproc-per-node 2 imagenet.py FOLDER                  with random crops, label smoothing, warmup, cosine decay
-torchrun --nproc-per-node 2 imagenet.py FOLDER --resume 10      resumes after the tenth epoch
+torchrun --nproc-per-node 2 imagenet.py FOLDER
+    with random crops, label smoothing, warmup, cosine decay
+torchrun --nproc-per-node 2 imagenet.py FOLDER --resume 10
+    resumes after the tenth epoch
 """
 
 import argparse

@@ -1,8 +1,8 @@
 """Trains a digit classifier on multi-GPU nodes, with DistributedDataParallel in each node.
 
-torchrun --nnodes 2 --nproc-per-node 8 ... nodes.py     two nodes; set LASGD_SECRET on both
-torchrun --nproc-per-node 4 nodes.py --per-node 2       emulates two nodes on one machine
-lasgd run --within-node sync nodes.py                   an elastic run, which other machines can join
+torchrun --nnodes 2 --nproc-per-node 8 ... nodes.py   two nodes; set LASGD_SECRET on both
+torchrun --nproc-per-node 4 nodes.py --per-node 2     emulates two nodes on one machine
+lasgd run --within-node sync nodes.py                 an elastic run, which other machines can join
 """
 
 import argparse

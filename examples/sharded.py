@@ -1,8 +1,11 @@
 """Trains a model that is sharded over the GPUs of each node (fully_shard), with checkpoints.
 
-torchrun --nnodes 2 --nproc-per-node 8 ... sharded.py                     two nodes; set LASGD_SECRET on both
-torchrun --nproc-per-node 4 sharded.py --per-node 2                       emulates two nodes on one machine
-torchrun --nproc-per-node 4 sharded.py --per-node 2 --epochs 4 --resume   resumes after the last saved epoch
+torchrun --nnodes 2 --nproc-per-node 8 ... sharded.py
+    two nodes; set LASGD_SECRET on both
+torchrun --nproc-per-node 4 sharded.py --per-node 2
+    emulates two nodes on one machine
+torchrun --nproc-per-node 4 sharded.py --per-node 2 --epochs 4 --resume
+    resumes after the last saved epoch
 """
 
 import argparse

@@ -1,9 +1,12 @@
-"""Measures the time to a target accuracy for all algorithms and for other libraries (peers).
+r"""Measures the time to a target accuracy for all algorithms and for other libraries (peers).
 
-    python benchmarks/accuracy/comparison.py digits                          all algorithms and conditions
-    python benchmarks/accuracy/comparison.py cifar10 --data cifar10.tar.xz   the main algorithms and the peers
+    python benchmarks/accuracy/comparison.py digits
+        all algorithms and conditions
+    python benchmarks/accuracy/comparison.py cifar10 --data cifar10.tar.xz
+        the main algorithms and the peers
     python benchmarks/accuracy/comparison.py tiny-imagenet --data tiny-imagenet-20.tar.xz
-    python benchmarks/accuracy/comparison.py digits --conditions slow --entries lasgd,sync_sgd --seeds 0 --runs runs
+    python benchmarks/accuracy/comparison.py digits --conditions slow --entries lasgd,sync_sgd \
+        --seeds 0 --runs runs
 
 All entries get the same budget: the study's time limit for the condition, or a number of samples
 (`--budget samples`). Each budget is one `lasgd compare`, with its report in a subfolder of

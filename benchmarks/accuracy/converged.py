@@ -1,9 +1,12 @@
-"""Measures the final accuracy of image classifiers that are trained to the end, and the virtual
+r"""Measures the final accuracy of image classifiers that are trained to the end, and the virtual
 time to reach it.
 
-    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz               a ResNet-8 on eight ranks
-    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz --entries lasgd,sync_sgd --seed 1
-    python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz   a pretrained ResNet-50
+    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz
+        a ResNet-8 on eight ranks
+    python benchmarks/accuracy/converged.py cifar10 --data cifar10.tar.xz --entries lasgd,sync_sgd \
+        --seed 1
+    python benchmarks/accuracy/converged.py pretrained --data tiny-imagenet-20.tar.xz
+        a pretrained ResNet-50
 
 An entry is an algorithm, `powersgd`, `muon` or `alone`, followed by settings, as in
 `sync_sgd:batch_size=64`. Its learning rate is doubled or halved on shorter runs with seed 0 until

@@ -1,5 +1,4 @@
 """Checks the virtual times of converged.py against short runs of eight real ranks on shaped links.
-
 Needs root.
 
     python benchmarks/accuracy/converged_real.py --data cifar10.tar.xz

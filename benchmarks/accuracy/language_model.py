@@ -1,10 +1,12 @@
-"""Fine-tunes all of distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps.
+"""Fine-tunes all of distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps. Needs root and
+`transformers`.
 
-Needs root and `transformers`.
-
-    python benchmarks/accuracy/language_model.py                   lasgd, DDP with PowerSGD, and one machine alone
-    python benchmarks/accuracy/language_model.py --entries lasgd   one of them
-    python benchmarks/accuracy/language_model.py --quick           smoke test with a tiny random model
+    python benchmarks/accuracy/language_model.py
+        lasgd, DDP with PowerSGD, and one machine alone
+    python benchmarks/accuracy/language_model.py --entries lasgd
+        one of them
+    python benchmarks/accuracy/language_model.py --quick
+        smoke test with a tiny random model
 
 The text is that of Python's `help()`. Steps are small and padded by sleeping, so that two cores and
 16 GB carry all ranks. Every entry has the same time, to which its learning rate schedule is fitted.

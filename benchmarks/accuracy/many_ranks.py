@@ -12,8 +12,10 @@ loss, estimated from its runs with all and with half of the samples. `lasgd simu
 it to predict accuracy. At a delay of ten, the benchmark also runs `lasgd` with twice the samples,
 local SGD with a period of ten, and gossip (OSGP).
 
-    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz                30 minutes
-    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz --slowest 4    16 ranks with a straggler, 15 minutes
+    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz
+        30 minutes
+    python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz --slowest 4
+        16 ranks with a straggler, 15 minutes
 """
 
 from __future__ import annotations
@@ -261,7 +263,7 @@ def sample_efficiency_table(records: Sequence[dict[str, Any]]) -> dict[str, dict
 
 
 def bars(records: Sequence[dict[str, Any]]) -> list[Bar]:
-    """Returns the bars on accuracy and speedup relative to synchronous SGD at a delay of ten steps."""
+    """Returns the bars on accuracy and speedup over synchronous SGD at a delay of ten steps."""
     runs = {
         (record["ranks"], record["algorithm"], record["steps"]): record
         for record in records

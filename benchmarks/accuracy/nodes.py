@@ -66,7 +66,7 @@ def batches(
 
 
 def make_model(kind: str, seed: int) -> nn.Module:
-    """Returns the model of one rank, wrapped in DDP or sharded within its node according to `kind`."""
+    """Returns the model of one rank, wrapped in DDP or sharded within its node, as `kind` says."""
     torch.manual_seed(seed)
     model = nn.Sequential(
         nn.Conv2d(1, 16, 3, padding=1),

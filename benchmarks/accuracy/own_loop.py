@@ -120,7 +120,7 @@ def run_ranks(run_config: RunConfig, ranks: int) -> list[RankResult]:
 
 
 def bar(record: dict[str, Any], ddp_losses: Sequence[float]) -> Bar:
-    """Returns the bar on the mean loss ratio, comparing each run with the DDP run of the same seed."""
+    """Returns the bar on the mean ratio of a run's loss to that of DDP with the same seed."""
     ratios = [loss / ddp_loss for loss, ddp_loss in zip(record["loss"], ddp_losses, strict=True)]
     late = record["late_steps"]
     what = f"{record['optimizer']}, averages {late} steps late: loss relative to DDP"

@@ -1,11 +1,12 @@
 """Compares the time to the same loss of lasgd and of tuned baselines when an all-reduce takes 400
-steps.
+steps. Needs root.
 
-Needs root.
-
-    python benchmarks/accuracy/slow_link_baselines.py tune                    search the baselines' settings
-    python benchmarks/accuracy/slow_link_baselines.py run --jobs 2            all entries on real links
-    python benchmarks/accuracy/slow_link_baselines.py run --entries lasgd     one of them
+    python benchmarks/accuracy/slow_link_baselines.py tune
+        search the baselines' settings
+    python benchmarks/accuracy/slow_link_baselines.py run --jobs 2
+        all entries on real links
+    python benchmarks/accuracy/slow_link_baselines.py run --entries lasgd
+        one of them
     python benchmarks/accuracy/slow_link_baselines.py run --quick --entries lasgd powersgd
 
 The task is that of slow_links.py. Every baseline is tuned for 80 s, and runs for about that long.

@@ -1,13 +1,16 @@
 """Measures lasgd with default settings on links so slow that the model needs hundreds of steps to
-travel.
+travel. Needs root.
 
-Needs root.
-
-    python benchmarks/accuracy/slow_links.py loss                          against DDP and one machine, for every delay
-    python benchmarks/accuracy/slow_links.py loss --delays 400 --seeds 0   one of those runs
-    python benchmarks/accuracy/slow_links.py link_drop                     the links drop to a tenth and recover
-    python benchmarks/accuracy/slow_links.py codec                         the speed of the sparse codecs on one core
-    python benchmarks/accuracy/slow_links.py loss --quick                  smoke test
+    python benchmarks/accuracy/slow_links.py loss
+        against DDP and one machine, for every delay
+    python benchmarks/accuracy/slow_links.py loss --delays 400 --seeds 0
+        one of those runs
+    python benchmarks/accuracy/slow_links.py link_drop
+        the links drop to a tenth and recover
+    python benchmarks/accuracy/slow_links.py codec
+        the speed of the sparse codecs on one core
+    python benchmarks/accuracy/slow_links.py loss --quick
+        smoke test
 
 Four ranks train a character transformer with AdamW, and every step lasts 0.1 s. The delay D is the
 number of steps that one fp32 all-reduce of the model takes. Each run is added to the stored result
@@ -65,7 +68,7 @@ def measure_loss(plan: Plan) -> dict[str, Any]:
 
 
 def measure_references(stored: StoredRuns, task: CharTask, steps: int) -> None:
-    """Computes the runs of DDP and of one machine that the stored runs of lasgd are compared with."""
+    """Computes the runs of DDP and of one machine that the runs of lasgd are compared with."""
 
     def reference(*arguments: Any) -> dict[str, float]:
         return {"loss": task.train_in_one_process(*arguments)}

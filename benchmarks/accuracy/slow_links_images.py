@@ -1,8 +1,10 @@
 """Compares lasgd with synchronous SGD on CIFAR-10 at equal samples, when the model needs 400 steps
 to travel.
 
-    python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --jobs 2            12 minutes
-    python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --cells 4-small     only four ranks
+    python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --jobs 2
+        12 minutes
+    python benchmarks/accuracy/slow_links_images.py --data cifar10.tar.xz --cells 4-small
+        only four ranks
 
 The small network and the recipe are those of many_ranks.py. Runs are in virtual time, with the
 codec, the controller and the end of a real run. The simulated link also carries the status header,

@@ -1,10 +1,12 @@
 """Compares four ranks, one of which has a tenth of the uplink, with the three others alone.
-
 Requires root.
 
-    python benchmarks/accuracy/thin_uplink.py                  both runs
-    python benchmarks/accuracy/thin_uplink.py --equal-shares   also four ranks that all send the same amount
-    python benchmarks/accuracy/thin_uplink.py --quick          smoke test
+    python benchmarks/accuracy/thin_uplink.py
+        both runs
+    python benchmarks/accuracy/thin_uplink.py --equal-shares
+        also four ranks that all send the same amount
+    python benchmarks/accuracy/thin_uplink.py --quick
+        smoke test
 
 A character transformer with 0.43 M parameters learns Python's help texts with AdamW, in an elastic
 run with default settings. Every step lasts 0.1 s, and all runs have the same time budget, which the

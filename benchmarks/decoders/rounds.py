@@ -1,4 +1,4 @@
-"""Fuzz targets for what ranks exchange in and between rounds: status, run state, codes and tensors."""
+"""Fuzz targets for what ranks exchange around rounds: status, run state, codes and tensors."""
 
 from __future__ import annotations
 

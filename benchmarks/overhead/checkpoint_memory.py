@@ -70,7 +70,7 @@ def train(folder: Path, name: str, uses_lasgd: bool, config: dict[str, str], ste
 
 
 def take_peak(folder: Path) -> tuple[float, float]:
-    """Returns the largest peak and the longest time waited of all ranks, and deletes their files."""
+    """Returns the largest peak and the longest wait of all ranks, and deletes their files."""
     rows = []
     for path in folder.glob("*.peak"):
         rows.append(tuple(map(float, path.read_text().split("\n")[-2].split())))

@@ -1,6 +1,5 @@
-"""Checks the correctness and overhead of averaging on a CUDA device.
-
-Ranks are threads of one process, over Gloo.
+"""Checks the correctness and overhead of averaging on a CUDA device. Ranks are threads of one
+process, over Gloo.
 
 Correctness: one rank matches plain training bit for bit, and two ranks end identical (SGD, bf16,
 channels_last, fused AdamW with a GradScaler, a CUDA graph, quantized averages, averages in host
@@ -11,8 +10,10 @@ recovers. The boost matches the CPU result.
 Overhead: throughput retention with one, two and four ranks (ResNet-50 in bfloat16), device memory,
 and the absence of device-wide synchronization.
 
-    python benchmarks/overhead/gpu_check.py                        a few minutes; skipped without a GPU
-    python benchmarks/overhead/gpu_check.py --device cpu --quick   smoke test of the checks that apply to a CPU
+    python benchmarks/overhead/gpu_check.py
+        a few minutes; skipped without a GPU
+    python benchmarks/overhead/gpu_check.py --device cpu --quick
+        smoke test of the checks that apply to a CPU
 """
 
 from __future__ import annotations
@@ -192,9 +193,8 @@ def peak_bytes(work: Workload, fragments: int | None) -> int:
                 synchronize_stream(work.device)
                 steps += 1
                 if time.monotonic() > deadline_s:
-                    raise RuntimeError(
-                        f"only {averaging.runtime.counters.staleness.merges} merges in {steps} steps"
-                    )
+                    merges = averaging.runtime.counters.staleness.merges
+                    raise RuntimeError(f"only {merges} merges in {steps} steps")
 
     run_ranks(1, work.device, body)
     torch.cuda.synchronize(work.device)

@@ -5,11 +5,12 @@ Two fresh processes average over Gloo. They only run the optimizer, on constant 
 differ between the ranks. This produces real corrections without activations, which would obscure
 the measurement. F is the number of fragments.
 
-    extra memory     resident set with averaging minus without        <= (1 + 2/F) parameter bytes + 16 MB
-                     with outer momentum, which stores the mean       <= (2 + 2/F) parameter bytes + 16 MB
-                     with int8                                        <= 3 parameter bytes + 16 MB
-    step boundaries  time in lasgd's optimizer hooks per step         <= 2 plain copies of the parameters
-    allocation       tensors allocated per round after the first cycle, and growth of the resident set
+    extra memory: resident set with averaging minus without
+        without outer momentum                       <= (1 + 2/F) parameter bytes + 16 MB
+        with outer momentum, which stores the mean   <= (2 + 2/F) parameter bytes + 16 MB
+        with int8                                    <= 3 parameter bytes + 16 MB
+    time in lasgd's optimizer hooks per step         <= 2 plain copies of the parameters
+    tensors allocated per round after the first cycle, and growth of the resident set
 
     python benchmarks/overhead/memory.py            about 10 minutes
     python benchmarks/overhead/memory.py --quick    smoke test

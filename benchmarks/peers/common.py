@@ -3,10 +3,10 @@ train`.
 
 A peer's module contains only its training loop:
 
-    for batch in islice(run.batches(), steps):    timing starts when all ranks have their first batch
-        run.gradient(model, batch)                forward and backward pass, padded according to the condition
-        run.update(optimizer)                     learning rate schedule, step and zero_grad
-        run.record_step()                         counts the step and takes a snapshot if an evaluation is due
+    for batch in islice(run.batches(), steps):   # timing starts when all ranks have a batch
+        run.gradient(model, batch)               # forward and backward pass, with padding
+        run.update(optimizer)                    # learning rate schedule, step and zero_grad
+        run.record_step()                        # takes a snapshot if an evaluation is due
 
 Snapshots stay in memory during the run. Rank 0 averages and evaluates them afterwards, so
 evaluation is not timed.
@@ -212,7 +212,7 @@ class PeerRun:
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Records the duration of the block as time spent waiting for the network or other ranks."""
+        """Records the duration of the block as waiting time, for the network or other ranks."""
         begin_s = time.monotonic()
         try:
             yield

@@ -1,9 +1,10 @@
-"""Trains with another library (a peer), using the data, model, schedule, conditions and run folder
+r"""Trains with another library (a peer), using the data, model, schedule, conditions and run folder
 of `lasgd train`.
 
     python benchmarks/peers/run.py torch_ddp --samples 4000 --ranks 2 --out runs/ddp
-    python benchmarks/peers/run.py torchft_diloco --data cifar10.tar.xz --model cnn4 --batch-size 16 --lr 0.05 \\
-        --samples 60000 --condition slow --sync-every 10 --out runs/diloco
+    python benchmarks/peers/run.py torchft_diloco --data cifar10.tar.xz --model cnn4 \
+        --batch-size 16 --lr 0.05 --samples 60000 --condition slow --sync-every 10 \
+        --out runs/diloco
     python benchmarks/peers/run.py hivemind_optimizer --help
 
 Emulated links need network namespaces and therefore root, because a peer's traffic cannot be shaped

@@ -7,8 +7,10 @@ handshakes, oversized, truncated and replayed messages, and idle connections. No
 succeed, the runs must finish, and their memory must stay bounded. Finally, all ports of an
 unprivileged elastic run are flooded, which must evict no member.
 
-    python benchmarks/resilience/attacks.py            1,000 attempts and a flood of 30 s, about three minutes
-    python benchmarks/resilience/attacks.py --quick    72 attempts and a flood of 5 s
+    python benchmarks/resilience/attacks.py
+        1,000 attempts and a flood of 30 s, about three minutes
+    python benchmarks/resilience/attacks.py --quick
+        72 attempts and a flood of 5 s
 """
 
 from __future__ import annotations
@@ -191,7 +193,7 @@ def read_store_config(run: psutil.Process) -> tuple[Address, Secret]:
 
 
 def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
-    """Attacks a running job `attempts` times and returns the number of successes by kind of attack."""
+    """Attacks a running job `attempts` times and counts the successes by kind of attack."""
     store, secret = read_store_config(run)
     proxy = RecordingProxy(store)
     rank = StoreClient(proxy.address, secret)
@@ -284,7 +286,7 @@ def flood(endpoints: Sequence[Address], seconds: float, watch: Callable[[], None
 
 
 def flood_run(seconds: float) -> dict[str, Any]:
-    """Floods the lighthouse and the listeners of three unprivileged ranks, and returns the figures."""
+    """Floods the lighthouse and the listeners of three unprivileged ranks; returns the figures."""
     with LighthouseRun("127.0.0.1", 3, is_unprivileged=True) as run:
         run.start_lighthouse(is_new=True)
         with sleeping_ranks(run, 3, Workload(100_000, config={"transport": "zeromq"})) as ranks:

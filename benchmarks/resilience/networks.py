@@ -4,9 +4,12 @@ attacker on the path.
 The ranks are real processes in network namespaces, and their steps sleep. All cases but
 `throughput` need root. Each case is stored separately, as results/networks_CASE.json.
 
-    python benchmarks/resilience/networks.py                all cases but `saturated`, about 10 minutes
-    python benchmarks/resilience/networks.py saturated      14 minutes, with little CPU load
-    python benchmarks/resilience/networks.py nat --quick    smoke test of one case
+    python benchmarks/resilience/networks.py
+        all cases but `saturated`, about 10 minutes
+    python benchmarks/resilience/networks.py saturated
+        14 minutes, with little CPU load
+    python benchmarks/resilience/networks.py nat --quick
+        smoke test of one case
 """
 
 from __future__ import annotations
@@ -356,7 +359,7 @@ def measure_outage(
 
 
 def relay_restart(report: Report, is_quick: bool) -> None:
-    """Kills the lighthouse, which relays all traffic of four ranks behind NAT, and starts it again."""
+    """Kills and restarts the lighthouse, which relays all traffic of four ranks behind NAT."""
     seconds = report.card["settings"]["outage_s"] = 1.0 if is_quick else 10.0
 
     def restart(run: EmulatedRun) -> None:

@@ -4,9 +4,12 @@ Each seed determines a cluster, the settings of a run, and up to four faults: ki
 restarts of machines, freezes, partitions in one or both directions, joins, graceful leaves and full
 disks. The invariants are listed in shared/faults/invariants.py.
 
-    python benchmarks/resilience/random_faults.py                      10,000 seeds in virtual time
-    python benchmarks/resilience/random_faults.py --real               50 runs of real processes, without partitions
-    python benchmarks/resilience/random_faults.py --replay 17          prints every event of one seed
+    python benchmarks/resilience/random_faults.py
+        10,000 seeds in virtual time
+    python benchmarks/resilience/random_faults.py --real
+        50 runs of real processes, without partitions
+    python benchmarks/resilience/random_faults.py --replay 17
+        prints every event of one seed
     python benchmarks/resilience/random_faults.py --replay 17 --defect majority-wins
 
 The runs in virtual time also put each of three former defects back, and report the first seed that

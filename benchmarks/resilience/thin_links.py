@@ -4,7 +4,7 @@ very thin links.
 Bytes are counted on the wire, with Ethernet, IP and TCP headers, for the rank and the direction
 with the most. The ranks sleep instead of computing. Requires root.
 
-    python benchmarks/resilience/thin_links.py                    about 4 minutes, with little CPU load
+    python benchmarks/resilience/thin_links.py   about 4 minutes, with little CPU load
     python benchmarks/resilience/thin_links.py --only overhead
 """
 

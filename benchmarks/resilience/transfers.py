@@ -1,6 +1,5 @@
-"""Measures the bytes and the time that ranks need to start and to join on slow links.
-
-Requires root.
+"""Measures the bytes and the time that ranks need to start and to join on slow links. Requires
+root.
 
 python benchmarks/resilience/transfers.py
 """
@@ -73,7 +72,7 @@ def measure_start(folder: Path, is_elastic: bool, seed: int) -> tuple[float, flo
 
 
 def train(folder: Path, link: int, seed: int) -> None:
-    """Trains until the file `stop` exists, and writes the time and the wire format of each round."""
+    """Trains until the file `stop` exists, and writes the time and wire format of each round."""
     model, rounds = make_model(ADAPTER_BYTES, FROZEN_BYTES, seed), {}
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.01)
     config = lasgd.AveragingConfig(wire="int8", fragments=4)

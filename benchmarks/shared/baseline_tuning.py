@@ -74,7 +74,7 @@ def fit_powersgd(cluster: Cluster, settings: Settings) -> Settings:
 
 
 def fit_sparseloco(cluster: Cluster, settings: Settings) -> Settings:
-    """Returns the steps of SparseLoCo, in which every rank sends its message to each of the others."""
+    """Returns the steps of SparseLoCo, in which every rank sends its message to all others."""
     size = parameter_count(cluster.task)
     sent_bytes = (RANKS - 1) * TopKCodec(size, 0, settings["top_k"]).nbytes
     round_steps = cluster.slowdown * settings[

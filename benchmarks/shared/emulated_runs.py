@@ -1,6 +1,5 @@
-"""Runs functions as ranks, and a lighthouse, on a network that a `--condition` describes.
-
-Requires root.
+"""Runs functions as ranks, and a lighthouse, on a network that a `--condition` describes. Requires
+root.
 
 with emulated_run("link=5mbit,latency=50ms,loss=1%,nat+rank=3:up=500kbit", ranks=4) as run:
     for rank in range(4):
@@ -70,7 +69,7 @@ class LighthouseRun(RankProcesses):
         return super().start(_run_in, None, self._is_unprivileged, {}, function, arguments)
 
     def start_lighthouse(self, is_new: bool = False) -> None:
-        """Starts the lighthouse, or starts it again on the same port, and waits until it listens."""
+        """Starts the lighthouse, or restarts it on the same port, and waits until it listens."""
         is_listening = self._context.Event()
         arguments = (
             self.lighthouse_address,

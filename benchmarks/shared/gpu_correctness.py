@@ -286,7 +286,7 @@ class _ReplicaFixture:
         synchronize_stream(device)
 
     def mean_above(self, values: Tensor, shift: float) -> AllReduceResult:
-        """Returns `values + shift` as a mean in pinned memory, which asynchronous copies require."""
+        """Returns `values + shift` as a mean in pinned memory, which asynchronous copies need."""
         mean = self.replica.fences.host_buffer(values.numel(), values.dtype)
         mean.copy_(values).add_(shift)
         return AllReduceResult(mean, torch.zeros(1, len(RankStatusField), dtype=torch.float64))

@@ -39,7 +39,7 @@ def socket_in(network: ShapedNetwork, role: str) -> socket.socket:
 
 
 def queue_delays_s(network: ShapedNetwork, rank: int) -> list[float]:
-    """Returns the time that a packet would now wait in each of the two queues of a rank's router."""
+    """Returns how long a packet would now wait in each of the two queues of a rank's router."""
     queues = json.loads(run_in(network, f"router{rank}", "tc", "-s", "-j", "qdisc", "show"))
     return [
         queue["backlog"] / queue["options"]["rate"] for queue in queues if queue["kind"] == "tbf"

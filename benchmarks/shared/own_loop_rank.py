@@ -63,7 +63,7 @@ class RankResult:
 
 
 def patch_script(run_config: RunConfig) -> tuple[Path, str]:
-    """Returns the path of the script and its source, patched for the configured optimizer and DDP."""
+    """Returns the script's path and source, patched for the configured optimizer and DDP."""
     script = EXAMPLES / ("plain" if run_config.ddp else ".") / "gpt.py"
     text = script.read_text(encoding="utf-8")
     changes = (WITH_DDP if run_config.ddp else {}) | (

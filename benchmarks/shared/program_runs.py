@@ -124,7 +124,7 @@ class Cluster:
         return self._machines[-1]
 
     def start_run(self, commands: Sequence[Sequence[str]]) -> list[Machine]:
-        """Starts one machine for each of `commands`, whose words follow the options of `lasgd run`."""
+        """Starts one machine per command. Its words follow the options of `lasgd run`."""
         invitation = self._folder / "invitation"
         options = [
             f"--machines={len(commands)}",

@@ -203,7 +203,7 @@ def spread(values: Sequence[float]) -> dict[str, Any]:
 
 
 def retention_bars(what: str, retention: dict[str, Any], at_least: float) -> list[Bar]:
-    """Returns a lower bound and a plausibility bound on the median of the retention measurements."""
+    """Returns a lower bound and a plausibility bound on the median retention."""
     median, value_range = retention["median"], (retention["min"], retention["max"])
     return [
         Bar(what, median, at_least=at_least, value_range=value_range),

@@ -1,4 +1,4 @@
-"""ResNet-50 (25.6 million parameters in 161 tensors), the model of the memory and GPU benchmarks."""
+"""ResNet-50 (25.6 million parameters in 161 tensors), for the memory and GPU benchmarks."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 MATRIX_RANK = 4
 """The rank of PowerSGD's approximation, the best of 1, 2 and 4 in
-docs/results/comparison_cifar10.md."""
+docs/results/accuracy.md."""
 MUON_LR_RATIO = 1 / 16
 """Muon's learning rate relative to that of SGD, which updates the other parameters and needs a much
 higher one."""

@@ -21,7 +21,7 @@ WARMUP = 0.05
 
 
 def default_schedule(progress: float) -> float:
-    """Returns the learning rate multiplier of `lasgd train` at `progress`, which goes from 0 to 1."""
+    """Returns the learning rate multiplier of `lasgd train` at `progress`, from 0 to 1."""
     return lr_factor(progress, WARMUP)
 
 

@@ -1,18 +1,22 @@
-"""Compares the simulator's predictions with real runs.
+r"""Compares the simulator's predictions with real runs.
 
-    network    all-reduces among 4 ranks on emulated links of 20 and 100 Mbit/s      within 10 %
-    messages   point-to-point messages that compete for one such link                within 10 %
-    time       local steps per second and round interval, 4 ranks, cnn4, batch 16    within 10 %
-    learning   top-1 after 60,000 samples of CIFAR-10, mean of 3 seeds               within 2 points
+    network    all-reduces among 4 ranks on emulated links of 20 and 100 Mbit/s     within 10 %
+    messages   point-to-point messages that compete for one such link               within 10 %
+    time       local steps per second and round interval, 4 ranks, cnn4, batch 16   within 10 %
+    learning   top-1 after 60,000 samples of CIFAR-10, mean of 3 seeds              within 2 points
 
 A prediction uses only the condition, the model size and the batch size. No simulator constant was
 fitted to these runs, with two exceptions: the growth of the congestion window and the unfairness
 between flows were chosen after seeing earlier runs of `parameter_server` on a slow link.
 
-    python benchmarks/simulator/calibrate.py --data cifar10.tar.xz --runs runs        everything; reuses finished runs
-    python benchmarks/simulator/calibrate.py --part network,messages,time             without accuracy
-    python benchmarks/simulator/calibrate.py --part time --quick --algorithms lasgd   smoke test
-    python benchmarks/simulator/calibrate.py --part messages,time --algorithms ad_psgd,parameter_server --out FILE
+    python benchmarks/simulator/calibrate.py --data cifar10.tar.xz --runs runs
+        everything; reuses finished runs
+    python benchmarks/simulator/calibrate.py --part network,messages,time
+        without accuracy
+    python benchmarks/simulator/calibrate.py --part time --quick --algorithms lasgd
+        smoke test
+    python benchmarks/simulator/calibrate.py --part messages,time \
+        --algorithms ad_psgd,parameter_server --out FILE
 """
 
 from __future__ import annotations

@@ -9,8 +9,10 @@ local step). Retention is the total throughput relative to ranks that never comm
 all-reduce includes the header and uses the fastest method for its size, as MPI libraries do. LASGD
 uses the number of fragments to which `auto` converges.
 
-    python benchmarks/simulator/clusters.py            about 5 minutes; draws three figures in docs/images
-    python benchmarks/simulator/clusters.py --quick    smoke test
+    python benchmarks/simulator/clusters.py
+        about 5 minutes; draws three figures in docs/images
+    python benchmarks/simulator/clusters.py --quick
+        smoke test
 """
 
 from __future__ import annotations
@@ -128,7 +130,7 @@ def best_method(network: NetworkModel, n_bytes: float) -> str:
 
 
 def round_s(network: NetworkModel, num_fragments: int = 1) -> float:
-    """Returns the duration of a round that carries the header and one of `num_fragments` fragments."""
+    """Returns the duration of a round that carries the header and one fragment."""
     n_bytes = VECTOR.nbytes / num_fragments + HEADER_BYTES * network.world_size
     return network.all_reduce_s(n_bytes, range(network.world_size), best_method(network, n_bytes))
 
@@ -370,9 +372,17 @@ def draw_ranks(points: list[dict[str, Any]], path: Path) -> None:
     axes[0][0].set_ylabel("retention")
     axes[1][0].set_ylabel("lasgd: local steps", color=BLUE)
     figure.legend(
-        handles=[plt.Line2D([], [], color=line.color, marker=line.mark, label=line.name) for line in LINES],
-        loc="upper center", ncols=4, frameon=False, labelcolor="linecolor", bbox_to_anchor=(0.5, 1.0), fontsize=9,
-    )  # fmt: skip
+        handles=[
+            plt.Line2D([], [], color=line.color, marker=line.mark, label=line.name)
+            for line in LINES
+        ],
+        loc="upper center",
+        ncols=4,
+        frameon=False,
+        labelcolor="linecolor",
+        bbox_to_anchor=(0.5, 1.0),
+        fontsize=9,
+    )
     axes[1][2].plot([], [], "o:", color=BLUE, markersize=3, label="between two averages")
     axes[1][2].plot([], [], "o-", color=BLUE, label="staleness")
     axes[1][2].legend(loc="upper left", frameon=False, labelcolor=BLUE, fontsize=9)
@@ -402,15 +412,23 @@ def draw_stragglers(points: list[dict[str, Any]], path: Path) -> None:
         panel.set_xlabel("the straggler's steps are longer by")
     axes[0].set_ylabel("retention")
     figure.legend(
-        handles=[plt.Line2D([], [], color=line.color, marker=line.mark, label=line.name) for line in LINES],
-        loc="upper center", ncols=4, frameon=False, labelcolor="linecolor", bbox_to_anchor=(0.5, 1.02), fontsize=9,
-    )  # fmt: skip
+        handles=[
+            plt.Line2D([], [], color=line.color, marker=line.mark, label=line.name)
+            for line in LINES
+        ],
+        loc="upper center",
+        ncols=4,
+        frameon=False,
+        labelcolor="linecolor",
+        bbox_to_anchor=(0.5, 1.02),
+        fontsize=9,
+    )
     figure.tight_layout(rect=(0, 0, 1, 0.94))
     save(figure, path, points)
 
 
 def draw_crossover(points: list[dict[str, Any]], path: Path) -> None:
-    """Plots the retention of synchronous SGD and the staleness of LASGD against the round duration."""
+    """Plots the retention of synchronous SGD and the staleness of LASGD by round duration."""
     plt = pyplot()
     figure, (left, right) = plt.subplots(1, 2, figsize=(8, 3.4))
     label_y = 0.0

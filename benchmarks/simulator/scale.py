@@ -223,9 +223,17 @@ def draw(result: dict[str, Any]) -> None:
     left.plot([], [], ":", color=GREY, label="1,000 ranks, more steps")
     left.legend(loc="lower right", frameon=False, labelcolor=GREY, fontsize=8.5)
     figure.legend(
-        handles=[plt.Line2D([], [], color=cell.color, marker="o", label=cell.name) for cell in CELLS.values()],
-        loc="upper center", ncols=3, frameon=False, labelcolor="linecolor", bbox_to_anchor=(0.5, 1.02), fontsize=8.5,
-    )  # fmt: skip
+        handles=[
+            plt.Line2D([], [], color=cell.color, marker="o", label=cell.name)
+            for cell in CELLS.values()
+        ],
+        loc="upper center",
+        ncols=3,
+        frameon=False,
+        labelcolor="linecolor",
+        bbox_to_anchor=(0.5, 1.02),
+        fontsize=8.5,
+    )
     figure.tight_layout(rect=(0, 0, 1, 0.94))
     save(figure, FIGURE, result["figures"])
 

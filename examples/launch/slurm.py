@@ -1,7 +1,8 @@
 """Trains with `lasgd train` on the nodes of a Slurm cluster, with submitit (pip install submitit).
 
 python slurm.py --nodes 2 --gpus 8 -- --preset imagenet --data /data/imagenet --out runs/imagenet
-python slurm.py --local --gpus 2 -- --samples 4000 --out runs/local        two ranks on this machine, without Slurm
+python slurm.py --local --gpus 2 -- --samples 4000 --out runs/local
+    two ranks on this machine, without Slurm
 
 Arguments after `--` are passed to `lasgd train`. The output of every rank is written to logs/.
 """

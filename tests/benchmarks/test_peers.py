@@ -1,4 +1,4 @@
-"""Tests that the peers train under the same conditions as lasgd and report comparable measurements."""
+"""Tests that the peers train under the conditions of lasgd and report comparable measurements."""
 
 from __future__ import annotations
 

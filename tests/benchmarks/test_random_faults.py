@@ -29,7 +29,7 @@ def test_no_invariant_is_violated(seed):
     assert outcome.violation is None, outcome.trace()
 
 
-def test_only_one_rank_leads_if_ranks_that_were_frozen_confirm_the_final_average_in_different_generations():
+def test_one_rank_leads_if_frozen_ranks_confirm_the_final_average_in_different_generations():
     outcome = random_faults.run_virtual(346)
     assert outcome.violation is None, outcome.trace()
     assert sorted(

@@ -276,6 +276,7 @@ def test_a_table_of_several_calls_says_when_and_how_each_was_made():
         {"comparison_x": result(figures=figures, benchmark="comparison_x")},
     )
     assert (
-        "These runs were made on 2026-01-01 at commit aaa, `python benchmarks/accuracy/comparison.py x --seeds 0`; "
+        "These runs were made on 2026-01-01 at commit aaa, "
+        "`python benchmarks/accuracy/comparison.py x --seeds 0`; "
         "2026-01-02 at commit bbb, `python benchmarks/accuracy/comparison.py x --seeds 1`." in shown
     )

@@ -1,18 +1,23 @@
-"""Checks the history of a run, one event at a time.
+"""Checks the history of a run, one event at a time. It sees what the training scripts and the
+faults have recorded.
 
-It sees what the training scripts and the faults have recorded.
-
-    training only moves forward   A rank's model keeps every step that it has held. The one exception is a run that has
-                                  continued in two places, and then the other model must have more training.
-    no step without the model     A joining rank has the run's model when `attach` returns. Any other has a checkpoint
-                                  that is at least as new as the one on its disk, and a disk never loses its checkpoint.
-    leaving loses nothing         The ranks that stay end with all steps of one that has left, at their full weight.
-    finished ranks are identical  and together they have trained on every sample. If they finish while the lighthouse is
-                                  out of reach, a command that is repeated afterwards starts another run.
-    one leader saves the model    At the end, `is_leader` is true on at most one rank, and on one if none is lost. A
-                                  rank that is cut off from the lighthouse may lead too, if it warns of that.
-    every end is truthful         A rank finishes only at the end of the budget, leaves only if asked, and fails only
-                                  with a PeerError after a fault has cut it off.
+    training only moves forward
+        A rank's model keeps every step that it has held. The one exception is a run that has
+        continued in two places, and then the other model must have more training.
+    no step without the model
+        A joining rank has the run's model when `attach` returns. Any other has a checkpoint that is
+        at least as new as the one on its disk, and a disk never loses its checkpoint.
+    leaving loses nothing
+        The ranks that stay end with all steps of one that has left, at their full weight.
+    finished ranks are identical
+        Together they have trained on every sample. If they finish while the lighthouse is out of
+        reach, a command that is repeated afterwards starts another run.
+    one leader saves the model
+        At the end, `is_leader` is true on at most one rank, and on one if none is lost. A rank that
+        is cut off from the lighthouse may lead too, if it warns of that.
+    every end is truthful
+        A rank finishes only at the end of the budget, leaves only if asked, and fails only with a
+        PeerError after a fault has cut it off.
 
 Sets of steps are integers with one bit per step (workload.py).
 """

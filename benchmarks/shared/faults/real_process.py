@@ -1,7 +1,9 @@
 """The program of the real launchers and ranks that `real_cluster` starts.
 
-python -m shared.faults.real_process launcher ARGUMENTS     is `lasgd run ARGUMENTS`
-python -m shared.faults.real_process rank FOLDER MACHINE    trains, and writes its events to FOLDER/history
+python -m shared.faults.real_process launcher ARGUMENTS
+    is `lasgd run ARGUMENTS`
+python -m shared.faults.real_process rank FOLDER MACHINE
+    trains, and writes its events to FOLDER/history
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ def draw_virtual_schedule(seed: int) -> Schedule:
 
 
 def draw_real_schedule(seed: int) -> Schedule:
-    """Returns a schedule for real processes on one host, where the network cannot be partitioned."""
+    """Returns a schedule for real processes on one host, whose network has no partitions."""
     generator = random.Random(f"real {seed}")
     ranks, duration_s = _draw_ranks(generator), 25.0
     step_s = tuple(generator.choice((0.1, 0.1, 0.15, 0.3)) for _ in ranks)

@@ -1,4 +1,4 @@
-"""Runs any training script on the virtual cluster: real `attach`, real rounds, deterministic time."""
+"""Runs any training script in virtual time, with the real `attach` and real rounds."""
 
 from __future__ import annotations
 

@@ -259,7 +259,7 @@ class VirtualCluster:
             )
 
     def _stop_lighthouse(self, launcher: Process) -> None:
-        """The first machine's command exits after the run, once the members on other machines have."""
+        """The first machine's command exits once the members on all other machines have."""
         if not launcher.is_alive:
             return
         if self._service.present or launcher.freezes:

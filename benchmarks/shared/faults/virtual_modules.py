@@ -220,7 +220,7 @@ def library_modules() -> list[ModuleType]:
 
 @contextlib.contextmanager
 def replaced_globals(values: Mapping[str, Any]) -> Iterator[None]:
-    """Gives global names of the library other values, in every module that defines or imports them."""
+    """Replaces global names of the library in every module that defines or imports them."""
     originals = [
         (vars(module), name, vars(module)[name]) for module, name in _find_globals(tuple(values))
     ]

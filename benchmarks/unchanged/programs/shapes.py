@@ -1,4 +1,4 @@
-"""Draws small image datasets in Ultralytics' layouts: rectangles, ellipses and triangles on noise."""
+"""Draws small datasets of rectangles, ellipses and triangles on noise, in Ultralytics' layouts."""
 
 from pathlib import Path
 
