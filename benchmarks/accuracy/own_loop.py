@@ -27,7 +27,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from shared.own_loop_rank import RankResult, RunConfig
+from accuracy.own_loop_rank import RankResult, RunConfig
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 MAX_LOSS_RATIO = {0: 1.005, 10: 1.02, 25: 1.03}
@@ -102,7 +102,7 @@ def run_ranks(run_config: RunConfig, ranks: int) -> list[RankResult]:
             f"--nproc-per-node={ranks}",
         ]
         process = subprocess.run(
-            [*torchrun, "-m", "shared.own_loop_rank", folder],
+            [*torchrun, "-m", "accuracy.own_loop_rank", folder],
             cwd=Path(__file__).resolve().parents[1],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

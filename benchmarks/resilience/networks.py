@@ -31,14 +31,14 @@ import psutil
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.library.common.errors import ConfigurationError
-from shared import transport_probes
-from shared.emulated_runs import NOBODY, EmulatedRun, emulated_run
-from shared.network_interference import (
+from resilience import transport_probes
+from resilience.network_interference import (
     TamperingProxy,
     bulk_transfers,
     packet_capture,
     queue_delays_s,
 )
+from shared.emulated_runs import NOBODY, EmulatedRun, emulated_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.sleeping_ranks import SleepingRanks, Workload, sleeping_ranks
 

@@ -50,10 +50,10 @@ from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms import registry
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.run_folder.records import RunRecord, read_metrics, read_run
-from shared import all_reduces, messages
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card, spread
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
+from simulator import all_reduces, messages
 
 PARTS = ("network", "messages", "time", "learning")
 RANKS, MODEL, BATCH_SIZE = 4, "cnn4", 16

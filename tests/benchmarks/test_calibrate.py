@@ -184,7 +184,7 @@ def test_a_cached_run_is_not_run_again_unless_asked_for_otherwise(tmp_path, monk
 
 
 def test_all_reduces_are_timed_from_the_last_joining():
-    from shared.all_reduces import all_reduce_durations_s
+    from simulator.all_reduces import all_reduce_durations_s
 
     assert all_reduce_durations_s([[(0.0, 3.0), (4.0, 5.0)], [(2.5, 3.5), (3.0, 5.0)]]) == [
         1.0,

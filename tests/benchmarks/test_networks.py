@@ -12,8 +12,8 @@ import pytest
 
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
-from resilience import networks, thin_links
-from shared import emulated_runs, transport_probes
+from resilience import networks, thin_links, transport_probes
+from shared import emulated_runs
 from shared.reporting import Bar
 from warm_python import server
 

@@ -8,7 +8,7 @@ import pytest
 @pytest.mark.parametrize("ddp", [False, True])
 @pytest.mark.parametrize("optimizer", ["adamw", "sgd"])
 def test_only_what_is_compared_is_changed_in_the_example(optimizer, ddp):
-    from shared.own_loop_rank import RunConfig, patch_script
+    from accuracy.own_loop_rank import RunConfig, patch_script
 
     script, text = patch_script(RunConfig(optimizer, [], ddp=ddp))
     changed = {*text.splitlines()} - {*script.read_text(encoding="utf-8").splitlines()}

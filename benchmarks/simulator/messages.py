@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from shared import linked_ranks
+from simulator import linked_ranks
 
 _PAUSE_S = 1.0
 """The pause between repetitions, long enough to refill the link's token bucket."""

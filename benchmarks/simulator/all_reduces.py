@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from shared import linked_ranks
+from simulator import linked_ranks
 
 Times = list[tuple[float, float]]
 """(begin_s, end_s) of each all-reduce of one rank. All ranks run on one machine and use the same
