@@ -29,7 +29,8 @@ from shared.tables import TABLES
 
 DOCS = FOLDER.parent / "docs"
 PAGES = (FOLDER.parent / "README.md", *sorted(DOCS.rglob("*.md")))
-LATEST_RUNS_NOTE = " This is the card of the latest runs."
+MAX_LISTED_BARS = 8
+"""A result with more bars lists only those that do not hold."""
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 
 
@@ -54,33 +55,39 @@ def _block(name: str, results: Mapping[str, Result]) -> str:
             "tests on a CPU.\n"
         )
     if name.startswith("comparison_") and result is not None:
-        return "\n".join(["", *_comparison(result)])
+        return "\n".join(["", *_comparison(name, result)])
     if result is None:
         return f"Not measured yet: there is no `benchmarks/results/{name}.json`.\n"
-    return "\n".join(
-        [
-            *_verdict(result),
-            "",
-            *_table(result["bars"]),
-            "",
-            *_notes(result),
-            _card(result["card"]),
-            "",
-        ]
-    )
+    return "\n".join([*_bars(result), *_notes(result), _card(name, result["card"]), ""])
 
 
-def _verdict(result: Result) -> list[str]:
+def _bars(result: Result) -> list[str]:
+    """Returns the verdict and the table of bars. A missed bar is always listed."""
+    bars = result["bars"]
+    if len(bars) > MAX_LISTED_BARS:
+        bars = [bar for bar in bars if not bar["holds"]]
+    verdict = _verdict(result)
+    if not bars:
+        return [verdict, ""]
+    if len(bars) < len(result["bars"]):
+        verdict += " The bars that hold are not listed."
+    return [verdict, "", *_table(bars), ""]
+
+
+def _verdict(result: Result) -> str:
+    total = len(result["bars"])
     missed = sum(bar["holds"] is False for bar in result["bars"])
     unknown = sum(bar["holds"] is None for bar in result["bars"])
-    summary = f"**{missed} of {len(result['bars'])} bars missed.**" if missed else "All bars hold."
+    sentences = []
+    if missed:
+        sentences.append(f"**{missed} of {total} bars missed.**")
     if unknown:
-        summary = (
-            summary + " " if missed else ""
-        ) + f"{unknown} of {len(result['bars'])} bars are not measured yet."
+        sentences.append(f"{unknown} of {total} bars are not measured yet.")
+    if not sentences:
+        sentences.append("The bar holds." if total == 1 else f"All {total} bars hold.")
     if result["card"]["settings"].get("quick"):
-        summary += " This was a `--quick` run: its measurements are not meaningful."
-    return [summary]
+        sentences.append("This was a `--quick` run: its measurements are not meaningful.")
+    return " ".join(sentences)
 
 
 def _table(bars: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -94,7 +101,7 @@ def _table(bars: Sequence[Mapping[str, Any]]) -> list[str]:
     return lines
 
 
-def _comparison(result: Result) -> list[str]:
+def _comparison(name: str, result: Result) -> list[str]:
     """Returns the lines for a comparison: one table per condition and budget, the bars and the run
     card.
     """
@@ -119,8 +126,8 @@ def _comparison(result: Result) -> list[str]:
         ]
         lines += ["", f"These runs were made on {_provenance(entries)}.", ""]
     if result["bars"]:
-        lines += [*_verdict(result), "", *_table(result["bars"]), ""]
-    return [*lines, *_notes(result), _card(result["card"]) + LATEST_RUNS_NOTE, ""]
+        lines += _bars(result)
+    return [*lines, *_notes(result), f"*Run card:* `benchmarks/results/{name}.json`.", ""]
 
 
 def _provenance(entries: Mapping[str, EntryRuns]) -> str:
@@ -213,28 +220,19 @@ def _crossover(points: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _notes(result: Result) -> list[str]:
-    return [line for note in result["notes"] for line in (note, "")]
+    # Notes that are whole tables of single measurements stay in the stored result.
+    notes = [note for note in result["notes"] if not note.startswith("|")]
+    return [line for note in notes for line in (note, "")]
 
 
-def _card(card: Mapping[str, Any]) -> str:
-    """Formats a run card, which holds the information needed to reproduce a measurement."""
-    settings = ", ".join(
-        f"{key} {_plain(value)}"
-        for key, value in card["settings"].items()
-        if key != "quick" and value is not None
-    )
-    seeds = f" Seeds: {', '.join(map(str, card['seeds']))}." if card["seeds"] else ""
-    device = f", {card['device']}" if card.get("device") else ""
+def _card(name: str, card: Mapping[str, Any]) -> str:
+    """Formats a short run card. The stored result also has the settings, versions and machine."""
+    seeds = f", seeds {'/'.join(map(str, card['seeds']))}" if card["seeds"] else ""
+    commit = card["commit"] or "unknown"
     return (
-        f"**Run card.** Command: `{card['command']}`, on {card['date']}. Settings: "
-        f"{settings}.{seeds} Versions: lasgd {card['lasgd']} (commit "
-        f"{card['commit'] or 'unknown'}), torch {card['torch']}, Python {card['python']}. Machine: "
-        f"{card['cpu_count']} cores, {card['cpu']}{device}."
+        f"*Run card:* `{card['command']}`, commit {commit}, {card['date']}{seeds}, "
+        f"`benchmarks/results/{name}.json`."
     )
-
-
-def _plain(value: Any) -> str:
-    return "/".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

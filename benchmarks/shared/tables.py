@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from shared import converged_tables, slow_link_tables
-from shared.reporting import Result
+from shared.reporting import Result, format_value
 
 COSTS = {
     "F = 4, outer momentum 0.8": "default, 4 fragments",
@@ -43,33 +43,17 @@ def sample_efficiency(results: Mapping[str, Result]) -> str:
     return table(("ranks", *(f"{delay} step{'s' * (delay != '1')}" for delay in delays)), rows)
 
 
-def runs_with_many_ranks(results: Mapping[str, Result], name: str = "many_ranks") -> str:
-    """Tabulates every run of many_ranks.py at its best learning rate."""
-    result = results[name]
-    batch_size = result["card"]["settings"]["batch_size"]
-    rows = [
-        (
-            str(run["ranks"]),
-            f"`{run['algorithm']}`",
-            f"{run['delay']:g}" if run["algorithm"] == "lasgd" else "",
-            f"{run['ranks'] * run['steps'] * batch_size:,}",
-            f"{run['lr']:g}",
-            f"{run['top1']:.1f} %",
-            f"{run['loss']:.3f}",
-        )
-        for run in result["figures"]["records"]
-    ]
-    return table(("ranks", "algorithm", "delay, steps", "samples", "lr", "top-1", "loss"), rows)
+def unchanged_metrics(results: Mapping[str, Result]) -> str:
+    """Tabulates the final metric of the unchanged programs that hold their bar.
 
-
-def node_accuracy(results: Mapping[str, Result]) -> str:
-    """Tabulates the top-1 accuracy of nodes.py after each epoch, averaged over seeds."""
+    The programs that miss it are listed with the result's missed bars.
+    """
     rows = [
-        (title.partition(", ")[2], *(f"{top1:.1f} %" for top1 in figures))
-        for title, figures in results["nodes"]["figures"].items()
-        if title.startswith("top-1")
+        (bar["what"], format_value(bar["value"]))
+        for bar in results["unchanged_trainers"]["bars"]
+        if bar["holds"] and not isinstance(bar["value"], bool)
     ]
-    return table(("epoch", *map(str, range(1, len(rows[0])))), rows)
+    return table(("program that holds its bar", "two machines"), rows)
 
 
 def rank_overhead(results: Mapping[str, Result]) -> str:
@@ -128,11 +112,9 @@ TABLES = {
         _rows_table, partial(converged_tables.tuning_rows, name="converged_pretrained")
     ),
     "sample_efficiency": sample_efficiency,
-    "runs_with_many_ranks": runs_with_many_ranks,
-    "runs_with_a_straggler": partial(runs_with_many_ranks, name="straggler"),
+    "unchanged_metrics": unchanged_metrics,
     "rank_overhead": rank_overhead,
     "throughput_retention": throughput_retention,
-    "node_accuracy": node_accuracy,
     "slow_link_losses": partial(_rows_table, slow_link_tables.loss_rows),
     "slow_link_times": partial(_rows_table, slow_link_tables.baseline_rows),
     "slow_link_tuning": partial(_rows_table, slow_link_tables.tuning_rows),

@@ -20,13 +20,9 @@ FIGURE_DATA = {
     "scale": lambda: RESULTS["scale"]["figures"],
     "stragglers": lambda: RESULTS["clusters"]["figures"]["stragglers"],
 }
-ARCHIVED = {"drift", "learning_delay", "learning_screen", "timeline"}
-"""Figures of completed studies, whose scripts and data are only in the git history."""
 
 
-@pytest.mark.parametrize(
-    "name", sorted(path.stem for path in IMAGES.glob("*.svg") if path.stem not in ARCHIVED)
-)
+@pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg")))
 def test_a_figure_shows_the_stored_figures(name):
     shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
     assert data_fingerprint(FIGURE_DATA[name]()) in shown, "run python benchmarks/figures.py"

@@ -139,6 +139,23 @@ def test_a_page_is_rendered_between_its_markers_only():
     assert render.render(rendered, {"x": result()}) == rendered
 
 
+def test_a_long_table_lists_every_bar_that_does_not_hold_and_no_other():
+    import render
+
+    page = "<!-- begin: x -->\n<!-- end: x -->\n"
+    held, missed = result()["bars"]
+    unknown = held | {"what": "time", "value": None, "among": None, "holds": None}
+    many = [held] * (render.MAX_LISTED_BARS + 1)
+
+    rendered = render.render(page, {"x": result(bars=[*many, missed, unknown])})
+    assert "| size | 7 MB | <= 5 MB | **missed** |" in rendered
+    assert "| time | - | >= 0.97 | not measured |" in rendered
+    assert "speed" not in rendered
+
+    rendered = render.render(page, {"x": result(bars=many)})
+    assert f"All {len(many)} bars hold." in rendered and "|" not in rendered
+
+
 def test_the_page_says_that_the_gpu_check_has_not_run_until_it_has_on_a_gpu():
     import render
 

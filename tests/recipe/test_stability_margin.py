@@ -41,8 +41,7 @@ def run(
     }
 
 
-# Settings, staleness and steps per round of the cells of docs/experiments.md, and what became of
-# them there.
+# Settings, staleness and steps per round of measured runs, and what became of those runs.
 @pytest.mark.parametrize(
     ("momentum", "outer", "fragments", "staleness", "steps_per_round", "is_enough"),
     [

@@ -30,8 +30,7 @@ smoothing and biases without decay."""
 BASE_BATCH_SIZE = 256
 BASE_LR = 0.1
 """The learning rate for a global batch of up to 256 samples; it scales linearly above that (Goyal
-et al.). It is not scaled down for smaller batches, which made short runs less accurate
-(docs/results/recipe.md)."""
+et al.). It is not scaled down for smaller batches, which made short runs less accurate."""
 
 PRESETS = {"imagenet": IMAGENET}
 

@@ -41,7 +41,7 @@ SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
 of `lasgd`.
 
 Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small CNN,
-docs/results/many_ranks.md).
+docs/results/accuracy.md).
 """
 
 SLOW_LINK_LOSS = {100: 1.446, 400: 1.465, 1600: 1.55, 10_000: 1.996}
@@ -60,8 +60,7 @@ STEPS_PER_ROUND = (1, 4, 16, 64)
 period."""
 
 HARMFUL_AGE_STEPS = 5.0
-"""The age of averages, in local steps, that costs visible accuracy with many ranks
-(docs/experiments.md)."""
+"""The age of averages, in local steps, that costs visible accuracy with many ranks."""
 
 SAME_THROUGHPUT = {
     "diloco": "local_sgd",

@@ -47,7 +47,7 @@ most memory."""
 
 QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no
-measurable benefit (docs/experiments.md)."""
+measurable benefit."""
 _INT8_LIMITS = {
     "fp32": (QUANTIZE_STEPS, 0.67),
     # Lower limits for keeping int8 than for choosing it provide hysteresis.

@@ -237,7 +237,7 @@ class FragmentState:
 
         The weights z, with pending corrections, become mean + fraction (z - previous_mean). Outer
         momentum beta amplifies every change of the mean by 1 / (1 - beta), so with a fraction of
-        1 - beta the progress made while disconnected counts exactly once (docs/experiments.md).
+        1 - beta the progress made while disconnected counts exactly once.
         Steps that have not been handed over are kept whole.
         """
         views = self.views

@@ -18,7 +18,7 @@ from lasgd.library.core.replica_health import Health
 
 MAX_STEPS_ALONE = 300
 """A rank that took more local steps while disconnected discards them. Progress this stale is of
-little use, and after a thousand steps it harms the model (docs/experiments.md)."""
+little use, and after a thousand steps it harms the model."""
 
 
 @dataclass(frozen=True)

@@ -79,8 +79,7 @@ without it."""
 
 DEFAULT_BOOST = 3.0
 REFERENCE_MOMENTUM = 0.8
-"""The strength that `boost="auto"` uses, and the outer momentum up to which it does
-(docs/experiments.md)."""
+"""The strength that `boost="auto"` uses, and the outer momentum up to which it does."""
 
 BoostStrength = float | Literal["auto"]
 """The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the

@@ -77,7 +77,7 @@ class ImageSplits:
         """Returns the dataset with the augmentation that suits a run of `epochs`.
 
         Short runs use larger random crops, because small ones pay off only in long runs. Source:
-        https://openreview.net/forum?id=tWVMmMohE4. Measurements are in docs/results/recipe.md.
+        https://openreview.net/forum?id=tWVMmMohE4.
         """
         if self.augmentation.kind != "crop" or epochs >= SHORT_RUN_EPOCHS:
             return self

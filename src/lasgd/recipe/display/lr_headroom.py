@@ -15,7 +15,7 @@ from lasgd.library.core.outer_momentum import default_outer_settings, local_hype
 
 MIN_STABILITY_MARGIN = 0.1
 """A run with a smaller margin gets a warning. Averaging the whole model with a staleness of ten
-steps has a margin of 1/60 and clearly lowers accuracy (docs/experiments.md); with ten fragments,
+steps has a margin of 1/60 and clearly lowers accuracy; with ten fragments,
 the margin is 1/3."""
 
 

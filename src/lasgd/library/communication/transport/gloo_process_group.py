@@ -39,8 +39,7 @@ POLL_INTERVAL_S = 0.5
 """
 
 MAX_CONNECTIONS = 4
-"""The maximum number of parallel connections to a peer. It is an estimate
-(docs/results/wide_links.md)."""
+"""The maximum number of parallel connections to a peer. It is an estimate."""
 
 MIN_CHUNK_BYTES = 8 << 20
 """The minimum chunk size when a tensor is split over several connections."""

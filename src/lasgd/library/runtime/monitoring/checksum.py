@@ -18,7 +18,7 @@ from lasgd.library.core.status_header import RankMetricField, RankStatusField
 
 MAX_CHECKSUM_BYTES_PER_S = 150e6
 """Rounds with a higher throughput (1.2 Gbit/s) skip the checksum, which would take more than 2% of
-their time (docs/results/checksum.md)."""
+their time."""
 
 PRIME = 9_007_199_254_740_881
 """The checksum modulus: the largest prime below 2^53, so that checksums are exact in the float64
