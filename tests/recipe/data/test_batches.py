@@ -379,7 +379,8 @@ def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_aband
     shared.shard = (1, 2)
     loader.wait_ready()
     next(iter(shared))
-    drawn, shared.skip = [], 1
+    drawn = []
+    shared.resume_at_batch(1)
     for epoch in range(2):
         shared.set_epoch(epoch)
         loader.dataset.set_epoch(epoch)
