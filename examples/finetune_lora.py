@@ -6,7 +6,7 @@ It is an ordinary single-process program, which `lasgd run` starts on several ma
 lasgd run --machines 2 -- python finetune_lora.py          saves the adapter to smollm-lora/ on every machine
 lasgd run --join INVITATION -- python finetune_lora.py
 
-Repeat the same commands to resume. See docs/how-to/fine-tuning.md.
+Repeat the same commands to resume. See docs/how-to/unchanged-programs.md.
 """
 
 import argparse

@@ -11,11 +11,6 @@ from enum import Enum
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
-from lasgd.emulation.cluster.compute_models import ConstantStepTime
-from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.compare.advisor import advise
-from lasgd.lab.compare.cluster_profile import ClusterProfile
-from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.core import fragment_state
 from lasgd.library.core.fragment_state import WeightMergeMode
 from lasgd.library.core.status_header import RankStatusField
@@ -132,47 +127,3 @@ def test_the_licence_is_the_one_that_the_package_names():
     assert text_of("LICENSE").lstrip().startswith("Apache License")
     assert "Copyright 2026 the lasgd authors" in text_of("LICENSE")
     assert 'license = "Apache-2.0"' in text_of("pyproject.toml")
-
-
-@pytest.mark.parametrize(
-    ("model", "parameters", "step_s"),
-    [("ResNet-50", 25_500_000, 0.1), ("a billion", 10**9, 0.5), ("seven billion", 7 * 10**9, 3.0)],
-)
-def test_the_multi_gpu_throughput_table_matches_the_advisor(model, parameters, step_s):
-    row = next(
-        line
-        for line in text_of("docs/how-to/multi-gpu.md").splitlines()
-        if line.startswith(f"| {model}")
-    )
-    for gbit_per_s, cell in zip((10, 25, 100), row.split("|")[2:5], strict=True):
-        network = NetworkModel(8, gbit_per_s * 1e9 / 8)
-        cluster = ClusterProfile(
-            8, ConstantStepTime(step_s), network, ModelSize(parameters), batch_size=256
-        )
-        retention = {
-            one.algorithm: one.retention
-            for one in advise(cluster, algorithms=("lasgd", "sync_sgd"))
-        }
-        assert f"{retention['sync_sgd']:.0%}" == cell.strip().replace(" ", "")
-        assert retention["lasgd"] > 0.995
-
-
-@pytest.mark.parametrize("algorithm", ["lasgd", "ad_psgd", "sgp", "sync_sgd"])
-def test_the_imagenet_training_times_match_the_advisor(algorithm):
-    minutes = []
-    for bytes_per_s in (1.25e9, 1.25e8):
-        cluster = ClusterProfile(
-            4,
-            ConstantStepTime(0.1),
-            NetworkModel(4, bytes_per_s),
-            ModelSize(25_500_000),
-            batch_size=2048,
-        )
-        best = max(advice.samples_per_s for advice in advise(cluster, algorithms=(algorithm,)))
-        minutes.append(round(90 * 1_281_167 / best / 60))
-    (row,) = [
-        line
-        for line in text_of("docs/how-to/imagenet.md").splitlines()
-        if line.startswith(f"| `{algorithm}`")
-    ]
-    assert [int(cell) for cell in row.split("|")[2:4]] == minutes

@@ -42,7 +42,7 @@ FLATTEN = Parameter(name="*")
 
 _CONFIG = "TOML file with settings, such as batch-size = 64. Command-line options take precedence."
 _PRESET = (
-    "Named set of defaults. `imagenet` is a standard ResNet-50 recipe (docs/how-to/imagenet.md)."
+    "Named set of defaults. `imagenet` is a ResNet-50 recipe (docs/how-to/image-classifier.md)."
 )
 ConfigFile = Annotated[Path | None, Parameter(group=COMMON, help=_CONFIG)]
 PresetName = Annotated[str | None, Parameter(group=DATA, help=_PRESET)]

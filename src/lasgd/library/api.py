@@ -88,7 +88,7 @@ def attach(
         weighting: How much each rank's data counts if ranks have their own data. With "samples", a
             faster rank's data counts more. With "shard", all count equally, as with DDP. "auto"
             switches to "shard" if the ranks' first batches show that their data differs
-            (docs/how-to/different-data.md).
+            (docs/how-to/data-loading.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a
             checkpoint, all ranks resume from the newest. A larger budget extends a finished run.

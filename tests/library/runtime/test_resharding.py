@@ -42,7 +42,7 @@ def save_shards(objects: list[Components]) -> list[Components]:
 
 
 def load(objects: Components, states: list[Components]) -> None:
-    """As docs/tutorials/training-loop.md says."""
+    """As docs/how-to/checkpoints.md says."""
     for name, state in objects["averaging"].reshard_checkpoint(states).items():
         objects[name].load_state_dict(state)
 

@@ -2,7 +2,7 @@
 
 Emulated and simulated runs use the same description.
 
-docs/reference/cluster-spec.md defines the terms of --condition, and those of the simulator's
+docs/reference/commands.md defines the terms of --condition, and those of the simulator's
 --network and --compute.
 """
 

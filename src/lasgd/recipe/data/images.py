@@ -335,8 +335,8 @@ def list_classes(split: Path) -> list[str]:
         hint = ""
         if any(name.startswith("ILSVRC2012_val_") for name, _ in children):
             hint = (
-                " ImageNet's validation images come unsorted; docs/how-to/datasets.md shows how to "
-                "sort them."
+                " ImageNet's validation images come unsorted; docs/how-to/image-classifier.md "
+                "shows how to sort them."
             )
         raise DataError(
             f"{split}: contains no class folders. Expected {split.name}/<class>/<image "
