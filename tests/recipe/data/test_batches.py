@@ -538,7 +538,7 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
     (folder / "val").mkdir()
     (folder / "val" / "ILSVRC2012_val_00000001.JPEG").touch()
     with pytest.raises(
-        DataError, match=r"val: contains no class folders.*datasets.md shows how to sort them"
+        DataError, match=r"val: contains no class folders.*image-classifier.md shows how to sort"
     ):
         open_data(str(folder))
 
