@@ -106,12 +106,6 @@ def test_options_reach_the_settings(launched, tmp_path):
     assert (tmp_path / "there" / "logs").is_dir()
 
 
-def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
-    (tmp_path / "c.toml").write_text("lr = 0.2\nseed = 3\nranks = 2\n")
-    assert main(["train", "--config", "c.toml", "--lr", "0.4"]) == 0
-    assert launched.settings == TrainSettings(lr=0.4, seed=3, ranks=2)
-
-
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -135,7 +129,6 @@ def test_the_command_line_wins_over_the_config_file(launched, tmp_path):
         ("--model no.such:model", "there is no module 'no'"),
         ("--device gpu", "--device: must be 'auto', 'cpu' or 'cuda', got gpu"),
         ("--samples 1000 --epochs 2", "give one of --samples, --epochs and --seconds"),
-        ("--config missing.toml", "missing.toml cannot be read"),
         ("--resume missing", "missing is not a folder"),
     ],
 )

@@ -13,7 +13,6 @@ from compare_folders import write_run_folder
 from lasgd.commands.app import main
 from lasgd.commands.compare import ComparisonOptions, _describe_plan, build_plan, parse_entries
 from lasgd.lab.compare.plan import ComparisonEntry, PlannedRun
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.records import read_json
 from lasgd.recipe.settings import TrainSettings
 
@@ -83,9 +82,7 @@ def refused(capsys, *options: str) -> str:
         ("--condition straggler=4:2x", "no rank 4 among 4 ranks"),
         ("--samples 60", "less than one batch on every rank"),
         ("--samples 1000 --epochs 2", "give one of --samples, --epochs and --seconds"),
-        ("--run-limit-s 0", "must be greater than 0"),
         ("--data digit", "Did you mean 'digits'?"),
-        ("--config missing.toml", "missing.toml cannot be read"),
     ],
 )
 def test_a_mistake_is_one_plain_line_and_starts_nothing(started, capsys, options, said):
@@ -99,13 +96,11 @@ def test_under_torchrun_it_refuses(capsys, monkeypatch):
     assert "does not run under torchrun" in refused(capsys).replace("rank 0: ", "")
 
 
-def test_settings_come_from_file_and_command_line(tmp_path):
-    Path("c.toml").write_text("lr = 0.3\nbatch-size = 8\nepochs = 3.0\n")
+def test_shared_settings_are_the_options_and_the_defaults_of_a_comparison(tmp_path):
     asked = build_plan(
         tmp_path,
         ComparisonOptions(),
-        config=Path("c.toml"),
-        settings=TrainSettings(batch_size=16, samples=1000),
+        settings=TrainSettings(lr=0.3, batch_size=16, samples=1000),
     )
     wanted = {
         "lr": 0.3,
@@ -116,12 +111,6 @@ def test_settings_come_from_file_and_command_line(tmp_path):
         "checkpoints": 0,
     }
     assert asked.shared == TrainSettings(**wanted)
-
-
-def test_what_differs_from_run_to_run_is_refused_in_the_file(tmp_path):
-    Path("c.toml").write_text("seed = 3\n")
-    with pytest.raises(ConfigurationError, match=r"'seed' differs from run to run.*--seeds"):
-        build_plan(tmp_path, ComparisonOptions(), config=Path("c.toml"))
 
 
 def test_the_reference_is_sync_sgd_if_it_is_there_and_else_the_first(tmp_path):

@@ -1,4 +1,4 @@
-"""Settings from the resumed run, the config file and the command line."""
+"""Settings from the resumed run and the command line."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import json
 import pytest
 
 from lasgd.commands.config import (
+    check_keys,
     combine_settings,
-    read_config,
     read_resumed_settings,
     validate_settings,
 )
@@ -17,88 +17,59 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 
-def config_file(tmp_path, text: str):
-    path = tmp_path / "run.toml"
-    path.write_text(text)
-    return path
-
-
-def test_the_command_line_wins_over_the_config_file():
-    settings = combine_settings({"lr": 0.3}, {"lr": 0.2, "seed": 7})
-    assert (settings.lr, settings.seed) == (0.3, 7)
-
-
-@pytest.mark.parametrize("given", [{"samples": 1000}, {"epochs": 2.0}])
-def test_a_budget_on_the_command_line_replaces_the_config_files(given):
-    for config in ({"samples": 5}, {"epochs": 5.0}):
-        settings = combine_settings(given, config)
-        assert {"samples": settings.samples, "epochs": settings.epochs} == {
-            "samples": None,
-            "epochs": None,
-        } | given
-
-
-def test_both_budgets_from_one_source_are_refused():
+def test_two_budgets_are_refused():
     with pytest.raises(ConfigurationError, match="give one of --samples, --epochs and --seconds"):
-        combine_settings({}, {"samples": 5, "epochs": 1.0})
+        combine_settings({"samples": 5, "epochs": 1.0})
 
 
-def test_config_keys_are_spelt_like_options_or_like_fields(tmp_path):
-    path = config_file(tmp_path, 'batch-size = 64\nweight_decay = 0.1\ncondition = "step=10ms"\n')
-    assert read_config(path) == {"batch_size": 64, "weight_decay": 0.1, "condition": "step=10ms"}
+def test_keys_are_spelt_like_options_or_like_fields():
+    values = check_keys({"batch-size": 64, "weight_decay": 0.1}, "setting")
+    assert values == {"batch_size": 64, "weight_decay": 0.1}
 
 
-def test_an_unknown_config_key_is_named_with_the_nearest(tmp_path):
-    path = config_file(tmp_path, "batchsize = 64\n")
+def test_an_unknown_key_is_named_with_the_nearest():
     with pytest.raises(
-        ConfigurationError, match=r"run\.toml: config key 'batchsize' .* Did you mean 'batch-size'"
+        ConfigurationError, match=r"setting 'batchsize' .* Did you mean 'batch-size'"
     ):
-        read_config(path)
+        check_keys({"batchsize": 64}, "setting")
 
 
-def test_a_config_key_given_in_both_spellings_is_refused(tmp_path):
-    path = config_file(tmp_path, "batch-size = 64\nbatch_size = 32\n")
-    with pytest.raises(
-        ConfigurationError, match=r"run\.toml: config key 'batch-size' is given twice"
-    ):
-        read_config(path)
+def test_a_key_given_in_both_spellings_is_refused():
+    with pytest.raises(ConfigurationError, match="setting 'batch-size' is given twice"):
+        check_keys({"batch-size": 64, "batch_size": 32}, "setting")
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("values", "said"),
     [
-        ("lr = true", "--lr: must be a valid number, got True"),
-        ('batch-size = "32"', "--batch-size: must be a valid integer, got 32"),
-        ("batch-size = 32.0", "--batch-size: must be a valid integer, got 32.0"),
-        ("fragments = true", "--fragments: must be 'auto' or a valid integer, got True"),
-        ("data = 3", "--data: must be a valid string, got 3"),
-        ("condition = 3", "--condition: must be a valid string, got 3"),
+        ({"lr": True}, "--lr: must be a valid number, got True"),
+        ({"batch_size": "32"}, "--batch-size: must be a valid integer, got 32"),
+        ({"batch_size": 32.0}, "--batch-size: must be a valid integer, got 32.0"),
+        ({"fragments": True}, "--fragments: must be 'auto' or a valid integer, got True"),
+        ({"data": 3}, "--data: must be a valid string, got 3"),
+        ({"condition": 3}, "--condition: must be a valid string, got 3"),
     ],
 )
-def test_a_config_value_of_another_type_is_refused(tmp_path, line, said):
+def test_a_value_of_another_type_is_refused(values, said):
     with pytest.raises(ConfigurationError) as caught:
-        combine_settings({}, read_config(config_file(tmp_path, line)))
+        validate_settings(values)
     assert str(caught.value) == said
 
 
-def test_a_condition_is_parsed_with_the_settings_and_written_as_it_was_given(tmp_path):
-    settings = combine_settings({}, read_config(config_file(tmp_path, 'condition = "slow"\n')))
+def test_a_condition_is_parsed_with_the_settings_and_written_as_it_was_given():
+    settings = combine_settings({"condition": "slow"})
     assert settings.condition == parse_condition("link=20mbit+step=100ms")
     assert settings.model_dump(mode="json")["condition"] == "slow"
     assert TrainSettings.model_validate_json(settings.model_dump_json()) == settings
     assert (
-        combine_settings(
-            {"condition": parse_condition("link=20mbit+step=100ms")}, {}, stored=settings
-        )
+        combine_settings({"condition": parse_condition("link=20mbit+step=100ms")}, stored=settings)
         == settings
     )
 
 
-def test_integers_are_accepted_as_floats_and_as_fragments(tmp_path):
-    for text, value in (("5", 5), ('"auto"', "auto")):
-        settings = combine_settings(
-            {}, read_config(config_file(tmp_path, f"lr = 1\nepochs = 2\nfragments = {text}\n"))
-        )
+def test_integers_are_accepted_as_floats_and_as_fragments():
+    for value in (5, "auto"):
+        settings = validate_settings({"lr": 1, "epochs": 2, "fragments": value})
         assert (settings.lr, settings.epochs, settings.fragments) == (1.0, 2.0, value)
 
 
@@ -120,15 +91,6 @@ def test_more_than_a_million_steps_per_round_are_refused():
         validate_settings({"steps_per_round": 1e7})
 
 
-def test_a_config_file_that_is_no_toml_is_named_with_the_line(tmp_path):
-    with pytest.raises(ConfigurationError, match=r"run\.toml is not a TOML file: .*line 2"):
-        read_config(config_file(tmp_path, "lr = 0.1\nseed: 3\n"))
-    with pytest.raises(ConfigurationError, match=r"nothing\.toml cannot be read: No such file"):
-        read_config(tmp_path / "nothing.toml")
-    with pytest.raises(ConfigurationError, match="cannot be read: Is a directory"):
-        read_config(tmp_path)
-
-
 def test_each_problem_is_one_line_with_its_option():
     with pytest.raises(ConfigurationError) as caught:
         validate_settings({"lr": -0.1, "batch_size": "many", "norm": "none", "fragments": "some"})
@@ -148,21 +110,21 @@ def stored_run(tmp_path, settings: TrainSettings):
 def test_a_resumed_run_keeps_its_settings(tmp_path):
     settings = TrainSettings(lr=0.3, epochs=2, ranks=4, fragments=3)
     stored = read_resumed_settings(stored_run(tmp_path, settings))
-    assert combine_settings({}, {}, stored) == settings
-    assert combine_settings({"lr": 0.3, "epochs": 2.0}, {}, stored) == settings
+    assert combine_settings({}, stored) == settings
+    assert combine_settings({"lr": 0.3, "epochs": 2.0}, stored) == settings
 
 
 def test_another_value_for_a_resumed_run_is_refused_with_both(tmp_path):
     stored = read_resumed_settings(stored_run(tmp_path, TrainSettings(lr=0.3)))
     with pytest.raises(ConfigurationError, match=r"--lr: 0\.2 differs from the resumed run's 0\.3"):
-        combine_settings({"lr": 0.2}, {}, stored)
+        combine_settings({"lr": 0.2}, stored)
     with pytest.raises(ConfigurationError, match="--seed: 5 differs from the resumed run's 0"):
-        combine_settings({}, {"seed": 5}, stored)
+        combine_settings({"seed": 5}, stored)
 
 
 def test_per_rank_settings_may_change_when_resuming(tmp_path):
     stored = read_resumed_settings(stored_run(tmp_path, TrainSettings(lr=0.3, workers=1)))
-    settings = combine_settings({"workers": 3, "timeout_s": 9.0}, {}, stored)
+    settings = combine_settings({"workers": 3, "timeout_s": 9.0}, stored)
     assert (settings.workers, settings.timeout_s, settings.lr) == (3, 9.0, 0.3)
 
 

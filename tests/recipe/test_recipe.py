@@ -128,13 +128,10 @@ def test_the_preset_starts_no_more_processes_than_there_are_cores(monkeypatch):
     ), "each has its own"
 
 
-def test_options_take_precedence_over_the_config_file_and_this_over_the_preset(
-    tmp_path, monkeypatch
-):
+def test_options_take_precedence_over_the_preset(monkeypatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
-    file = tmp_path / "own.toml"
-    file.write_text("samples = 5000\nlabel-smoothing = 0.2\nwarmup = 0.5")
-    merged = config.resolve_settings(TrainSettings(data="x", warmup=0.25), file, preset="imagenet")
+    options = TrainSettings(data="x", samples=5000, label_smoothing=0.2, warmup=0.25)
+    merged = config.resolve_settings(options, preset="imagenet")
     assert (merged.samples, merged.epochs, merged.label_smoothing, merged.warmup) == (
         5000,
         None,
@@ -153,13 +150,7 @@ def test_a_preset_needs_images_and_a_name_that_is_known():
         resolve_preset("imagent", {"data": "x"}, {})
 
 
-def test_a_preset_is_met_by_bad_values_and_changes_nothing_in_a_resumed_run(tmp_path, monkeypatch):
+def test_a_preset_changes_nothing_in_a_resumed_run(monkeypatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
-    file = tmp_path / "own.toml"
-    file.write_text('batch-size = "64"')
-    with pytest.raises(ConfigurationError, match="batch-size"):
-        config.resolve_settings(TrainSettings(data="x"), file, preset="imagenet")
     stored = TrainSettings(data="x", ranks=8, lr=0.8)
-    assert (
-        config.resolve_settings(TrainSettings(data="x"), None, stored, preset="imagenet") == stored
-    )
+    assert config.resolve_settings(TrainSettings(data="x"), stored, preset="imagenet") == stored

@@ -11,7 +11,7 @@ from rich.table import Table
 
 from lasgd.commands.config import resolve_settings
 from lasgd.commands.multi_gpu_options import reject_nodes
-from lasgd.commands.option_groups import FLATTEN, CommonPath, ConfigFile
+from lasgd.commands.option_groups import FLATTEN, CommonPath
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
 from lasgd.emulation.cluster.faults import KINDS, FaultKind, FaultPlan, draw_fault_plan
 from lasgd.emulation.cluster.spec import parse_condition
@@ -58,7 +58,6 @@ def chaos(
     *,
     settings: Annotated[ChaosSettings | None, FLATTEN] = None,
     out: CommonPath = None,
-    config: ConfigFile = None,
     number: Annotated[int, _CHAOS] = 6,
     kinds: Annotated[
         str, _CHAOS, Parameter(help=f"Fault kinds to draw from {','.join(KINDS)}.")
@@ -76,7 +75,7 @@ def chaos(
         max_pause_s: Maximum time without a completed averaging round, in seconds.
         max_points: Maximum loss of top-1 accuracy against the baseline run, in percentage points.
     """
-    resolved = _to_train_settings(resolve_settings(settings, config, schema=ChaosSettings))
+    resolved = _to_train_settings(resolve_settings(settings, schema=ChaosSettings))
     if not resolved.faults:
         resolved = resolved.model_copy(update={"faults": _draw_faults(resolved, number, kinds)})
     reject_nodes(resolved)

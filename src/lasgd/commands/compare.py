@@ -17,9 +17,9 @@ from pydantic import BaseModel, Field, ValidationError
 from rich.console import Console
 from rich.text import Text
 
-from lasgd.commands.config import check_keys, format_validation_error, read_config, resolve_settings
+from lasgd.commands.config import check_keys, format_validation_error, resolve_settings
 from lasgd.commands.multi_gpu_options import reject_nodes
-from lasgd.commands.option_groups import FLATTEN, CommonPath, ConfigFile, PresetName
+from lasgd.commands.option_groups import FLATTEN, CommonPath, PresetName
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
@@ -40,7 +40,7 @@ from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.run_folder.lock import new_run_path
-from lasgd.recipe.settings import ConditionField, Positive, TrainSettings
+from lasgd.recipe.settings import ConditionField, TrainSettings
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
 DEFAULT_REFERENCE = "sync_sgd"
@@ -96,9 +96,6 @@ class CommonRunSettings(TrainSettings):
     none."""
 
 
-_PER_RUN_OPTIONS = {"algorithm": "--algorithms", "condition": "--condition", "seed": "--seeds"}
-
-
 StringList = Annotated[list[str], Parameter(show_default=",".join)]
 
 
@@ -134,8 +131,6 @@ class ComparisonOptions(BaseModel):
         description="The algorithm that the report compares the others with. "
         f"Default: {DEFAULT_REFERENCE} if it is included, otherwise the first.",
     )
-    run_limit_s: Positive | None = None
-    """Seconds after which a run is stopped and counts as failed. Default: no limit."""
 
 
 def compare(
@@ -145,7 +140,6 @@ def compare(
     ] = None,
     settings: Annotated[CommonRunSettings | None, FLATTEN] = None,
     out: CommonPath = None,
-    config: ConfigFile = None,
     preset: PresetName = None,
 ) -> int:
     """Runs `lasgd compare` and returns its exit code.
@@ -160,12 +154,12 @@ def compare(
         )
     out = out or new_run_path("compare")
     selection = selection or ComparisonOptions()
-    plan = build_plan(out, selection, config, settings, preset)
+    plan = build_plan(out, selection, settings, preset)
     console = EscapingConsole()
     with report_unexpected_errors(out), fail_safe_output():
         # This may unpack an archive, so it is done once, before any run.
         check_data_and_model(plan.shared)
-        comparison = ComparisonRunner(plan, out, ComparisonProgress(console), selection.run_limit_s)
+        comparison = ComparisonRunner(plan, out, ComparisonProgress(console))
         console.print(Text(_describe_plan(comparison.plan, out)), soft_wrap=True)
         result = comparison.run()
         return _report_results(result, comparison.plan, out, console)
@@ -174,7 +168,6 @@ def compare(
 def build_plan(
     out: Path,
     selection: ComparisonOptions,
-    config: Path | None = None,
     settings: TrainSettings | None = None,
     preset: str | None = None,
 ) -> ComparisonPlan:
@@ -182,7 +175,7 @@ def build_plan(
 
     Raises ConfigurationError.
     """
-    shared = _shared_settings(settings, config, preset)
+    shared = _shared_settings(settings, preset)
     entries = parse_entries(selection.algorithms, shared)
     seeds = _parse_seeds(selection.seeds)
     if selection.tune == "virtual" and not selection.lr_grid:
@@ -207,18 +200,9 @@ def build_plan(
     return replace(plan, command=_format_command(plan, out))
 
 
-def _shared_settings(
-    settings: TrainSettings | None, config: Path | None, preset: str | None
-) -> TrainSettings:
+def _shared_settings(settings: TrainSettings | None, preset: str | None) -> TrainSettings:
     """Returns the settings that all runs of the comparison have in common."""
-    if config is not None:
-        for name in read_config(config):
-            if name in _PER_RUN_OPTIONS:
-                raise ConfigurationError(
-                    f"{config}: config key {name!r} differs from run to run in a comparison. "
-                    f"Remove it, and give {_PER_RUN_OPTIONS[name]}."
-                )
-    resolved = resolve_settings(settings, config, schema=CommonRunSettings, preset=preset)
+    resolved = resolve_settings(settings, schema=CommonRunSettings, preset=preset)
     reject_nodes(resolved)
     # Only fields that are set reach `lasgd train`, so these defaults have to become explicit.
     explicit = {

@@ -1,9 +1,8 @@
-"""Resolves a run's settings from the command line, a config file, a preset and a resumed run."""
+"""Resolves a run's settings from the command line, a preset and a resumed run."""
 
 from __future__ import annotations
 
 import os
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
@@ -26,26 +25,7 @@ from lasgd.recipe.settings import (
 SettingsT = TypeVar("SettingsT", bound=TrainSettings)
 
 
-def read_config(path: Path, schema: type[TrainSettings] = TrainSettings) -> dict[str, Any]:
-    """Reads settings from a TOML file whose keys are option names.
-
-    Raises ConfigurationError if it is invalid.
-    """
-    try:
-        with open(path, "rb") as file:
-            values = tomllib.load(file)
-    except OSError as error:
-        raise ConfigurationError(
-            f"--config: {path} cannot be read: {error.strerror or error}."
-        ) from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"--config: {path} is not a TOML file: {error}.") from error
-    return check_keys(values, f"{path}: config key", schema)
-
-
-def check_keys(
-    values: Mapping[str, Any], context: str, schema: type[TrainSettings] = TrainSettings
-) -> dict[str, Any]:
+def check_keys(values: Mapping[str, Any], context: str) -> dict[str, Any]:
     """Returns `values` keyed by field name (- becomes _).
 
     Raises ConfigurationError for unknown or repeated keys.
@@ -53,9 +33,9 @@ def check_keys(
     settings = {}
     for key, value in values.items():
         field = key.replace("-", "_")
-        if field not in schema.model_fields:
+        if field not in TrainSettings.model_fields:
             raise unknown_name_error(
-                context, key, (name.replace("_", "-") for name in schema.model_fields)
+                context, key, (name.replace("_", "-") for name in TrainSettings.model_fields)
             )
         if field in settings:
             raise ConfigurationError(
@@ -67,17 +47,15 @@ def check_keys(
 
 
 def combine_settings(
-    cli_values: Mapping[str, Any],
-    config: Mapping[str, Any],
+    values: Mapping[str, Any],
     stored: SettingsT | None = None,
     schema: type[SettingsT] = TrainSettings,
 ) -> SettingsT:
-    """Returns the settings from `cli_values`, `config` and `stored`, in order of precedence.
+    """Returns the settings with these `values`, and all others from `stored` or the defaults.
 
     `stored` has the settings of a resumed run. Raises ConfigurationError if a value differs from
     the resumed run's and is not allowed to change.
     """
-    values = _override(config, cli_values)
     requested = validate_settings(values, schema)
     if stored is None:
         return requested
@@ -132,34 +110,29 @@ def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str
 
 def resolve_settings(
     cli_values: TrainSettings | None,
-    config: Path | None,
     stored: SettingsT | None = None,
     schema: type[SettingsT] = TrainSettings,
     preset: str | None = None,
     joins: bool = False,
 ) -> SettingsT:
-    """Returns a command's settings from its options, config file and preset, in that precedence.
+    """Returns a command's settings from its options, which take precedence over the preset.
 
     `stored` has the settings of a resumed run, in which case the preset is ignored. `joins` is true
     for --join, where the total number of ranks is unknown. Raises ConfigurationError.
     """
-    options = {}
-    if cli_values is not None:
-        # An option's default must not override the config file.
-        options = cli_values.model_dump(exclude_unset=True)
     values = {}
-    if config is not None:
-        values = read_config(config, schema)
+    if cli_values is not None:
+        # An option's default must not override the preset or the resumed run.
+        values = cli_values.model_dump(exclude_unset=True)
     if preset is not None and stored is None:
         # A preset derives some of its values from the user's, so those are validated first.
-        requested = validate_settings(_override(values, options), schema)
-        explicit = requested.model_dump(exclude_unset=True)
+        explicit = validate_settings(values, schema).model_dump(exclude_unset=True)
         environment = os.environ if "RANK" in os.environ else {}  # RANK is set by torchrun
         preset_values = presets.resolve_preset(preset, explicit, environment, joins)
         values = _override(preset_values, values)
-    if stored is None and (values | options).get("pretrained"):
+    if stored is None and values.get("pretrained"):
         values.setdefault("lr", PRETRAINED_LR)
-    return combine_settings(options, values, stored, schema)
+    return combine_settings(values, stored, schema)
 
 
 def read_resumed_settings(folder: Path) -> TrainSettings:

@@ -40,11 +40,9 @@ _FIELDS_BY_GROUP = (
 FLATTEN = Parameter(name="*")
 """Turns each field of a pydantic model into an option of its own."""
 
-_CONFIG = "TOML file with settings, such as batch-size = 64. Command-line options take precedence."
 _PRESET = (
     "Named set of defaults. `imagenet` is a standard ResNet-50 recipe (docs/how-to/imagenet.md)."
 )
-ConfigFile = Annotated[Path | None, Parameter(group=COMMON, help=_CONFIG)]
 PresetName = Annotated[str | None, Parameter(group=DATA, help=_PRESET)]
 CommonPath = Annotated[Path | None, Parameter(group=COMMON)]
 

@@ -9,7 +9,7 @@ from cyclopts import Parameter
 
 from lasgd.commands.config import resolve_settings
 from lasgd.commands.multi_gpu_options import collapse_nodes
-from lasgd.commands.option_groups import CLUSTER, FLATTEN, CommonPath, ConfigFile
+from lasgd.commands.option_groups import CLUSTER, FLATTEN, CommonPath
 from lasgd.commands.settings_validation import check_settings, check_simulation
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.launcher.processes.escaping_console import EscapingConsole
@@ -33,7 +33,6 @@ def simulate(
     *,
     settings: Annotated[SimulationSettings | None, FLATTEN] = None,
     out: CommonPath = None,
-    config: ConfigFile = None,
     advise: Annotated[bool, Parameter(group=CLUSTER)] = False,
     run: Annotated[Path | None, Parameter(group=CLUSTER)] = None,
 ) -> int:
@@ -46,7 +45,7 @@ def simulate(
         run: With --advise: take step times, bandwidth, model size and batch size from this finished
             run folder.
     """
-    resolved = resolve_settings(settings, config, schema=SimulationSettings)
+    resolved = resolve_settings(settings, schema=SimulationSettings)
     from lasgd.commands.advise import (  # imports torch
         check_advice_options,
         describe_cluster,
@@ -61,7 +60,6 @@ def simulate(
             raise ConfigurationError(
                 "--advise writes nothing, so it cannot be combined with --out."
             )
-        # Only the command line is checked, so that a config file for training can be reused.
         if settings is not None:
             check_advice_options(settings.model_fields_set)
         check_settings(resolved)

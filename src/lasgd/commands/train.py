@@ -17,7 +17,6 @@ from lasgd.commands.option_groups import (
     FLATTEN,
     OUTPUT,
     CommonPath,
-    ConfigFile,
     PresetName,
 )
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
@@ -53,7 +52,6 @@ def train(
     settings: Annotated[TrainSettings | None, FLATTEN] = None,
     out: CommonPath = None,
     resume: CommonPath = None,
-    config: ConfigFile = None,
     preset: PresetName = None,
     trackers: Annotated[str, Parameter(group=OUTPUT, show_default=False)] = "",
     join: Annotated[str | None, Parameter(group=ELASTIC)] = None,
@@ -79,9 +77,7 @@ def train(
     rendezvous = Invitation.wait_given(join, address) or lighthouse
 
     # Resolve and check everything before any file is written.
-    settings = resolve_settings(
-        settings, config, stored, preset=preset, joins=rendezvous is not None
-    )
+    settings = resolve_settings(settings, stored, preset=preset, joins=rendezvous is not None)
     if rendezvous is not None:
         settings = settings.model_copy(update={"elastic": True})
     settings = _resolve_ranks(settings, stored, torchrun_size)

@@ -1,4 +1,4 @@
-"""The settings of a training run, shared by the command line, config files and all ranks."""
+"""The settings of a training run, shared by the command line and all ranks."""
 
 from __future__ import annotations
 

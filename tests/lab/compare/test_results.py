@@ -124,13 +124,13 @@ def test_a_run_without_an_exit_record_was_interrupted(tmp_path):
     assert read_run_output(tmp_path).status == "interrupted"
 
 
-def test_a_run_ended_by_its_limit_failed_with_that_reason(tmp_path):
-    write_run_folder(tmp_path, PlannedRun(A, "fast", 0), status="interrupted")
+def test_a_run_that_could_not_be_started_failed_with_that_reason(tmp_path):
+    (tmp_path / EXIT_FILE).parent.mkdir()
     (tmp_path / EXIT_FILE).write_text(
-        '{"code": 130, "took_s": 9, "reason": "not over within --run-limit-s 5"}'
+        '{"code": null, "took_s": 0, "reason": "python could not be started"}'
     )
     result = read_run_output(tmp_path)
-    assert (result.status, result.error) == ("failed", "not over within --run-limit-s 5")
+    assert (result.status, result.error) == ("failed", "python could not be started")
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{", '{"status": 3'])

@@ -28,7 +28,7 @@ LOG_FILE = Path("logs") / "command.log"
 """The file in a run folder that captures the output of the run's process."""
 EXIT_FILE = Path("logs") / "ended.json"
 """The file in a run folder with the exit code and duration of the run's process, and the reason if
-it was stopped."""
+it could not be started."""
 
 
 @dataclass(frozen=True)
@@ -116,11 +116,11 @@ def read_run_output(folder: Path) -> RunOutput:
         record = {}
         metrics = []
         status, error = _explain_missing_record(folder, exit_record.get("code"), read_error)
-    # A run that the comparison stopped at its time limit would otherwise count as interrupted.
-    stop_reason = exit_record.get("reason")
-    if stop_reason and status != "finished":
+    # A run whose process could not be started would otherwise count as interrupted.
+    start_error = exit_record.get("reason")
+    if start_error and status != "finished":
         status = "failed"
-        error = stop_reason
+        error = start_error
     return RunOutput(record, metrics, status, error, exit_record.get("took_s"))
 
 

@@ -55,18 +55,11 @@ class ComparisonRunner:
     Raises ConfigurationError if `out` cannot be used or holds a comparison with other settings.
     """
 
-    def __init__(
-        self,
-        plan: ComparisonPlan,
-        out: Path,
-        progress: ComparisonProgress,
-        run_limit_s: float | None = None,
-    ) -> None:
+    def __init__(self, plan: ComparisonPlan, out: Path, progress: ComparisonProgress) -> None:
         prepare_output_folder(out)
         self.plan = resume_plan(plan, out)
         self.out = out
         self.progress = progress
-        self.run_limit_s = run_limit_s
         self.outputs = RunOutputCache(out)
         self.interrupts = InterruptCounter()
         self._started: set[PlannedRun] = set()
@@ -169,17 +162,13 @@ class ComparisonRunner:
         code = None
         try:
             argv = command(settings, folder)
-            limit_s = self.run_limit_s
             code = run_child(
                 argv,
                 folder / LOG_FILE,
                 self.interrupts,
                 watch=self.progress.tick,
                 keep_open=(lock_fd,),
-                limit_s=limit_s,
             )
-            if limit_s is not None and time.monotonic() - start_s > limit_s and code != 0:
-                reason = f"stopped after --run-limit-s {limit_s:g}"
         except LasgdError as error:
             reason = str(error)
         took_s = time.monotonic() - start_s
