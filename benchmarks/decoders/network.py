@@ -25,7 +25,6 @@ from decoders.target import (
     messages_of,
     sequence,
 )
-from lasgd.commands.diagnostics.network_checks import HostInfo
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import MachineRegistry, MachineReport, RunStatus
 from lasgd.library.common.protocol import PROTOCOL_VERSION
@@ -365,25 +364,18 @@ def invitation_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def requests_of_non_members() -> Process:
-    """The messages are a joining rank's request for frozen weights, and a host's description for
-    `lasgd doctor`.
-    """
+    """The message is a joining rank's request for frozen weights."""
 
     def process(data: bytes) -> None:
-        payload, *others = messages_of(data)
+        payload, *_ = messages_of(data)
         request = decode_request(Message(PEER.name, "", "", len(payload), [payload]), OWN)
         assert_usable(request.contacts[1].address or OWN.address)
-        for other in others:
-            host = HostInfo.parse(other)
-            assert_usable(host.address)
-            assert_printable(host.name)
 
     yield process
 
 
 def non_member_seeds() -> list[bytes]:
-    host = {"name": "gpu", "address": OWN.address, "versions": {"torch": "2.6"}}
-    return [sequence([[0, 3], [OWN, PEER], "cc" * 8], host)]
+    return [sequence([[0, 3], [OWN, PEER], "cc" * 8])]
 
 
 TARGETS = [

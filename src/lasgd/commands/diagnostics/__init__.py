@@ -1,5 +1,4 @@
 """The checks of `lasgd doctor`.
 
-`host_checks` examines this host, `network_checks` the network between two hosts before a run, and
-`run_checks` the links to the ranks of a run in progress.
+`host_checks` examines this host, and `run_checks` the links to the ranks of a run in progress.
 """

@@ -66,17 +66,6 @@ def check_host(run_folder: Path) -> list[DiagnosticResult]:
     ]
 
 
-def package_versions() -> dict[str, str]:
-    """Returns the installed versions of Python, lasgd and torch."""
-    installed = {"Python": platform.python_version()}
-    for package in ("lasgd", "torch"):
-        try:
-            installed[package] = version(package)
-        except PackageNotFoundError:  # on the path, but not installed
-            installed[package] = "unknown"
-    return installed
-
-
 def external_address() -> str:
     """Returns the address at which other hosts probably reach this one, or else a loopback one."""
     address = local_address("", configured_interface())
@@ -89,15 +78,14 @@ def external_address() -> str:
     return address
 
 
-def external_hostname() -> str:
-    """Returns the host name that torchrun advertises to other hosts if rank 0 runs on this one."""
-    return socket.getfqdn()  # as torch.distributed.elastic does
-
-
 def _check_versions() -> DiagnosticResult:
-    return DiagnosticResult(
-        "versions", ", ".join(f"{name} {number}" for name, number in package_versions().items())
-    )
+    versions = [f"Python {platform.python_version()}"]
+    for package in ("lasgd", "torch"):
+        try:
+            versions.append(f"{package} {version(package)}")
+        except PackageNotFoundError:  # on the path, but not installed
+            versions.append(f"{package} unknown")
+    return DiagnosticResult("versions", ", ".join(versions))
 
 
 def _check_extras() -> DiagnosticResult:
@@ -173,9 +161,9 @@ def _interface_with(address: str) -> str:
 
 
 def _check_hostname() -> DiagnosticResult:
-    name = external_hostname()
+    name = socket.getfqdn()  # the name that torchrun advertises to other hosts
     try:
-        addresses = resolve_hostname(name)
+        addresses = _resolve_hostname(name)
     except OSError:
         detail = f"{name!r} does not resolve to an address"
         return failure(
@@ -193,7 +181,7 @@ def _check_hostname() -> DiagnosticResult:
     return DiagnosticResult("host name", f"{name}, {', '.join(addresses)}")
 
 
-def resolve_hostname(name: str) -> list[str]:
+def _resolve_hostname(name: str) -> list[str]:
     """Resolves a host name to its IP addresses. Raises OSError if it has none."""
     return sorted(
         {str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}

@@ -99,10 +99,6 @@ class Secret:
         """Returns the environment variable that passes the secret to a child process."""
         return {"LASGD_SECRET": self._text}
 
-    def shell_prefix(self) -> str:
-        """Returns the assignment of LASGD_SECRET that precedes a shell command on another host."""
-        return "".join(f"{name}={value} " for name, value in self.environment().items())
-
     def derive_key(self, purpose: str) -> bytes:
         """Derives a 32-byte key from the secret.
 

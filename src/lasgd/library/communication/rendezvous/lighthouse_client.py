@@ -356,7 +356,7 @@ class LighthouseRendezvous(Rendezvous):
             logger.warning(
                 f"rank {self.rank} reaches the lighthouse, but cannot connect to "
                 f"{format_ranks(ranks)}. The largest connected group keeps averaging, and the "
-                "other ranks train alone. Run `lasgd doctor` on both hosts"
+                "other ranks train alone. Run `lasgd doctor --join INVITATION` on both hosts"
             )
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> MembershipReply:
