@@ -17,6 +17,7 @@ from lasgd.emulation.cluster.compute_models import (
 )
 from lasgd.emulation.cluster.spec import parse_compute
 from lasgd.library.common.errors import ConfigurationError, DataError
+from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 
 
 @pytest.mark.parametrize(
@@ -41,13 +42,16 @@ def test_text_becomes_a_model(text, model):
     assert parse_compute(text, 4, 7) == model
 
 
-@pytest.mark.parametrize("name", ["StepDriver.csv", "a+b.csv", "link=20mbit+straggler=last:4x.csv"])
+@pytest.mark.parametrize("name", ["Timeline.gz", "a+b.gz", "link=20mbit+straggler=last:4x.gz"])
 def test_a_trace_is_read_from_a_file_of_any_name(tmp_path, name):
     path = tmp_path / name
-    path.write_text("rank,step_s\n0,0.1\n0,0.2\n")
-    assert parse_compute(f"trace={path}", 4, 0) == RecordedStepTimes(((0.1, 0.2),))
+    timeline = Timeline(0)
+    timeline.add("compute", 0.0, 0.25)
+    timeline.add("compute", 0.25, 0.75)
+    write_chrome_trace(path, [timeline])
+    assert parse_compute(f"trace={path}", 4, 0) == RecordedStepTimes(((0.25, 0.5),))
     slowed = parse_compute(f"trace={path} + Straggler=0:2x", 4, 0)
-    assert list(islice(slowed.durations(0), 2)) == [0.2, 0.4]
+    assert list(islice(slowed.durations(0), 2)) == [0.5, 1.0]
 
 
 @pytest.mark.parametrize(
@@ -89,8 +93,8 @@ def test_an_invalid_spec_is_refused_with_the_term_and_what_was_expected(text, sh
 
 
 def test_a_trace_that_does_not_exist_is_named():
-    with pytest.raises(DataError, match=r"nowhere\.csv cannot be read: No such file"):
-        parse_compute("trace=nowhere.csv+stall=1s@1%", 4, 0)
+    with pytest.raises(DataError, match=r"nowhere\.gz .* No such file"):
+        parse_compute("trace=nowhere.gz+stall=1s@1%", 4, 0)
 
 
 @given(st.text(alphabet="lognrmaistceup=:@%+,.0123456789xms -", max_size=30))

@@ -176,16 +176,15 @@ def test_with_unequal_links_a_latency_may_hide_behind_a_slow_neighbour():
     up=st.lists(st.floats(10, 1000), min_size=7, max_size=7),
     node_up=st.floats(10, 1000),
     node_down=st.floats(10, 1000),
-    backbone=st.floats(10, 1000) | st.just(math.inf),
     members=st.lists(st.integers(0, 6), min_size=2, unique=True).map(sorted),
     method=st.sampled_from(METHODS),
 )
 @settings(max_examples=40)
 def test_costs_are_what_sharing_the_links_takes_step_by_step(
-    up, node_up, node_down, backbone, members, method
+    up, node_up, node_down, members, method
 ):
-    nodes = NodeTopology(3, node_up, node_down, inside_latency_s=LATENCY_S)
-    network = NetworkModel(7, up, latency_s=LATENCY_S, nodes=nodes, backbone_bytes_per_s=backbone)
+    nodes = NodeTopology(3, node_up, node_down)
+    network = NetworkModel(7, up, latency_s=LATENCY_S, nodes=nodes)
     groups = [[m for m in members if m // 3 == node] for node in range(3)]
     steps = (
         STEPS[method](members)
@@ -255,7 +254,6 @@ def test_the_last_node_may_have_fewer_ranks():
     assert network.path(3, 4) == (
         ("up", 3),
         ("node up", 1),
-        ("backbone", 0),
         ("node down", 2),
         ("down", 4),
     )
@@ -298,11 +296,6 @@ def test_unlimited_links_cost_nothing():
             "is 1; expected 2, one for each node",
         ),
         (lambda: NetworkModel(4, 1.0, nodes=NodeTopology(0, 1.0)), "ranks_per_node is 0"),
-        (
-            lambda: NetworkModel(4, 1.0, nodes=NodeTopology(2, 1.0, inside_latency_s=-1.0)),
-            "inside_latency_s is -1.0",
-        ),
-        (lambda: NetworkModel(4, 1.0, backbone_bytes_per_s=0.0), "backbone_bytes_per_s is 0.0"),
         (
             lambda: NetworkModel(4, 1.0, latency_s=[0.0] * 3),
             "the length of latency_s is 3; expected 4",

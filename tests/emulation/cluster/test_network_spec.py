@@ -21,19 +21,9 @@ from lasgd.library.common.errors import ConfigurationError
         (" 100MBit , latency = 20ms ", NetworkModel(8, 1.25e7, latency_s=0.02)),
         ("up=10mbit,down=100mbit", NetworkModel(8, 1.25e6, 1.25e7)),
         ("latency=1ms,down=100mbit,up=10mbit", NetworkModel(8, 1.25e6, 1.25e7, latency_s=0.001)),
-        ("20mbit,backbone=1gbit", NetworkModel(8, 2.5e6, backbone_bytes_per_s=1.25e8)),
         (
             "nodes=2x4,inside=10gbit,between=1gbit,latency=50us",
             NetworkModel(8, 1.25e9, latency_s=50e-6, nodes=NodeTopology(4, 1.25e8)),
-        ),
-        (
-            "nodes=4x2,inside=10gbit,between=1gbit,inside-latency=5us,backbone=2gbit",
-            NetworkModel(
-                8,
-                1.25e9,
-                nodes=NodeTopology(2, 1.25e8, inside_latency_s=5e-6),
-                backbone_bytes_per_s=2.5e8,
-            ),
         ),
         ("20mbit+rank=last:1mbit", NetworkModel(8, [2.5e6] * 7 + [1.25e5], latency_s=[0.0] * 8)),
         (
@@ -104,8 +94,8 @@ def test_ranks_that_join_later_have_the_common_link_and_last_is_the_last_of_the_
         ("20mbit+rank=8:1mbit", "there is no rank 8 among 8 ranks. Expected 0 to 7, or `last`"),
         ("20mbit+rank=3:0mbit", "network term 'rank=3:0mbit': '0mbit' is out of range"),
         (
-            "20mbit+rank=3:1mbit,backbone=1gbit",
-            "option 'backbone' is not known. Known: down, latency, up.",
+            "20mbit+rank=3:1mbit,between=1gbit",
+            "option 'between' is not known. Known: down, latency, up.",
         ),
         ("20mbit+rank=7:1mbit+rank=last:1mbit", "rank 7 is given twice"),
     ],

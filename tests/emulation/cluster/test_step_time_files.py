@@ -1,4 +1,4 @@
-"""Traces of step times: what runs and people write, and what is refused."""
+"""Traces of step times: what runs write, and what is refused."""
 
 from __future__ import annotations
 
@@ -10,12 +10,6 @@ import pytest
 from lasgd.emulation.cluster.step_time_files import read_step_times
 from lasgd.library.common.errors import DataError
 from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
-
-
-def csv(tmp_path, text):
-    path = tmp_path / "steps.csv"
-    path.write_bytes(text if isinstance(text, bytes) else text.encode())
-    return path
 
 
 def timeline(tmp_path, events, compress=gzip.compress):
@@ -49,54 +43,6 @@ def test_the_compute_intervals_of_a_runs_timeline_are_read_rank_by_rank(tmp_path
     assert len(times) == 2
     assert times[0] == pytest.approx([0.1, 0.2, 0.3])
     assert times[1] == pytest.approx([1.1, 1.2, 1.3])
-
-
-def test_a_table_keeps_the_order_of_each_ranks_lines(tmp_path):
-    assert read_step_times(csv(tmp_path, "rank,step_s\n1,0.3\n0,0.1\n1,4e-1\n0,0.2\n")) == (
-        (0.1, 0.2),
-        (0.3, 0.4),
-    )
-
-
-@pytest.mark.parametrize(
-    "text", [b"\xef\xbb\xbfrank,step_s\r\n0,0.1\r\n", b' rank , step_s\n"0", 0.1 \n\n']
-)
-def test_what_spreadsheets_write_is_read_too(tmp_path, text):
-    assert read_step_times(csv(tmp_path, text)) == ((0.1,),)
-
-
-@pytest.mark.parametrize(
-    "text, shown",
-    [
-        ("", "is empty"),
-        ("\n\n", "is empty"),
-        ("rank,step_s\n", "has no step times"),
-        ("0,0.1\n0,0.2\n", "line 1: the header is '0,0.1'. Expected"),
-        ("rank,seconds\n0,0.1\n", "line 1: the header is 'rank,seconds'"),
-        ("rank,step_s\n0,0.1\n0\n", "line 3: '0' is not a rank and a time"),
-        ("rank,step_s\n0,0.1\n0,\n", "line 3: '0,' is not a rank and a time"),
-        ("rank,step_s\n,0.1\n", "line 2: ',0.1' is not a rank and a time"),
-        ("rank,step_s\n0,0.1,7\n", "line 2: '0,0.1,7' is not a rank and a time"),
-        ("rank,step_s\n-1,0.1\n", "line 2: '-1' is not a rank"),
-        ("rank,step_s\n1.5,0.1\n", "line 2: '1.5' is not a rank"),
-        (
-            "rank,step_s\n0,-0.1\n",
-            "line 2: '-0.1' is not a step time; expected a finite number above 0",
-        ),
-        ("rank,step_s\n0,0\n", "line 2: '0' is not a step time"),
-        ("rank,step_s\n0,0.1\n0,fast\n", "line 3: 'fast' is not a step time"),
-        ("rank,step_s\n0,nan\n", "line 2: 'nan' is not a step time"),
-        ("rank,step_s\n0,inf\n", "line 2: 'inf' is not a step time"),
-        ("rank,step_s\n0,1e-400\n", "line 2: '1e-400' is not a step time"),
-        ("rank,step_s\n0,0.1\n3,0.1\n", "has no step times of rank 1."),
-        ("rank,step_s\n1,0.1\n", "has no step times of rank 0."),
-        ("rank,step_s\n999999999,0.1\n", "has no step times of rank 0."),
-        ('rank,step_s\n0,"0.1\n', "is not CSV"),
-        (b"\xff\xfe\x00", "is neither a timeline nor text"),
-    ],
-)
-def test_bad_tables_are_refused_with_the_line(tmp_path, text, shown):
-    assert shown in refused(csv(tmp_path, text))
 
 
 @pytest.mark.parametrize(
@@ -133,4 +79,4 @@ def test_a_timeline_that_is_cut_off_or_not_compressed_is_refused(tmp_path):
 
 
 def test_a_file_that_does_not_exist_is_named(tmp_path):
-    assert "cannot be read: No such file" in refused(tmp_path / "steps.csv")
+    assert "No such file" in refused(tmp_path / "timeline.json.gz")

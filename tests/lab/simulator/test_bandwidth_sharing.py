@@ -164,26 +164,17 @@ def test_the_two_directions_of_a_link_do_not_share():
 
 
 def test_ranks_of_a_node_share_its_link_but_not_what_stays_inside():
-    network = NetworkModel(
-        4, 1000.0, latency_s=0.5, nodes=NodeTopology(2, 100.0, inside_latency_s=0.125)
-    )
+    network = NetworkModel(4, 1000.0, latency_s=0.5, nodes=NodeTopology(2, 100.0))
     flows = NetworkFlowSimulator(network)
     flows.start(0.0, 0, 2, 100)
     flows.start(0.0, 1, 3, 100)
     flows.start(0.0, 1, 0, 100)
     # inside: 1000 bytes/s less the 50 that rank 1 sends out
     assert drained(flows) == [
-        MessageArrival(pytest.approx(100 / 950 + 0.125), 2),
+        MessageArrival(pytest.approx(100 / 950), 2),
         MessageArrival(2.5, 0),
         MessageArrival(2.5, 1),
     ]
-
-
-def test_a_backbone_is_shared_by_all():
-    flows = NetworkFlowSimulator(NetworkModel(4, 100.0, backbone_bytes_per_s=100.0))
-    flows.start(0.0, 0, 1, 100)
-    flows.start(0.0, 2, 3, 100)
-    assert drained(flows) == [MessageArrival(2.0, 0), MessageArrival(2.0, 1)]
 
 
 def test_messages_that_touch_no_common_link_do_not_change_each_other():

@@ -303,7 +303,7 @@ def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
             "without data there are no epochs; give --samples or --seconds",
         ),
         (["--model-bytes", "much", "--no-gradients"], "'much' is not a size"),
-        (["--compute", "trace=nowhere.csv"], "nowhere.csv"),
+        (["--compute", "trace=nowhere.gz"], "nowhere.gz"),
         (["--run", "somewhere"], "--run works only with --advise"),
         (["--advise", "--out", "somewhere"], "--advise writes nothing"),
         (["--advise", "--wire", "int8", "--model-bytes", "4MB"], "--wire would change nothing"),
@@ -337,22 +337,11 @@ def test_a_folder_that_is_not_empty_is_not_said_to_hold_a_run_to_continue(tmp_pa
     assert "is not empty. Name another folder or remove it." in output and "--resume" not in output
 
 
-@pytest.mark.parametrize(
-    ("lines", "message"),
-    [
-        ("0,0.1\n0,-0.2\n", "-0.2"),
-        ("0,0.1\n0,fast\n", "fast"),
-        ("0,0.1\n2,0.1\n", "rank 1"),
-    ],
-)
-def test_a_trace_with_gaps_negative_or_other_than_numbers_is_refused_with_its_location(
-    tmp_path, monkeypatch, capsys, lines, message
-):
+def test_a_trace_that_is_not_a_timeline_is_refused_by_name(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "steps.csv").write_text("rank,step_s\n" + lines)
-    assert main(["simulate", "--compute", "trace=steps.csv"]) in (1, 2)
-    output = capsys.readouterr().err
-    assert "steps.csv" in output and message in output
+    (tmp_path / "steps.txt").write_text("0.1")
+    assert main(["simulate", "--compute", "trace=steps.txt"]) in (1, 2)
+    assert "steps.txt is not a timeline" in capsys.readouterr().err
 
 
 def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, capsys):
@@ -411,12 +400,11 @@ def test_what_is_simulated_is_what_the_settings_say():
     assert simulate(found).rounds == 2
 
 
-@pytest.mark.parametrize("network", ["20mbit+rank=last:1mbit", "20mbit,backbone=50mbit"])
-def test_ranks_can_join_where_links_are_unequal_or_share_a_backbone(network):
+def test_ranks_can_join_where_links_are_unequal():
     chosen = settings(
         model_bytes="10kB",
         no_gradients=True,
-        network=network,
+        network="20mbit+rank=last:1mbit",
         faults="join=@300ms",
         samples=8 * 3 * 50,
     )

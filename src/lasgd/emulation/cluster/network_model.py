@@ -1,12 +1,12 @@
 """A model of a cluster's network, which predicts the duration of messages and all-reduces.
 
-                node 0                     backbone                node 1
+                node 0                                             node 1
     rank 0 ── up, down ─┐                                          ┌─ up, down ── rank 4
-    rank 1 ── up, down ─┼─ node up, down ─────┬──── node up, down ─┼─ up, down ── rank 5
+    rank 1 ── up, down ─┼─ node up, down ────────── node up, down ─┼─ up, down ── rank 5
     ...                 ┘                                          └  ...
 
 Every rank has its own link, with a bandwidth in each direction. The ranks of a node share the
-node's link to other nodes, and all messages (between nodes, if there are nodes) share the backbone.
+node's link to other nodes. Messages within a node have no latency.
 A message takes latency_s + n_bytes/bandwidth, with the bandwidth of the slowest link on its path.
 Source: R. W. Hockney (1994), The communication challenge for MPP, Parallel Computing 20(3).
 """
@@ -29,8 +29,7 @@ from lasgd.library.communication.transport.cost import (
 )
 
 LinkId = tuple[str, int]
-"""Identifies a link: ("up", rank), ("down", rank), ("node up", node), ("node down", node) or
-("backbone", 0)."""
+"""Identifies a link: ("up", rank), ("down", rank), ("node up", node) or ("node down", node)."""
 
 PerLink = float | Sequence[float]
 """One value for all ranks (or nodes), or a sequence with a value for each."""
@@ -51,7 +50,6 @@ _TCP_IP_HEADER_BYTES = 52
 _ETHERNET_HEADER_BYTES = 14
 _MAX_FRAME_S = 3.6e-3  # the time that a jumbo frame takes at 20 Mbit/s
 _MAX_CACHED_COSTS = 1024
-_BACKBONE: LinkId = ("backbone", 0)
 
 
 @dataclass(frozen=True)
@@ -66,8 +64,6 @@ class NodeTopology:
     """The bandwidth that all messages leaving a node share."""
     down_bytes_per_s: PerLink | None = None
     """The bandwidth that all messages entering a node share. Defaults to `up_bytes_per_s`."""
-    inside_latency_s: float = 0.0
-    """The latency between two ranks of the same node."""
 
     def node_of(self, rank: int) -> int:
         """Returns the index of the node that contains `rank`."""
@@ -90,8 +86,6 @@ class NetworkModel:
     """The latency of each rank (to other nodes, if there are nodes). A message has the larger one
     of its two ends."""
     nodes: NodeTopology | None = None
-    backbone_bytes_per_s: float = math.inf
-    """The total bandwidth of all messages (between nodes, if there are nodes)."""
     round_s: float = 0.0
     """The minimum duration of an all-reduce of all parameters. A fragment takes proportionally
     less."""
@@ -120,13 +114,7 @@ class NetworkModel:
             "a finite number above 0",
         )
         # Values become floats or tuples, so `isinstance(value, float)` means "equal for all ranks".
-        for name in (
-            "up_bytes_per_s",
-            "latency_s",
-            "backbone_bytes_per_s",
-            "round_s",
-            "initial_window_bytes",
-        ):
+        for name in ("up_bytes_per_s", "latency_s", "round_s", "initial_window_bytes"):
             object.__setattr__(self, name, _validate(name, getattr(self, name), self.world_size))
         down = self.up_bytes_per_s
         if self.down_bytes_per_s is not None:
@@ -143,21 +131,16 @@ class NetworkModel:
         if source == target:
             return ()
         between: tuple[LinkId, ...] = ()
-        if self.nodes is None:
-            if self.backbone_bytes_per_s != math.inf:
-                between = (_BACKBONE,)
-        else:
+        if self.nodes is not None:
             source_node = self.nodes.node_of(source)
             target_node = self.nodes.node_of(target)
             if source_node != target_node:
-                between = ("node up", source_node), _BACKBONE, ("node down", target_node)
+                between = ("node up", source_node), ("node down", target_node)
         return ("up", source), *between, ("down", target)
 
     def capacity(self, link: LinkId) -> float:
         """Returns the bandwidth of a link in bytes/s, or math.inf if it is unlimited."""
         kind, index = link
-        if kind == "backbone":
-            return self.backbone_bytes_per_s
         if kind == "up":
             return _value_at(self.up_bytes_per_s, index)
         if kind == "down":
@@ -172,7 +155,7 @@ class NetworkModel:
         if source == target:
             return 0.0
         if self.nodes is not None and self.nodes.node_of(source) == self.nodes.node_of(target):
-            return self.nodes.inside_latency_s
+            return 0.0
         if isinstance(self.latency_s, float):
             return self.latency_s
         return max(_value_at(self.latency_s, source), _value_at(self.latency_s, target))
@@ -212,7 +195,7 @@ class NetworkModel:
 
     @property
     def _has_equal_links(self) -> bool:
-        if self.nodes is not None or self.backbone_bytes_per_s != math.inf:
+        if self.nodes is not None:
             return False
         values = (self.up_bytes_per_s, self.down_bytes_per_s, self.latency_s)
         return all(isinstance(value, float) for value in values)
@@ -267,12 +250,11 @@ def _validate_nodes(nodes: NodeTopology, world_size: int) -> NodeTopology:
     """Returns `nodes` with validated bandwidths, and the default download bandwidth filled in."""
     check_value("ranks_per_node", nodes.ranks_per_node, nodes.ranks_per_node >= 1, "at least 1")
     count = nodes.node_of(world_size - 1) + 1
-    _validate("inside_latency_s", nodes.inside_latency_s, count)
     up = _validate("up_bytes_per_s", nodes.up_bytes_per_s, count, "node")
     down = up
     if nodes.down_bytes_per_s is not None:
         down = _validate("down_bytes_per_s", nodes.down_bytes_per_s, count, "node")
-    return NodeTopology(nodes.ranks_per_node, up, down, nodes.inside_latency_s)
+    return NodeTopology(nodes.ranks_per_node, up, down)
 
 
 def _validate(name: str, values: PerLink, count: int, owner: str = "rank") -> PerLink:

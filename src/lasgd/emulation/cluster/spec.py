@@ -72,7 +72,7 @@ _COMPUTE_EXAMPLES = {
     "trace": "trace=runs/first/timeline.json.gz",
 }
 _LINK_OPTIONS = ("up", "down", "latency")
-_NODE_OPTIONS = ("inside", "between", "inside-latency")
+_NODE_OPTIONS = ("nodes", "inside", "between")
 
 
 @dataclass(frozen=True)
@@ -346,19 +346,14 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
     first, *rank_terms = split_terms("network", text, _NETWORK_EXAMPLES)
     link = Link(math.inf, math.inf)
     nodes = None
-    backbone = math.inf
     if first.text != "fast":
-        options = first.parse_options(
-            first.text, (*_LINK_OPTIONS, *_NODE_OPTIONS, "nodes", "backbone")
-        )
-        if options.keys() & {"nodes", *_NODE_OPTIONS}:
+        options = first.parse_options(first.text, (*_LINK_OPTIONS, *_NODE_OPTIONS))
+        if options.keys() & _NODE_OPTIONS:
             # From here on, errors should show an example with nodes.
             first = OptionTermParser("network", first.text, {"": _NETWORK_EXAMPLES["nodes"]})
             nodes = _parse_nodes(first, options, world_size)
             options[""] = options["inside"]
         link = parse_link(first, options)
-        if "backbone" in options:
-            backbone = first.parse_quantity(options["backbone"], BANDWIDTH)
     rank_links = {}
     for term in rank_terms:
         if term.name != "rank":
@@ -374,7 +369,7 @@ def parse_network(text: str, world_size: int, joining_ranks: int = 0) -> Network
             term.fail(f"rank {rank} is given twice in {text!r}", "one link for each rank")
         rank_links[rank] = own_link
     links = [rank_links.get(rank, link) for rank in range(world_size + joining_ranks)]
-    return replace(_model_of(links), nodes=nodes, backbone_bytes_per_s=backbone)
+    return replace(_model_of(links), nodes=nodes)
 
 
 def _parse_rank_link(
@@ -414,7 +409,7 @@ def _model_of(links: Sequence[Link], payload: float = 1.0) -> NetworkModel:
 
 
 def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: int) -> NodeTopology:
-    for name in ("nodes", "inside", "between"):
+    for name in _NODE_OPTIONS:
         if name not in options:
             term.fail(f"a network with nodes needs `{name}=`")
     if options.keys() & {"", "up", "down"}:
@@ -425,11 +420,8 @@ def _parse_nodes(term: OptionTermParser, options: dict[str, str], world_size: in
         term.fail(
             f"{n_nodes} nodes of {size} are {n_nodes * size} ranks, and the run has {world_size}"
         )
-    latency_s = 0.0
-    if "inside-latency" in options:
-        latency_s = term.parse_quantity(options["inside-latency"], DURATION)
     between = term.parse_quantity(options["between"], BANDWIDTH)
-    return NodeTopology(size, between, inside_latency_s=latency_s)
+    return NodeTopology(size, between)
 
 
 def parse_compute(text: str, world_size: int, seed: int) -> ComputeModel:
