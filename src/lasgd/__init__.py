@@ -20,9 +20,7 @@ if TYPE_CHECKING:
     from lasgd.library.api import attach, connect
     from lasgd.library.checkpoint.checkpointer import Checkpointer
     from lasgd.library.communication.rendezvous.group import RankGroup
-    from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
     from lasgd.library.config.averaging_config import AveragingConfig
-    from lasgd.library.core.mean_collector import MeanSnapshot
     from lasgd.library.recording.recorder import Recorder
     from lasgd.library.runtime.averaging import Averaging
     from lasgd.library.runtime.data.sampler import ElasticSampler
@@ -39,8 +37,6 @@ __all__ = [
     "ElasticSampler",
     "InternalError",
     "LasgdError",
-    "MeanSnapshot",
-    "MembershipPolicy",
     "PeerError",
     "RankGroup",
     "Recorder",
@@ -57,8 +53,6 @@ _LAZY_MODULES = {
     "Checkpointer": "library.checkpoint.checkpointer",
     "ElasticSampler": "library.runtime.data.sampler",
     "RankGroup": "library.communication.rendezvous.group",
-    "MeanSnapshot": "library.core.mean_collector",
-    "MembershipPolicy": "library.communication.rendezvous.membership_policy",
     "Recorder": "library.recording.recorder",
     "SharedLoader": "library.runtime.data.shared_loader",
     "attach": "library.api",

@@ -160,9 +160,10 @@ def test_a_terminal_gets_the_latest_state_when_the_display_closes():
     display.close()
 
 
-def test_a_log_gets_plain_lines_and_each_note_once():
+def test_a_log_gets_plain_lines_and_each_note_once(monkeypatch):
+    monkeypatch.setattr("lasgd.recipe.display.live.LOG_INTERVAL_S", 1000.0)
     paper = console(terminal=False)
-    with ProgressDisplay("a run", paper, log_interval_s=1000.0) as display:
+    with ProgressDisplay("a run", paper) as display:
         display.update(replace(HALF, notes=("one",)))
         display._print_line()
         display.update(replace(HALF, notes=("one",)))

@@ -34,7 +34,7 @@ def module(tmp_path, monkeypatch):
 @pytest.mark.parametrize("norm", ["group", "batch"])
 @pytest.mark.parametrize(
     ("name", "count"),
-    [("cnn4", 391_466), ("resnet8", 464_842), ("resnet20", 269_722), ("resnet56", 853_018)],
+    [("cnn4", 391_466), ("resnet8", 464_842), ("resnet20", 269_722)],
 )
 def test_built_in_models_have_the_published_number_of_parameters(name, count, norm):
     assert parameters(build_model(name, num_classes=10, channels=3, norm=norm)) == count

@@ -330,7 +330,6 @@ BUILT_IN: dict[str, Callable[[int, int, Norm], nn.Module]] = {
     "resnet8": ResNet8,
     "resnet20": lambda num_classes, channels, norm: ResNet(3, num_classes, channels, norm),
     "resnet50": ResNet50,
-    "resnet56": lambda num_classes, channels, norm: ResNet(9, num_classes, channels, norm),
 }
 
 

@@ -90,8 +90,8 @@ class TrainSettings(BaseModel):
     """Number of DataLoader worker processes per rank. 0 loads data in the training process."""
 
     model: str = "resnet20"
-    """Model: resnet8, resnet20, resnet50, resnet56, cnn4, timm:NAME, torchvision:NAME, a Hugging
-    Face OWNER/NAME or ./FOLDER, or a package.module:callable that accepts num_classes."""
+    """Model: resnet8, resnet20, resnet50, cnn4, timm:NAME, torchvision:NAME, a Hugging Face
+    OWNER/NAME or ./FOLDER, or a package.module:callable that accepts num_classes."""
     pretrained: bool = False
     """Start from the model's pretrained weights, with a new head and the model's own preprocessing.
     """

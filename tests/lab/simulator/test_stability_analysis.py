@@ -232,15 +232,6 @@ def test_differences_that_hardly_shrink_count_as_growing():
     assert drift_variance(cycle, limit / 1.1) < math.inf
 
 
-def test_a_smaller_gain_is_stable_where_the_whole_correction_is_not():
-    c = 2 * ReplicaDriftModel(10, 10, 0.9).limit()
-    assert (
-        ReplicaDriftModel(10, 10, 0.9).growth(c)
-        > 1
-        > ReplicaDriftModel(10, 10, 0.9, gain=0.25).growth(c)
-    )
-
-
 def test_there_is_no_variance_where_there_is_no_end_of_growing():
     assert drift_variance(ReplicaDriftModel(10, 10, 0.9), 1.0) == math.inf
     assert synchronous_variance(3.9, 0.9) == math.inf

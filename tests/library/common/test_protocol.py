@@ -32,6 +32,7 @@ from lasgd.library.communication.network.message_stream import (
     OutgoingMessage,
     Priority,
 )
+from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
 from lasgd.library.core.status_header import (
@@ -90,9 +91,9 @@ def test_a_short_message_cannot_inflate_without_limit():
 
 
 def test_an_elastic_run_does_not_repeat_an_exchange_whose_message_was_malformed():
-    lasgd.MembershipPolicy.CONTINUE.on_lost_rank(PeerError("lost"))
+    MembershipPolicy.CONTINUE.on_lost_rank(PeerError("lost"))
     with pytest.raises(MalformedMessageError):
-        lasgd.MembershipPolicy.CONTINUE.on_lost_rank(MalformedMessageError("malformed"))
+        MembershipPolicy.CONTINUE.on_lost_rank(MalformedMessageError("malformed"))
 
 
 @pytest.mark.parametrize(

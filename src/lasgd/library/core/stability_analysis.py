@@ -6,7 +6,7 @@ difference between a rank's parameter and the mean of all ranks. It changes at t
     local step   u <- mu u + c x ; x <- x - u         u is the momentum buffer times l
     merge        x <- x + r ; r <- 0                  at every step boundary
     snapshot     s <- x + r                           when a round starts
-    correction   r <- r - g s                         when the round's mean arrives
+    correction   r <- r - s                           when the round's mean arrives
 
 Each event is a matrix on (x, u, r, s), and a cycle of one fragment is their product. The mean of
 all ranks takes the same local steps, but corrections move it only through the outer momentum beta:
@@ -94,12 +94,9 @@ class _SGDStabilityModel:
 class ReplicaDriftModel(_SGDStabilityModel):
     """A linear model of how far a replica drifts from the mean of all replicas."""
 
-    gain: float = 1.0
-    """The fraction g of each correction that is applied."""
-
     def _correction(self) -> Tensor:
         correction = torch.eye(4, dtype=torch.float64)
-        correction[_R, _S] = -self.gain
+        correction[_R, _S] = -1.0
         return correction
 
 

@@ -37,6 +37,7 @@ from lasgd.recipe.display.progress_view import (
 )
 
 POLL_INTERVAL_S = 1.0
+LOG_INTERVAL_S = 10.0
 OVERRUN_LIMIT = 0.02
 """Throughput is unreliable if more than this fraction of local steps exceeds the emulated step
 time."""
@@ -49,15 +50,12 @@ class ProgressDisplay:
     """A context manager that shows the progress of a run from a background thread.
 
     On a terminal it redraws four times a second. Otherwise it prints a plain line every
-    `log_interval_s` seconds.
+    `LOG_INTERVAL_S` seconds.
     """
 
-    def __init__(
-        self, title: str, console: Console | None = None, log_interval_s: float = 10.0
-    ) -> None:
+    def __init__(self, title: str, console: Console | None = None) -> None:
         self.title = title
         self._console = console or EscapingConsole()
-        self._log_interval_s = log_interval_s
         self._latest: ProgressState | None = None
         self._status = ""
         self._phase = ""
@@ -129,7 +127,7 @@ class ProgressDisplay:
         return ProgressView(self.title, self._latest, self._status)
 
     def _print_lines(self) -> None:
-        while not self._closing.wait(self._log_interval_s):
+        while not self._closing.wait(LOG_INTERVAL_S):
             self._print_line()
 
     def _print_line(self) -> None:
