@@ -155,12 +155,17 @@ class Fakes:
         nobody else.
         """
         (self._folder / "parent.py").write_text(
-            "import sys\nfrom pathlib import Path\nfrom lasgd.library.common.errors import "
-            "LasgdError\nfrom lasgd.recipe.launch import launch\nfrom lasgd.recipe.settings import "
-            f"TrainSettings\nsettings = TrainSettings(ranks={world_size}, elastic={elastic})\ntry: "
-            f"code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r}, "
-            f"grace_s={grace_s})\nexcept LasgdError as error: print(error, file=sys.stderr); code "
-            "= 1\nsys.exit(code)\n"
+            "import sys\n"
+            "from pathlib import Path\n"
+            "from lasgd.launcher.processes import supervisor\n"
+            "from lasgd.library.common.errors import LasgdError\n"
+            "from lasgd.recipe.launch import launch\n"
+            "from lasgd.recipe.settings import TrainSettings\n"
+            f"supervisor.GRACE_S = {grace_s}\n"
+            f"settings = TrainSettings(ranks={world_size}, elastic={elastic})\n"
+            f"try: code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r})\n"
+            "except LasgdError as error: print(error, file=sys.stderr); code = 1\n"
+            "sys.exit(code)\n"
         )
         return running(Command(command=("parent.py",), cwd=self._folder))
 

@@ -263,8 +263,8 @@ def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes
     }
     written |= {"settings": {}, "environment": {}, "world_size": 2, "samples": 77}
 
-    def wait_ended(supervisor, timeout_s=None):
-        outcome = original(supervisor, timeout_s)
+    def wait_ended(supervisor, **options):
+        outcome = original(supervisor, **options)
         (fakes.out / "run.json").write_text(json.dumps(written))
         return outcome
 

@@ -19,7 +19,6 @@ HELP = (
 )
 
 
-# `join` may be positional, because the error for an unexpected argument would quote the secret.
 def doctor(join: str | None = None, *, address: str | None = None, out: Path = Path("runs")) -> int:
     """Runs `lasgd doctor` and returns its exit code.
 

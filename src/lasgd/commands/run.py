@@ -205,10 +205,11 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
         forwards_sigterm=True,
     )
     print_line(f"starting {format_ranks(list(ranks.local_ranks))} on this machine")
+    callbacks = []
     if is_instrumented:
-        _warn_of_silence(ranks)
+        callbacks.append(_silence_check(ranks))
     with ranks.supervisor as supervisor:
-        outcome = supervisor.wait_ended()
+        outcome = supervisor.wait_ended(callbacks=callbacks)
     return _finish(ranks, outcome)
 
 
@@ -315,8 +316,8 @@ def _program_settings(options: argparse.Namespace, secret: Secret) -> ProgramSet
     )
 
 
-def _warn_of_silence(ranks: RankLauncher) -> None:
-    """Warns once if the instrumentation may have missed the program, which then trains alone."""
+def _silence_check(ranks: RankLauncher) -> Callable[[], None]:
+    """Returns a callback that warns once if the instrumentation may have missed the program."""
     deadline_s = time.monotonic() + SILENCE_WARNING_S
 
     def check() -> None:
@@ -330,7 +331,7 @@ def _warn_of_silence(ranks: RankLauncher) -> None:
                     "PYTHONPATH or run in a container"
                 )
 
-    ranks.supervisor.poll_callbacks.append(check)
+    return check
 
 
 def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:

@@ -17,6 +17,7 @@ from lasgd.launcher.lighthouse import Lighthouse
 from lasgd.launcher.machine_link import MachineLink
 from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.supervisor import (
+    ROOT_CAUSE_TIMEOUT_S,
     ProcessSupervisor,
     RankCommand,
     RankExit,
@@ -38,8 +39,6 @@ from lasgd.library.communication.rendezvous.lighthouse_client import allocate_ra
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""
-ROOT_CAUSE_TIMEOUT_S = 2.0
-"""After a PeerError in a node, how long its other ranks get to report the error that caused it."""
 
 
 class RankLauncher:
@@ -58,7 +57,6 @@ class RankLauncher:
         count: int,
         stack: ExitStack,
         max_restarts: int | None = None,
-        grace_s: float = 5.0,
         node_size: int = 1,
         sets_torchrun_variables: bool = True,
         *,
@@ -75,7 +73,6 @@ class RankLauncher:
             count: The number of ranks on this machine.
             stack: Releases the launcher's resources.
             max_restarts: How many lost nodes are replaced. Default: `DEFAULT_RESTARTS`.
-            grace_s: The time between SIGTERM and SIGKILL.
             node_size: The number of ranks in a node.
             sets_torchrun_variables: False for a program that should believe that it runs alone.
             on_lost: Called with a message for each failure, up to the first one that ends the
@@ -132,11 +129,11 @@ class RankLauncher:
             commands |= self._allocate(first)
         tolerate_failure = self._tolerate_failure if survives_lost_rank else None
         self.supervisor = ProcessSupervisor(
-            commands, grace_s, tolerate_failure=tolerate_failure, forwards_sigterm=forwards_sigterm
+            commands,
+            on_poll=self._poll,
+            tolerate_failure=tolerate_failure,
+            forwards_sigterm=forwards_sigterm,
         )
-        self.supervisor.poll_callbacks.append(self._poll)
-        if isinstance(lighthouse, Lighthouse):
-            self.supervisor.poll_callbacks.append(lighthouse.report)
 
     def start_rank(self, local_rank: int | None = None, waits: bool = False) -> int | None:
         """Starts one more node during the run.
@@ -210,7 +207,10 @@ class RankLauncher:
         return state, int(leader)
 
     def _poll(self) -> None:
-        """Reports exits to the lighthouse, and terminates ranks that can never begin training."""
+        """Reports exits to the lighthouse, and terminates ranks that can never begin training.
+
+        A lighthouse in this process also prints its news.
+        """
         exit_codes = self.supervisor.exit_codes
         status = self._link.status
         self._link.update(exit_codes=exit_codes)
@@ -224,6 +224,8 @@ class RankLauncher:
             self._abort_reason = "the run has ended before this machine could join it"
         if self._abort_reason:
             self.supervisor.abort()
+        if isinstance(self._lighthouse, Lighthouse):
+            self._lighthouse.report()
 
     def _tolerate_failure(self, status: RankExit) -> bool:
         """Returns whether the other ranks continue after a failure, and may replace the rank."""

@@ -62,7 +62,6 @@ def launch(
     trackers: Sequence[str] = (),
     join: Invitation | LighthouseOptions | None = None,
     command: Sequence[str] = TRAIN,
-    grace_s: float = 5.0,
 ) -> int:
     """Runs one process per local rank until all have exited.
 
@@ -100,22 +99,22 @@ def launch(
             settings.world_size,
             stack,
             settings.max_restarts,
-            grace_s,
             node_size,
             on_lost=lambda _, message: notes.append(message),
             forwards_sigterm=join is not None,
             survives_lost_rank=settings.policy.survives_lost_rank,
         )
         with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
+            callbacks = []
             if shows_progress:
                 display = displays.enter_context(ProgressDisplay(str(out)))
-                supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)
+                callbacks.append(RunWatcher(out, display, notes).poll)
             if settings.faults:
                 injector = FaultInjector(
                     settings.faults, out, supervisor, network, ranks.start_rank
                 )
-                supervisor.poll_callbacks.append(injector.poll)
-            outcome = supervisor.wait_ended()
+                callbacks.append(injector.poll)
+            outcome = supervisor.wait_ended(callbacks=callbacks)
         # Say this at once, because the full report waits until the other machines are done.
         if outcome.cause and isinstance(lighthouse, Lighthouse):
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from lasgd.lab.compare import chaos
-from lasgd.launcher.processes.child import InterruptCounter
 from lasgd.library.common.errors import LasgdError
+from lasgd.library.common.signals import InterruptCounter
 from lasgd.recipe.settings import TrainSettings
 
 

@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.emulation.cluster.faults import Fault, FaultPlan, parse_faults
+from lasgd.lab.compare.child_run import last_line, run_child
 from lasgd.lab.compare.plan import train_command
 from lasgd.lab.compare.results import LOG_FILE, read_run_output
-from lasgd.launcher.processes.child import InterruptCounter, last_line, run_child
 from lasgd.library.common.errors import LasgdError
+from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.run_folder.lock import lock_folder
 from lasgd.library.run_folder.progress import read_progress
 from lasgd.library.run_folder.records import environment, write_json_atomically

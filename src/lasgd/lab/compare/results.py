@@ -11,6 +11,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from lasgd.lab.compare.child_run import last_line
 from lasgd.lab.compare.plan import (
     BASELINE,
     TARGET_FRACTION,
@@ -18,7 +19,6 @@ from lasgd.lab.compare.plan import (
     ComparisonPlan,
     PlannedRun,
 )
-from lasgd.launcher.processes.child import last_line
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.run_folder.records import environment, read_json, read_metrics

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from lasgd.lab.compare.child_run import last_line, run_child
 from lasgd.lab.compare.plan import (
     PLAN_FILE,
     ComparisonPlan,
@@ -30,8 +31,8 @@ from lasgd.lab.compare.results import (
     best_lr,
     compute_results,
 )
-from lasgd.launcher.processes.child import InterruptCounter, last_line, run_child
 from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.run_folder.lock import lock_folder
 from lasgd.library.run_folder.records import write_json_atomically
 

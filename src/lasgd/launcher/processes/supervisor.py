@@ -37,7 +37,9 @@ from lasgd.library.common.signals import (
     signal_handler,
 )
 
-_ROOT_CAUSE_TIMEOUT_S = 2.0
+GRACE_S = 5.0
+"""The time between SIGTERM and SIGKILL."""
+ROOT_CAUSE_TIMEOUT_S = 2.0
 """After a PeerError, how long to wait for the error of the rank that caused it."""
 
 
@@ -96,7 +98,7 @@ class ProcessSupervisor:
 
     Args:
         commands: The processes to start, by rank.
-        grace_s: The time between SIGTERM and SIGKILL.
+        on_poll: Called about 20 times per second while ranks are running.
         tolerate_failure: Called once per failed rank. It returns whether the other ranks continue,
             and may `start` a replacement. Without it, any failure ends all ranks.
         forwards_sigterm: If true, SIGTERM is forwarded unchanged, so that the local ranks leave a
@@ -106,17 +108,15 @@ class ProcessSupervisor:
     def __init__(
         self,
         commands: Mapping[int, RankCommand],
-        grace_s: float = 5.0,
         *,
+        on_poll: Callable[[], None] = lambda: None,
         tolerate_failure: Callable[[RankExit], bool] | None = None,
         forwards_sigterm: bool = False,
     ) -> None:
-        self.poll_callbacks: list[Callable[[], None]] = []
-        """Functions that are called about 20 times per second while ranks are running."""
+        self._on_poll = on_poll
         self._tolerate_failure = tolerate_failure
         self._forwards_sigterm = forwards_sigterm
         self._commands = dict(commands)
-        self._grace_s = grace_s
         self._running: dict[int, ChildProcess] = {}
         self._result = SupervisorResult()
         self._tolerated: set[int] = set()
@@ -137,10 +137,12 @@ class ProcessSupervisor:
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
 
-    def wait_ended(self, timeout_s: float | None = None) -> SupervisorResult:
+    def wait_ended(
+        self, timeout_s: float | None = None, callbacks: Sequence[Callable[[], None]] = ()
+    ) -> SupervisorResult:
         """Waits until all ranks have exited and returns their statuses.
 
-        Raises TimeoutError after `timeout_s`.
+        The `callbacks` are called after each `on_poll`. Raises TimeoutError after `timeout_s`.
         """
         start_s = time.monotonic()
         first_failure_s: float | None = None
@@ -161,14 +163,15 @@ class ProcessSupervisor:
                 if not cause.is_peer_error:
                     break
                 # A PeerError is usually a consequence of another failure, which may follow shortly.
-                if time.monotonic() - first_failure_s >= _ROOT_CAUSE_TIMEOUT_S:
+                if time.monotonic() - first_failure_s >= ROOT_CAUSE_TIMEOUT_S:
                     break
             if timeout_s is not None and time.monotonic() - start_s > timeout_s:
                 raise TimeoutError(
                     f"ranks {sorted(self._running)} are still running after {timeout_s} s"
                 )
             if self._running:
-                for callback in self.poll_callbacks:
+                self._on_poll()
+                for callback in callbacks:
                     callback()
                 time.sleep(POLL_INTERVAL_S)
         if self._interrupts.count > 1:
@@ -285,7 +288,7 @@ class ProcessSupervisor:
         """Sends `signum` to all ranks, and kills them after the grace period or another Ctrl-C."""
         count = self._interrupts.count
         wait_stopped(
-            self._running.values(), signum, self._grace_s, lambda: self._interrupts.count > count
+            self._running.values(), signum, GRACE_S, lambda: self._interrupts.count > count
         )
         self._reap()
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.launcher.processes.child import InterruptCounter, last_line, run_child
+from lasgd.lab.compare.child_run import last_line, run_child
 from lasgd.library.common.errors import LasgdError
+from lasgd.library.common.signals import InterruptCounter
 
 PATIENT = """
 import signal, time
