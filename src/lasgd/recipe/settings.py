@@ -21,7 +21,7 @@ from pydantic import (
 from lasgd.emulation.cluster.faults import FaultPlan, parse_faults
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
-from lasgd.library.core.outer_momentum import default_outer_settings, local_hyperparameters
+from lasgd.library.core.outer_momentum import split_sgd_momentum
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
@@ -224,15 +224,8 @@ class TrainSettings(BaseModel):
 
     def algorithm_settings(self) -> dict[str, Any]:
         """Returns the algorithm-specific settings, with the defaults that `attach` chooses."""
-        if not self.supports_outer_momentum:
-            return self.explicit_algorithm_settings()
-        world_size = self.policy.planned_world_size(self.replicas)
-        return default_outer_settings(
-            [self._param_group],
-            world_size,
-            self.fragments,
-            given=self.explicit_algorithm_settings(),
-        )
+        _, settings = self._split_momentum()
+        return settings
 
     @property
     def supports_outer_momentum(self) -> bool:
@@ -242,21 +235,15 @@ class TrainSettings(BaseModel):
     @property
     def local_momentum(self) -> float:
         """The momentum of each rank's SGD optimizer, after the outer momentum is split off."""
-        if not self.supports_outer_momentum:
-            return self.momentum
-        outer = self.algorithm_settings()
-        overrides = local_hyperparameters(
-            self._param_group,
-            self.replicas,
-            outer["outer_momentum"],
-            is_decoupled=False,
-            boost=outer["boost"],
-        )
-        return overrides.get("momentum", self.momentum)
+        momentum, _ = self._split_momentum()
+        return momentum
 
-    @property
-    def _param_group(self) -> dict[str, float]:
-        return {"lr": self.lr, "momentum": self.momentum, "dampening": 0.0}
+    def _split_momentum(self) -> tuple[float, dict[str, Any]]:
+        given = self.explicit_algorithm_settings()
+        if not self.supports_outer_momentum:
+            return self.momentum, given
+        world_size = self.policy.planned_world_size(self.replicas)
+        return split_sgd_momentum(self.momentum, world_size, self.fragments, given)
 
     @property
     def budget(self) -> tuple[str, float]:

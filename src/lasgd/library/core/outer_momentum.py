@@ -131,6 +131,23 @@ def default_outer_settings(
     return {"outer_momentum": max(by_group, default=0.0), "boost": 0.0, **given}
 
 
+def split_sgd_momentum(
+    momentum: float, ranks: int, fragments: int | Literal["auto"], given: Mapping[str, Any]
+) -> tuple[float, dict[str, Any]]:
+    """Returns the local momentum and the `default_outer_settings` for SGD with this momentum.
+
+    >>> split_sgd_momentum(0.9, ranks=4, fragments="auto", given={})
+    (0.5, {'outer_momentum': 0.8, 'boost': 'auto'})
+    """
+    # The split does not depend on the learning rate.
+    group = {"lr": 1.0, "momentum": momentum, "dampening": 0.0}
+    outer = default_outer_settings([group], ranks, fragments, given)
+    overrides = local_hyperparameters(
+        group, ranks, outer["outer_momentum"], is_decoupled=False, boost=outer["boost"]
+    )
+    return overrides.get("momentum", momentum), outer
+
+
 def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) -> float:
     """Returns the strength of the boost, and chooses it if `requested` is "auto".
 

@@ -11,12 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from lasgd.library.core.outer_momentum import default_outer_settings, local_hyperparameters
+from lasgd.library.core.outer_momentum import split_sgd_momentum
 
 MIN_STABILITY_MARGIN = 0.1
 """A run with a smaller margin gets a warning. Averaging the whole model with a staleness of ten
-steps has a margin of 1/60 and clearly lowers accuracy (docs/experiments.md); with ten fragments,
-the margin is 1/3."""
+steps has a margin of 1/60 and clearly lowers accuracy; with ten fragments, the margin is 1/3."""
 
 
 class LearningRateHeadroom(NamedTuple):
@@ -83,16 +82,12 @@ def split_momentum(settings: Mapping[str, Any], replicas: int) -> tuple[float, f
     if settings.get("outer_momentum") is not None:
         return momentum, settings["outer_momentum"]
 
-    # The split does not depend on the learning rate.
-    group = {"lr": 1.0, "momentum": momentum, "dampening": 0.0}
     given = {}
     if settings.get("boost") is not None:
         given["boost"] = settings["boost"]
-    outer = default_outer_settings([group], replicas, settings.get("fragments", "auto"), given)
-    overrides = local_hyperparameters(
-        group, replicas, outer["outer_momentum"], is_decoupled=False, boost=outer["boost"]
-    )
-    return overrides.get("momentum", momentum), outer["outer_momentum"]
+    fragments = settings.get("fragments", "auto")
+    local_momentum, outer = split_sgd_momentum(momentum, replicas, fragments, given)
+    return local_momentum, outer["outer_momentum"]
 
 
 def _mean_staleness(rank: Mapping[str, Any]) -> float:
