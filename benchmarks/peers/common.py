@@ -37,12 +37,13 @@ from lasgd.library.recording.rank_reports import RankReport, build_record
 from lasgd.library.run_folder.records import LinkEmulation, RankSummary, RunRecord, StalenessSummary
 from lasgd.library.run_folder.timeline import Timeline
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import Batch, training_batches
+from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.display.live import print_summary
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
+from shared.training_batches import training_batches
 
 FINISH_TIMEOUT_S = 3600.0
 """How long ranks wait for the slowest rank at the end of the run."""

@@ -21,11 +21,12 @@ from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError, DivergenceError
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import MultiRankBatchLoader, training_batches
+from lasgd.recipe.data.batches import MultiRankBatchLoader
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
+from shared.training_batches import training_batches
 
 pytestmark = pytest.mark.slow
 

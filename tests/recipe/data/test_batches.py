@@ -15,10 +15,11 @@ from lasgd.library.common.errors import DataError
 from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
-from lasgd.recipe.data.batches import Batch, TrainingLoader, ValidationLoader, training_batches
+from lasgd.recipe.data.batches import Batch, TrainingLoader, ValidationLoader
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
 from lasgd.recipe.data.preprocessing import Preprocessing
+from shared.training_batches import training_batches
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
 

@@ -112,7 +112,7 @@ class TrainingLoader(DataLoader[Any]):
         images = _TrainingImages(data.train)
         self._images = images
         super().__init__(images, batch_size, sampler=ElasticSampler(images, seed=seed))
-        prefetch = _prefetch_factor(data, batch_size)
+        prefetch = prefetch_factor(data, batch_size)
         dataset = TrainingBatchDataset(data, seed)
         self.pool = _WorkerPool(dataset, workers, prefetch, pin_memory, note)
 
@@ -235,18 +235,6 @@ class ShardBatchDataset(Dataset[Any]):
         return self._batches[key]
 
 
-def training_batches(
-    data: ImageSplits, *, seed: int, batch_size: int, workers: int, rank: int = 0, ranks: int = 1
-) -> RestartingDataLoader[Batch]:
-    """Returns an endless iterator over the fixed shard of `rank`, for loops without averaging.
-
-    Close it after use.
-    """
-    dataset = ShardBatchDataset(data, seed, batch_size, ranks)
-    indices = ((rank, step) for step in count())
-    return RestartingDataLoader(dataset, indices, workers, _prefetch_factor(data, batch_size))
-
-
 class MultiRankBatchLoader:
     """Loads the training batches of all simulated ranks with one shared pool of workers.
 
@@ -275,7 +263,7 @@ class MultiRankBatchLoader:
         self._sent: deque[tuple[int, int] | None] = deque()
         self._loaded: dict[tuple[int, int] | None, Batch] = {}
         workers = min(workers, ranks)
-        prefetch = min(_prefetch_factor(data, batch_size), ranks // max(1, workers))
+        prefetch = min(prefetch_factor(data, batch_size), ranks // max(1, workers))
         dataset = ShardBatchDataset(data, seed, batch_size, shards)
         self._loader = RestartingDataLoader(
             dataset, (self._send() for _ in count()), workers, prefetch, note=note
@@ -319,7 +307,7 @@ class ValidationLoader(AbstractContextManager["ValidationLoader"]):
         dataset = _ValidationBatchDataset(data, batch_size)
         indices = range(0, len(data.val), batch_size)
         self._loader = RestartingDataLoader(
-            dataset, indices, workers, _prefetch_factor(data, batch_size)
+            dataset, indices, workers, prefetch_factor(data, batch_size)
         )
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
@@ -351,7 +339,7 @@ class _ValidationBatchDataset(Dataset[Batch]):
         return _collate(self.data, examples, augment.stack_images, indices, skipped)
 
 
-def _prefetch_factor(data: ImageSplits, batch_size: int) -> int:
+def prefetch_factor(data: ImageSplits, batch_size: int) -> int:
     batch_bytes = batch_size * data.channels * data.image_size**2
     return max(MIN_PREFETCH_BATCHES, min(MAX_PREFETCH_BATCHES, MAX_PREFETCH_BYTES // batch_bytes))
 
