@@ -276,7 +276,9 @@ def rank_reports() -> Process:
         RankReport.model_validate_json(report.model_dump_json())  # run.json must remain readable
         for content in timelines:
             received = timeline.Timeline.from_bytes(zlib.compress(content, level=0), "rank 1")
-            json.dumps(timeline._trace_events(received, received.start_s or 0.0), allow_nan=False)
+            events = timeline._metadata_events(received)
+            events += timeline._interval_events(received, received.start_s or 0.0)
+            json.dumps(events, allow_nan=False)
 
     yield process
 

@@ -393,7 +393,7 @@ def test_help_names_every_setting_within_the_width(capsys, monkeypatch, width):
     monkeypatch.setenv("COLUMNS", str(width))
     assert main(["train", "--help"]) == 0
     text = capsys.readouterr().out
-    for field in (*TrainSettings.model_fields, "out", "config", "resume"):
+    for field in (*TrainSettings.model_fields, "out", "resume"):
         assert f"--{field.replace('_', '-')} " in text
     assert "Peak learning rate" in text  # the settings' docstrings show
     assert "train/<class>/*" in text

@@ -209,7 +209,7 @@ class RankLauncher:
     def _poll(self) -> None:
         """Reports exits to the lighthouse, and terminates ranks that can never begin training.
 
-        A lighthouse in this process also prints its news.
+        A lighthouse in this process also prints changes of the members.
         """
         exit_codes = self.supervisor.exit_codes
         status = self._link.status

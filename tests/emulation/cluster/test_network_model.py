@@ -180,12 +180,14 @@ def test_with_unequal_links_a_latency_may_hide_behind_a_slow_neighbour():
     method=st.sampled_from(METHODS),
 )
 @settings(max_examples=40)
+# Messages within a node have no latency, and the cost is exact only if all latencies are equal.
+@pytest.mark.parametrize(("node_size", "latency_s"), [(3, 0.0), (1, LATENCY_S)])
 def test_costs_are_what_sharing_the_links_takes_step_by_step(
-    up, node_up, node_down, members, method
+    node_size, latency_s, up, node_up, node_down, members, method
 ):
-    nodes = NodeTopology(3, node_up, node_down)
-    network = NetworkModel(7, up, latency_s=LATENCY_S, nodes=nodes)
-    groups = [[m for m in members if m // 3 == node] for node in range(3)]
+    nodes = NodeTopology(node_size, node_up, node_down)
+    network = NetworkModel(7, up, latency_s=latency_s, nodes=nodes)
+    groups = [[m for m in members if m // node_size == node] for node in range(7)]
     steps = (
         STEPS[method](members)
         if method in STEPS

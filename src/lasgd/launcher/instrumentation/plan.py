@@ -65,6 +65,9 @@ class Plan:
     """How the speeds were determined, for messages."""
 
 
+_Proposals = Annotated[list[Proposal], Meta(min_length=1)]
+
+
 def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
     """Exchanges the ranks' proposals.
 
@@ -79,8 +82,7 @@ def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
             return proposals
         # A rank that joins later reads what the initial ranks have stored.
         stored = group.rendezvous.share_startup_value("plan", b"") or b""
-        schema = Annotated[list[Proposal], Meta(min_length=1)]
-        return decode(stored, "the lighthouse", "the plan", schema=schema)
+        return decode(stored, "the lighthouse", "the plan", schema=_Proposals)
 
     initial = group.wait_retrying(exchange, timeout_s)
     seed = initial[0].seed

@@ -340,6 +340,7 @@ class _ValidationBatchDataset(Dataset[Batch]):
 
 
 def prefetch_factor(data: ImageSplits, batch_size: int) -> int:
+    """Returns how many batches a loader prefetches, which is fewer if they are large."""
     batch_bytes = batch_size * data.channels * data.image_size**2
     return max(MIN_PREFETCH_BATCHES, min(MAX_PREFETCH_BATCHES, MAX_PREFETCH_BYTES // batch_bytes))
 
