@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, cast
+from typing import Annotated
 
 from cyclopts import Group, Parameter
 from pydantic import Field
@@ -13,13 +13,13 @@ from lasgd.commands.config import resolve_settings
 from lasgd.commands.multi_gpu_options import reject_nodes
 from lasgd.commands.option_groups import FLATTEN, CommonPath
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
-from lasgd.emulation.cluster.faults import KINDS, FaultKind, FaultPlan, draw_fault_plan
+from lasgd.emulation.cluster.faults import FaultPlan, draw_fault_plan
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.compare.chaos import CHAOS_FILE, ChaosLimits, ChaosResult, run_chaos_test
 from lasgd.lab.compare.runner import prepare_output_folder
 from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.common.errors import ConfigurationError, format_count, unknown_name_error
+from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.run_folder.lock import new_run_path
@@ -59,9 +59,6 @@ def chaos(
     settings: Annotated[ChaosSettings | None, FLATTEN] = None,
     out: CommonPath = None,
     number: Annotated[int, _CHAOS] = 6,
-    kinds: Annotated[
-        str, _CHAOS, Parameter(help=f"Fault kinds to draw from {','.join(KINDS)}.")
-    ] = "kill,hang,join",
     max_gap_s: Annotated[float, _CHAOS] = ChaosLimits.gap_s,
     max_pause_s: Annotated[float, _CHAOS] = ChaosLimits.pause_s,
     max_points: Annotated[float, _CHAOS] = ChaosLimits.points,
@@ -77,7 +74,7 @@ def chaos(
     """
     resolved = _to_train_settings(resolve_settings(settings, schema=ChaosSettings))
     if not resolved.faults:
-        resolved = resolved.model_copy(update={"faults": _draw_faults(resolved, number, kinds)})
+        resolved = resolved.model_copy(update={"faults": _draw_faults(resolved, number)})
     reject_nodes(resolved)
     check_settings(resolved, "local")
     check_data_and_model(resolved)
@@ -112,13 +109,9 @@ def _to_train_settings(settings: ChaosSettings) -> TrainSettings:
     return TrainSettings.model_validate(values | {"seconds": settings.seconds or DEFAULT_SECONDS})
 
 
-def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
+def _draw_faults(settings: TrainSettings, number: int) -> FaultPlan:
     if number < 1:
         raise ConfigurationError(f"--number: at least one fault is required, got {number}.")
-    kind_names = [kind.strip() for kind in kinds.split(",")]
-    for kind in kind_names:
-        if kind not in KINDS:
-            raise unknown_name_error("--kinds:", kind, KINDS)
     seconds = settings.seconds or 0.0
     # Short runs get proportionally shorter faults, so that these still fit.
     settle_s = min(2.0, seconds / 30)
@@ -128,7 +121,6 @@ def _draw_faults(settings: TrainSettings, number: int, kinds: str) -> FaultPlan:
         settings.world_size,
         number,
         seconds * FAULT_WINDOW_FRACTION,
-        kinds=cast(list[FaultKind], kind_names),
         duration_s=duration_s,
         settle_s=settle_s,
     )
