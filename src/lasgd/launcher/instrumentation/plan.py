@@ -68,9 +68,6 @@ class Plan:
     """How the speeds were determined, for messages."""
 
 
-_Proposals = Annotated[list[Proposal], Meta(min_length=1)]
-
-
 def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
     """Exchanges the ranks' proposals.
 
