@@ -73,7 +73,7 @@ def test_a_rank_that_held_nan_has_the_same_mean_as_the_others():
 def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(health, known):
     ranks = descend(ranks_with("auto"), 9)
     joiner = ranks.replicas[1]
-    joiner._latest = descend(ranks_with("auto"), known).replicas[1]._latest
+    joiner.store.latest_mean = descend(ranks_with("auto"), known).replicas[1].latest_mean
     joiner.rejoin(joiner.cycle_position, health)
     for rounds in (2, 8):
         common_mean(descend(ranks, rounds).replicas)

@@ -177,7 +177,7 @@ def test_momentum_of_both_that_nobody_means_is_refused():
 def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_repartitioned():
     draw = torch.Generator().manual_seed(0)
     alone, sharing = replica_with([0.0] * 6, fragments=2), replica_with([0.0] * 6, fragments=2)
-    made = sharing.share_mean()
+    made = sharing.store.share_mean()
     for cycle in range(12):
         fragments = 2 if cycle < 5 else 3
         for _ in range(fragments):

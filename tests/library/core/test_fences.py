@@ -38,18 +38,18 @@ MAX_SCHEDULES = 300
 
 NEEDED = {
     ("_copy", "after_merge"),
-    ("_to_host", "wait_side_stream"),
     ("apply_final_average", "after_merge"),
     ("correct", "after_residual_access"),
     ("correct", "before_reading"),
     ("correct", "wait_side_stream"),
-    ("gradient", "after_training"),
-    ("gradient", "before_reading"),
+    ("read_gradients", "after_training"),
+    ("read_gradients", "before_reading"),
     ("merge", "after_merge"),
     ("merge", "before_merge"),
     ("snapshot", "before_reading"),
     ("snapshot_of_copy", "before_reading"),
     ("step", "after_training"),
+    ("to_host", "wait_side_stream"),
     ("wait_state", "before_saving"),
 }
 """The fences without which some schedule goes wrong, each with the function that calls it."""
@@ -121,7 +121,7 @@ class Run:
             self.step()
         elif (
             self.gpu.random.random() < 0.2
-            and not self.replica._lock.locked()
+            and not self.replica.store.lock.locked()
             and not self.replica.is_frozen
         ):
             self.check_state()

@@ -71,7 +71,7 @@ def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload)
     model, replicas, was_locked = nn.Linear(10, 10), [], []
 
     def host_buffer(self, size, dtype):
-        was_locked.extend(replica._lock.locked() for replica in replicas)
+        was_locked.extend(replica.store.lock.locked() for replica in replicas)
         return gpu.host_zeros(size)
 
     monkeypatch.setattr(_CudaFences, "host_buffer", host_buffer)
@@ -144,7 +144,7 @@ def test_a_correction_becomes_pending_only_after_its_boost_has_run(gpu, monkeypa
     model, was_pending = nn.Linear(16, 4), []
 
     def boost_kernel():
-        was_pending.append(replica._states[0].is_pending)
+        was_pending.append(replica.store.states[0].is_pending)
 
     monkeypatch.setattr(
         BoostPreconditioner, "add", lambda *args, **kwargs: gpu.current.queue.append(boost_kernel)

@@ -95,8 +95,8 @@ def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
     models = [Point([1.0], torch.bfloat16), Point([1.0], torch.bfloat16)]
     ranks = Ranks(models)
     for _ in range(8):  # 8 x 1/1024 is one bf16 step at 1; each alone would be rounded away
-        ranks.replicas[0]._residual.add_(1 / 1024)
-        ranks.replicas[0]._states[0].state = WeightMergeMode.REMAINDER
+        ranks.replicas[0].store.residual.add_(1 / 1024)
+        ranks.replicas[0].store.states[0].state = WeightMergeMode.REMAINDER
         ranks.round()
         ranks.boundary()
     assert ranks.sum_of_z().item() == pytest.approx(2 + 8 / 1024, abs=1e-6)
@@ -356,7 +356,7 @@ def test_a_merge_finds_the_lock_taken_and_applies_at_the_next_boundary_instead()
     ranks = Ranks([Point([0.0]), Point([2.0])])
     ranks.round()
     replica = ranks.replicas[0]
-    with replica._lock:
+    with replica.store.lock:
         ranks.step(0)
         assert vector(ranks.models[0]).item() == 0.0
         assert replica.deferred_merges == 1
@@ -411,7 +411,10 @@ def test_extra_memory_is_the_residual_and_two_buffers_of_a_fragment():
     model = nn.Sequential(*[nn.Linear(100, 100) for _ in range(10)])
     for fragments in (1, 5):
         replica = Replica(model, RankCounters(1), fragments)
-        held = replica._residual.nbytes + replica._states[0].views.sent.untyped_storage().nbytes()
+        held = (
+            replica.store.residual.nbytes
+            + replica.store.states[0].views.sent.untyped_storage().nbytes()
+        )
         # the communicator holds one more of these
         largest = max(f.size for f in replica.fragments) * 4
         parameters = sum(parameter.nbytes for parameter in model.parameters())

@@ -88,7 +88,8 @@ def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ig
 def copied_fragments(rounds_by_step: list[int]) -> list[int]:
     schedule, counts = CopySchedule(), []
     for step, rounds in enumerate(rounds_by_step):
-        schedule.rounds += rounds
+        for _ in range(rounds):
+            schedule.count_round()
         counts.append(schedule.fragments_due(step))
     return counts
 

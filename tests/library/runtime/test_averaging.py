@@ -171,7 +171,7 @@ def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(tw
     ranks.deliver()
     ranks.network.wait_joined()
     replica = ranks.averagings[0].runtime.replica
-    with replica._lock:
+    with replica.store.lock:
         ranks.step(0)
         assert ranks.models[0].x.item() == 0.0
     assert replica.deferred_merges == 1
@@ -222,7 +222,7 @@ def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_th
     replica, held = ranks.averagings[0].runtime.replica, []
 
     def broken():
-        held.append(replica._lock.locked())
+        held.append(replica.store.lock.locked())
         raise ZeroDivisionError("inside")
 
     replica.fences.before_reading = broken
@@ -230,7 +230,7 @@ def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_th
         InternalError, match="communicator stopped: ZeroDivisionError: inside"
     ) as caught:
         ranks.step_until_it_raises(0)
-    assert held == [True] and not replica._lock.locked()
+    assert held == [True] and not replica.store.lock.locked()
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 

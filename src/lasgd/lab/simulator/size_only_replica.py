@@ -66,7 +66,7 @@ class SizeOnlyModelFragment:
 class SizeOnlyReplica:
     """A model replica without parameter values, which tracks only fragments and staleness."""
 
-    detects_writes = False
+    writes = None
 
     def __init__(self, vector: ModelSize, counters: RankCounters, fragments: int = 1):
         self.counters = counters

@@ -51,7 +51,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
     # Pending external writes are averaged first. A few sparse rounds would send only a part of a
     # write, and an exact average would dilute it with the ranks that were not there to make it.
-    if replica.detects_writes and (run_state.flush_cycles or run_state.awaits_writes):
+    if replica.writes is not None and (run_state.flush_cycles or run_state.awaits_writes):
         yield from survey(replica, run_state)
 
     yield from _sparse_cycles(replica, run_state)

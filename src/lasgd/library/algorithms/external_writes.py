@@ -32,7 +32,7 @@ from lasgd.library.core.tensor_survey import SurveyResult
 
 def wait_for_writes(replica: Replica, run_state: SharedRunState) -> Requests:
     """Runs a round that only tells the ranks whether all of them are ready for a reset."""
-    outcome = yield AllReduceMean(replica.prepare_reset())
+    outcome = yield AllReduceMean(replica.write_rounds.prepare_reset())
     run_state.agree(outcome)
 
 
@@ -46,7 +46,7 @@ def survey(replica: Replica, run_state: SharedRunState) -> Requests:
     is_final = run_state.end is not None
     includes_writes = is_final or run_state.awaits_writes
 
-    outcome = yield AllReduceMean(replica.survey_input(includes_writes))
+    outcome = yield AllReduceMean(replica.write_rounds.survey_input(includes_writes))
     if not is_final:
         run_state.agree(outcome)
     if not _has_mean(outcome):
@@ -74,7 +74,7 @@ def _reset(
         names = written | result.treatment.unamplified
 
     for fragment in replica.fragments:
-        sent = replica.reset_input(fragment, names, written, factors)
+        sent = replica.write_rounds.reset_input(fragment, names, written, factors)
         if sent is None:  # the fragment has none of these tensors
             continue
         outcome = yield AllReduceMean(sent)
@@ -82,9 +82,9 @@ def _reset(
             run_state.agree(outcome)
         if not _has_mean(outcome):
             return
-        replica.reset_mean(fragment, sent, outcome)
+        replica.write_rounds.reset_mean(fragment, sent, outcome)
 
-    replica.finish_reset(written, result.treatment)
+    replica.write_rounds.finish_reset(written, result.treatment)
     run_state.finish_reset()
 
 

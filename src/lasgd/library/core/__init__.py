@@ -8,13 +8,16 @@ Real and simulated ranks run the same code. Read these modules first:
 
 The other modules serve those, and can be read by topic:
 
-    the flat vector      flat_layout, fragment_views, fragment_state, copy_schedule, stream_fences
+    parts of a replica   fragment_store, fragment_cycle, copy_schedule, replica_hooks,
+                         replica_checkpoint, flat_gradients
+    the flat vector      flat_layout, fragment_views, fragment_state, stream_fences
     a round's status     rank_counters, status_header, status_table, timeouts
     the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector
     compression          codecs, compressed_all_reduce, communication_controller, upload_shares,
                          update_scales
-    faults               replica_health, membership_transition
+    faults               replica_health, replica_recovery, membership_transition
     data                 ranges, sample_schedule, sample_cursor, shard_weighting
-    external writes      write_detector, write_reporter, tensor_survey, write_constraint
+    external writes      write_detector, write_reporter, write_rounds, tensor_survey,
+                         write_constraint
     analysis             replica_distance, stability_analysis
 """

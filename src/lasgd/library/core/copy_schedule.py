@@ -19,14 +19,35 @@ class CopySchedule:
     """
 
     def __init__(self) -> None:
-        self.rounds = 0
-        """The number of snapshots so far. Only the communicator writes it."""
+        self.wants_all_since: int | None = None
+        """The local step since which the communicator needs all fragments, if it does."""
+        self.handed_step = 0
+        """The local step of the latest hand-over."""
+        self._rounds = 0  # the snapshots so far; only the communicator writes it
         self._step = -1
         self._due = 0
         self._counted_rounds = 0
         self._rounds_in_previous_step = 0
         self._idle_steps = 0  # since the latest snapshot
         self._steps_per_round = 1
+
+    # Communicator thread
+
+    def count_round(self) -> None:
+        """Counts the snapshot of an ordinary round, which ends a request for all fragments."""
+        self._rounds += 1
+        self.wants_all_since = None
+
+    def request_all(self, step: int) -> None:
+        """Asks for copies of all fragments, from local step `step` to the next ordinary round."""
+        if self.wants_all_since is None:
+            self.wants_all_since = step
+
+    # Training thread
+
+    def record_hand_over(self, step: int) -> None:
+        """Records that copies have been made after `step` local steps."""
+        self.handed_step = step
 
     def fragments_due(self, step: int) -> int:
         """Returns how many upcoming fragments to copy at the boundary after `step` local steps."""
@@ -36,7 +57,7 @@ class CopySchedule:
         return self._due
 
     def _advance(self) -> int:
-        new_rounds = self.rounds - self._counted_rounds
+        new_rounds = self._rounds - self._counted_rounds
         self._counted_rounds += new_rounds
         # One more than in the recent steps, because a step may contain one more round than the
         # previous one.

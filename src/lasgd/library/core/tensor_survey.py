@@ -6,13 +6,15 @@ ranks, and so is the `SurveyResult` that they decode from it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, TypedDict
 
 import torch
 from msgspec import Meta
 from torch import Tensor
+
+from lasgd.library.core.flat_layout import ModelFragment, TensorCategory
 
 DIGEST_BITS = 32
 
@@ -39,6 +41,37 @@ class TensorTreatment:
     exponents: Mapping[str, int] = field(default_factory=dict)
     """The power of two by which a tensor's update is multiplied while it is compressed with its
     neighbours."""
+
+    def scales(self, fragment: ModelFragment) -> list[tuple[int, int, float]]:
+        """Returns the begin, the end and the factor of each scaled tensor within a fragment."""
+        scales = []
+        for rows in fragment.rows:
+            if rows.slot.name in self.exponents:
+                factor = 2.0 ** self.exponents[rows.slot.name]
+                scales.append((rows.begin - fragment.begin, rows.end - fragment.begin, factor))
+        return scales
+
+    def momenta(
+        self, fragment: ModelFragment, momentum: float, limit: Callable[[Tensor], float]
+    ) -> list[tuple[int, float]]:
+        """Returns the end offset and the outer momentum of each run of parameters in a fragment.
+
+        A parameter gets the round's `momentum`, but at most its own `limit`.
+        """
+        if not momentum:
+            return []
+        runs: list[tuple[int, float]] = []
+        for rows in fragment.rows:
+            if rows.slot.section is TensorCategory.BUFFER:
+                continue
+            beta = 0.0
+            if rows.slot.name not in self.unamplified:
+                beta = min(momentum, limit(rows.slot.tensor()))
+            # Neighbours with the same momentum form one run, which takes fewer kernels.
+            if runs and runs[-1][1] == beta:
+                runs.pop()
+            runs.append((rows.end - fragment.begin, beta))
+        return runs
 
     def state_dict(self) -> TreatmentState:
         """Returns the treatment in a JSON-serializable form, for a joining rank."""

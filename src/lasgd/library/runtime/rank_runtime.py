@@ -373,7 +373,7 @@ class RankRuntime:
         """Clears the optimizer state, which belongs to weights that have just been replaced."""
         has_lost_training = self.counters.local_steps > 0  # unlike a rank that is new to the run
         if has_lost_training and self.role.is_member:
-            health = self.replica.reset_reason
+            health = self.replica.recovery.latest_reason
             reason = "missed rounds" if health.is_joining else health.description
             logging.getLogger("lasgd").warning(
                 f"{self.lifecycle.where}: this rank {reason}. Its weights have been reset to the "

@@ -65,7 +65,7 @@ class Averager:
         sent = request.sent
         if sent.values.numel():
             # a survey may be larger
-            capacity = max(self._replica.max_fragment_size, sent.values.numel())
+            capacity = max(self._replica.store.max_fragment_size, sent.values.numel())
             vector = self._buffer.view_like(sent.values, capacity).copy_(sent.values)
         else:
             vector = torch.empty(0, dtype=self._replica.layout.dtype)
@@ -108,7 +108,7 @@ class CompressingAverager(Averager):
         super().__init__(group, replica)
         self._run_state = run_state
         self._host_codes = StagingBuffer(replica.fences.host_buffer)
-        latest = replica.parameters(replica.share_mean())
+        latest = replica.parameters(replica.store.share_mean())
         replica.fences.after_training()  # orders the communicator's first access after that copy
         self._all_reduce = CompressedAllReduce(group.rank, group.members, latest)
         self._transfer = self.mean_transfer = MeanTransfer(
@@ -167,7 +167,7 @@ class CompressingAverager(Averager):
 
     def _row_bytes(self, codec: Codec) -> int:
         return (
-            self._replica.max_fragment_size
+            self._replica.store.max_fragment_size
             * codec.block_bytes
             // (codec.block * self._group.world_size)
         )
@@ -217,7 +217,7 @@ class CompressingAverager(Averager):
         min_segment_bytes = PIPELINED_SEGMENT_BYTES if group.links() else SEQUENTIAL_SEGMENT_BYTES
         count = min(MAX_SEGMENTS, max(1, row_bytes // min_segment_bytes))
         encoded = replace(sent, values=sent.values[:parameters]) if is_sparse else sent
-        segments = all_reduce.encode(codec, encoded, shares, count, replica.max_fragment_size)
+        segments = all_reduce.encode(codec, encoded, shares, count, replica.store.max_fragment_size)
         arrived_s = self._wait_segments(segments, header, timeout_s)
         if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
@@ -366,7 +366,7 @@ class CompressingAverager(Averager):
         with self._replica.fences.side_stream():
             latest = self._all_reduce.latest
             self._all_reduce.latest = layout.convert(
-                latest, layout.of(latest), self._replica.share_mean()
+                latest, layout.of(latest), self._replica.store.share_mean()
             )
 
     def set_members(self, members: Sequence[int]) -> None:

@@ -30,7 +30,7 @@ class WriteMonitor:
         # a CPU copy, from `continue_run` to the first step
         self._run_weights: tuple[FlatLayout, Tensor] | None = None
         if is_enabled:
-            self._replica.detect_writes()
+            self._replica.write_rounds.start_detecting()
 
     def continue_run(self) -> None:
         """Declares that the model holds the training of a run that this rank has joined or resumed."""
@@ -67,7 +67,7 @@ class WriteMonitor:
             return
         writes.count_step()
         if writes.layout is not self._replica.layout:  # parameters have been unfrozen
-            self._replica.detect_writes()
+            self._replica.write_rounds.start_detecting()
         else:
             self.accept()
 
@@ -114,7 +114,7 @@ class WriteMonitor:
         changed = writes.wait_changed()
         parameters = _parameters(changed)
         if parameters and not have_rounds_begun:
-            self._replica.take_as_mean(parameters)
+            self._replica.write_rounds.take_as_mean(parameters)
             writes.accept()
             writes.mark([slot.name for slot in changed if slot.section is TensorCategory.BUFFER])
         if len(parameters) < len(changed):

@@ -91,7 +91,7 @@ class Departure:
     def warn_if_incomplete(self, reason: str) -> None:
         """Logs a warning with `reason` if this rank leaves with progress that no other rank has."""
         replica = self._replica
-        if not replica.is_healthy and replica.reset_reason is not Health.RETURNING:
+        if not replica.is_healthy and replica.recovery.latest_reason is not Health.RETURNING:
             reason = "it was being reset to the mean of the other ranks"
         elif self.is_complete:
             return

@@ -199,7 +199,7 @@ class MembershipManager:
         self._unfrozen = self._find_unfrozen()
         counters.wants_extension, counters.lacks_mean = (
             bool(self._unfrozen),
-            self._replica.lacks_mean,
+            self._replica.store.lacks_mean,
         )
         counters.wants_change = self._rendezvous.is_change_requested or self._departure.is_due
         try:
@@ -326,7 +326,7 @@ class MembershipManager:
         status = self._own_status()
         rate = max((link.bytes_per_s for link in group.links().values()), default=0.0)
         state = run_state.state_dict()
-        layout = [replica.layout.added, replica.lacks_mean]
+        layout = [replica.layout.added, replica.store.lacks_mean]
         payload = encode(
             [asdict(status), replica.cycle_position, state, final_offset, rate, *layout]
         )
