@@ -21,6 +21,7 @@ from pydantic import (
 from lasgd.emulation.cluster.faults import FaultPlan, parse_faults
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
+from lasgd.library.core.codecs import WireOption
 from lasgd.library.core.outer_momentum import default_outer_settings, local_hyperparameters
 
 Positive = Annotated[float, Field(gt=0)]
@@ -99,7 +100,7 @@ class TrainSettings(BaseModel):
     """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
-    wire: Literal["auto", "fp32", "bf16", "int8", "sparse"] = "auto"
+    wire: WireOption = "auto"
     """Wire format (compression) for lasgd's averaging. Error feedback carries what is not sent to
     later rounds."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"

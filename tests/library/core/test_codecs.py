@@ -13,9 +13,9 @@ from torch import Tensor
 
 from compressed_rounds import Ranks, codec_named
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core import codecs
+from lasgd.library.core import codec_implementations, codecs
 
-DENSE = ("bf16", "int8")
+DENSE = tuple(name for name in codecs.WIRE_FORMATS if name not in ("fp32", "sparse"))
 FORMATS = (*DENSE, "sparse3", "sparse7", "sparse15")
 BLOCK = 256
 
@@ -36,7 +36,7 @@ def encoded(name: str, values: Tensor) -> tuple[Tensor, Tensor]:
 @pytest.mark.parametrize("size", [1, 2, 223, 224, 225, BLOCK, 3 * BLOCK + 7, 50_000])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_decoding_gives_what_encoding_has_left_behind(name, size, dtype, monkeypatch):
-    monkeypatch.setattr(codecs, "CPU_TILE_SIZE", 10_000)
+    monkeypatch.setattr(codec_implementations, "CPU_TILE_SIZE", 10_000)
     values, out = randn(size, dtype=dtype), torch.full((size,), 7.0, dtype=dtype)
     codes, sent = encoded(name, values)
     codec_named(name).add_decoded(codes.unsqueeze(0), out)
@@ -98,12 +98,17 @@ def test_the_smallest_and_the_largest_numbers_stay_finite(name, value):
     assert ((sent >= 0) & (sent <= max(1.01 * value, 2.4e-38)) & sent.isfinite()).all()
 
 
+@pytest.mark.parametrize("name", [*DENSE, "sparse"])
+def test_a_codec_has_the_name_under_which_it_is_listed(name):
+    assert codecs.find_codec(name).name == name
+
+
 def test_an_unknown_format_is_refused_with_the_nearest_name():
     with pytest.raises(ConfigurationError, match="int8"):
         codecs.check_wire("int9")
 
 
-@pytest.mark.parametrize("name", FORMATS[:4])
+@pytest.mark.parametrize("name", FORMATS[:-1])
 @given(
     ranks=st.integers(1, 5),
     size=st.integers(1, 5000),

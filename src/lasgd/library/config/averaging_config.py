@@ -31,8 +31,8 @@ class AveragingConfig:
     """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or
     {"boost": 0}."""
     wire: str = "auto"
-    """The format in which "lasgd" sends averages: "fp32", "bf16", "int8" or "sparse". "auto"
-    follows the link."""
+    """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto"
+    follows the link. `WIRE_FORMATS` in core/codecs.py lists them all."""
     fragments: int | Literal["auto"] = "auto"
     """The number of slices of the model, of which each round averages one. "auto" chooses up to 20
     to suit the link."""

@@ -13,8 +13,8 @@ The other modules serve those, and can be read by topic:
     the flat vector      flat_layout, fragment_views, fragment_state, stream_fences
     a round's status     rank_counters, status_header, status_table, timeouts
     the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector
-    compression          codecs, compressed_all_reduce, communication_controller, upload_shares,
-                         update_scales
+    compression          codecs, codec_implementations, compressed_all_reduce,
+                         communication_controller, upload_shares, update_scales
     faults               replica_health, replica_recovery, membership_transition
     data                 ranges, sample_schedule, sample_cursor, shard_weighting
     external writes      write_detector, write_reporter, write_rounds, tensor_survey,

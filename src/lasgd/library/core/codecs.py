@@ -1,46 +1,64 @@
-"""The codecs that compress a difference from the latest mean.
+"""The list of wire formats, and the interface of the codecs that compress into them.
 
-Each encodes a block of elements as one row of bytes.
+A codec compresses a difference from the latest mean. To add a wire format:
 
-    codec    elements per block   bytes per block          bits per element
-    bf16     256                  512                      16
-    int8     256                  260                      8.1
-    sparse   32 s                 2 + 4 (1 + log2(s + 1))  0.64 for s = 7, 0.011 for s = 1,023
+ 1. Write a class with the members of `Codec` in codec_implementations.py.
+ 2. Add a row to `WIRE_FORMATS`. The `wire` option, the command line, the simulator, the state that
+    a joining rank receives and the tests of all codecs take their names from there.
+ 3. Raise PROTOCOL_VERSION in common/protocol.py, because older ranks do not know the name, and run
+    `python tests/test_wire_format.py`.
 
-A row of zero bytes stands for a block of zeros. Decoding gives the same bits on every machine.
+The new format is used when it is asked for by name, with error feedback, like "int8". Only "sparse"
+changes how rounds work, and `wire="auto"` chooses among "fp32", "int8" and "sparse"
+(communication_controller.py).
+
+The command line imports this module, so it must not load torch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Protocol
-
-import torch
-from torch import Tensor
+from collections.abc import Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from lasgd.library.common.errors import unknown_name_error
 
-NAMES = ("auto", "fp32", "bf16", "int8", "sparse")
+if TYPE_CHECKING:
+    from torch import Tensor
+
+WIRE_FORMATS: dict[str, str | None] = {
+    "fp32": None,  # uncompressed
+    "bf16": "BFloat16Codec",
+    "int8": "Int8Codec",
+    "sparse": "SparseCodec",
+}
+"""Every wire format, with the name of its class in codec_implementations.py."""
+
+WIRE_OPTIONS = ("auto", *WIRE_FORMATS)
 """The valid values of the `wire` option."""
+
+# msgspec and pydantic validate against these types. Type checkers reject a computed Literal.
+if TYPE_CHECKING:
+    WireFormat = str
+    WireOption = str
+else:
+    WireFormat = Literal[tuple(WIRE_FORMATS)]
+    WireOption = Literal[WIRE_OPTIONS]
 
 MIN_INDEX_BITS = 3
 MAX_INDEX_BITS = 15
 """The sparse codecs send one element in 2^bits - 1. Denser ones would encode much more slowly."""
 
-CPU_TILE_SIZE = 1 << 18
-GPU_TILE_SIZE = 1 << 22
-"""The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save
-kernels."""
-
 
 class Codec(Protocol):
     """Compresses flat tensors to uint8 `codes` of shape (blocks, block_bytes).
 
-    The last block may be short.
+    Each block of elements becomes one row of bytes, and the last block may be short. A row of zero
+    bytes must stand for a block of zeros, and decoding must give the same bits on every machine.
     """
 
-    name: str
-    block: int
+    name: str  # its key in WIRE_FORMATS
+    block: int  # the elements per block
     block_bytes: int
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
@@ -63,229 +81,10 @@ class Codec(Protocol):
         ...
 
 
-class _BFloat16(Codec):
-    """Encodes each element as bfloat16."""
-
-    name = "bf16"
-    block = 256
-    block_bytes = 512
-
-    def encode(self, values: Tensor, codes: Tensor) -> None:
-        rounded = codes.view(-1).view(torch.bfloat16)[: values.numel()]
-        rounded.copy_(values)
-        values.copy_(rounded)
-
-    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // self.block):
-            decoded = rows.view(torch.bfloat16)[..., : blocks.shape[1]]
-            for addend, factor in zip(decoded, factors, strict=True):
-                blocks.add_(addend, alpha=factor)
-
-    def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        values = codes.flatten(1).view(torch.bfloat16)[:, :elements]
-        if not _is_finite(values):
-            return "a value that is not finite"
-        return None
-
-
-class _Int8(Codec):
-    """Encodes each element as int8, with one float32 absmax scale per block.
-
-    A row holds the 4 bytes of the scale, followed by one byte per element.
-    """
-
-    name = "int8"
-    block = 256
-    block_bytes = 260
-
-    def encode(self, values: Tensor, codes: Tensor) -> None:
-        for blocks, rows in _tiles(values, codes, self.block, len(codes)):
-            scales = rows[:, :4].view(torch.float32)
-            lowest, highest = torch.aminmax(blocks, dim=1, keepdim=True)
-            scales.copy_(torch.maximum(highest, -lowest).div_(127.0))
-            divisors = torch.where(scales > 0, scales, 1.0).to(blocks.dtype)
-            # If a scale is denormal, a quotient may be rounded beyond the range.
-            blocks.div_(divisors).round_().clamp_(-127.0, 127.0)
-            rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)
-            blocks.mul_(divisors)
-
-    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        max_blocks = _tile_size(total) // (len(codes) * self.block)
-        for blocks, rows in _tiles(total, codes, self.block, max_blocks):
-            decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
-            # A fused multiply-add would round differently on different machines.
-            decoded.mul_(rows[..., :4].view(torch.float32).to(total.dtype))
-            for addend, factor in zip(decoded, factors, strict=True):
-                blocks.add_(addend, alpha=factor)
-
-    def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        scales = codes[:, : ceil_div(elements, self.block), :4].view(torch.float32)
-        if not _is_finite(scales):
-            return "a scale that is not finite"
-        return None
-
-
-class _Sparse(Codec):
-    """Sends the sign of the largest of every s elements, with one bfloat16 scale per block.
-
-    A block is a matrix of s rows and 32 columns. Each column yields one entry, 2 * row + sign, in
-    which the first row has the number 1. The scale is the root mean square of the selected
-    elements. Entry 0 stands for no element, so that zeros and elements below half the scale stay
-    unchanged. A short last block has fewer columns and thus the same density.
-
-    Selecting within columns needs no sorting, gives messages of a fixed size, and spends no more
-    bits on indices than an entropy-coded top-k. Sources: A. F. Aji, K. Heafield, "Sparse
-    Communication for Distributed Gradient Descent" (2017), arXiv 1704.05021, and F. Sattler et al.,
-    "Sparse Binary Compression" (2018), arXiv 1805.08768.
-    """
-
-    name = "sparse"
-    COLUMNS = 32
-
-    def __init__(self, index_bits: int):
-        self.sparsity = 2**index_bits - 1
-        """The number s of elements of which one is sent."""
-        self._entry_bits = index_bits + 1
-        self.block = self.COLUMNS * self.sparsity
-        # The 2 bytes of the scale, followed by the packed entries.
-        self.block_bytes = 2 + self.COLUMNS // 8 * self._entry_bits
-
-    def encode(self, values: Tensor, codes: Tensor) -> None:
-        row_numbers = torch.arange(self.sparsity, dtype=torch.int32, device=values.device)
-        row_numbers = row_numbers.unsqueeze(1)  # (s, 1)
-        for blocks, rows in _tiles(values, codes, self.block, _tile_size(values) // self.block):
-            matrices = self._as_matrices(blocks)  # (blocks, s, columns)
-
-            # The bits of a magnitude order like an integer. With the row in the lowest of them, a
-            # vectorized maximum replaces argmax, which is several times slower.
-            keys = matrices.to(torch.float32).view(torch.int32) & (0x7FFFFFFF - self.sparsity)
-            keys.bitwise_or_(row_numbers)
-            selected = keys.amax(1, keepdim=True).bitwise_and_(self.sparsity).long()
-            largest = matrices.gather(1, selected)  # (blocks, 1, columns)
-
-            # Dividing by each block's peak prevents the squares from overflowing.
-            magnitudes = largest.abs()
-            peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)
-            relative_rms = (magnitudes / peaks).square_().mean(2).sqrt_()
-            scales = (relative_rms * peaks[:, 0]).to(torch.bfloat16)  # (blocks, 1)
-
-            is_sent = 2 * magnitudes > scales.unsqueeze(1)
-            entries = (2 * selected + 2 + (largest < 0)) * is_sent
-            missing_columns = self.COLUMNS - entries.shape[2]
-            rows[:, :2].view(torch.bfloat16).copy_(scales)
-            self._pack(torch.nn.functional.pad(entries.squeeze(1), (0, missing_columns)), rows)
-
-            decoded = largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1))
-            matrices.zero_().scatter_(1, selected, decoded)
-            self._write_back(matrices, blocks)
-
-    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        weights = total.new_tensor(factors).view(-1, 1, 1)
-        # Only the entries are processed, and each of them takes several int64.
-        max_blocks = _tile_size(total) // (4 * len(codes) * self.COLUMNS)
-        for blocks, rows in _tiles(total, codes, self.block, max_blocks):
-            matrices = self._as_matrices(blocks)
-            entries = self._unpack(rows)[..., : matrices.shape[2]]  # (tensors, blocks, columns)
-            # An entry that stands for no element adds zero to the first row.
-            signs = (1 - 2 * (entries & 1)).mul_(entries > 1)
-            values = signs * (rows[..., :2].view(torch.bfloat16) * weights)
-            row_indices = (entries >> 1).sub_(1).clamp_min_(0)
-            matrices.scatter_add_(1, row_indices.transpose(0, 1), values.transpose(0, 1))
-            self._write_back(matrices, blocks)
-
-    def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        scales = codes[:, : ceil_div(elements, self.block), :2].view(torch.bfloat16)
-        if not _is_finite(scales):
-            return "a scale that is not finite"
-
-        # In a full block every index is valid, so only a short last block is checked.
-        full_blocks, remainder = divmod(elements, self.block)
-        if not remainder:
-            return None
-        columns = ceil_div(remainder, self.sparsity)
-        for entries in self._unpack(codes[:, full_blocks]).tolist():
-            for column, entry in enumerate(entries):
-                row = entry // 2 - 1
-                if entry and (column >= columns or row * columns + column >= remainder):
-                    return "an index that is out of range"
-        return None
-
-    def _as_matrices(self, blocks: Tensor) -> Tensor:
-        """Returns `blocks` in the shape (blocks, s, columns), as a view or a zero-padded copy."""
-        if padding := -blocks.shape[1] % self.sparsity:
-            blocks = torch.nn.functional.pad(blocks, (0, padding))
-        return blocks.view(len(blocks), self.sparsity, -1)
-
-    def _write_back(self, matrices: Tensor, blocks: Tensor) -> None:
-        """Copies the result of `_as_matrices` back into `blocks`, unless it is a view of them."""
-        if matrices.numel() != blocks.numel():
-            blocks.copy_(matrices.view(1, -1)[:, : blocks.shape[1]])
-
-    def _digits(self, rows: Tensor) -> Iterator[tuple[int, int, Tensor, Tensor]]:
-        """Splits entries into digits of up to 7 bits, so that eight digits fit into one int64.
-
-        For each digit, it yields its lowest bit in an entry, its mask, the shifts of eight digits
-        within their int64, and the bytes of `rows` that hold it.
-        """
-        for low in range(0, self._entry_bits, 7):
-            width = min(7, self._entry_bits - low)
-            # One bit of all 32 entries takes 4 bytes.
-            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)]
-            packed = packed.unflatten(-1, (self.COLUMNS // 8, width))
-            shifts = torch.arange(0, 8 * width, width, device=rows.device)
-            yield low, 2**width - 1, shifts, packed
-
-    def _pack(self, entries: Tensor, rows: Tensor) -> None:
-        for low, mask, shifts, packed in self._digits(rows):
-            digits = ((entries >> low) & mask).view(len(rows), -1, 8)
-            words = (digits << shifts).sum(2, keepdim=True)
-            packed.copy_(words.view(torch.uint8)[:, :, : packed.shape[2]])
-
-    def _unpack(self, rows: Tensor) -> Tensor:
-        entries = rows.new_zeros(*rows.shape[:-1], self.COLUMNS, dtype=torch.int64)
-        for low, mask, shifts, packed in self._digits(rows):
-            words = torch.nn.functional.pad(packed, (0, 8 - packed.shape[-1])).view(torch.int64)
-            entries |= ((words >> shifts) & mask).flatten(-2) << low
-        return entries
-
-
-def _tiles(
-    values: Tensor, codes: Tensor, block: int, max_blocks: int
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yields views of `values` in the shape (blocks, elements), each with its rows of `codes`.
-
-    A view has up to `max_blocks` full blocks. A short last block comes in a view of its own.
-    """
-    full = values.numel() // block
-    max_blocks = max(1, max_blocks)
-    for begin in range(0, full, max_blocks):
-        end = min(full, begin + max_blocks)
-        yield values[begin * block : end * block].view(-1, block), codes[..., begin:end, :]
-    if values.numel() % block:
-        yield values[full * block :].view(1, -1), codes[..., full : full + 1, :]
-
-
-def ceil_div(dividend: int, divisor: int) -> int:
-    """Returns the quotient of two integers, rounded up."""
-    return -(-dividend // divisor)
-
-
-def _tile_size(values: Tensor) -> int:
-    return CPU_TILE_SIZE if values.device.type == "cpu" else GPU_TILE_SIZE
-
-
-def _is_finite(values: Tensor) -> bool:
-    return bool(values.isfinite().all())
-
-
-_DENSE = {codec.name: codec for codec in (_BFloat16(), _Int8())}
-_SPARSE = {bits: _Sparse(bits) for bits in range(MIN_INDEX_BITS, MAX_INDEX_BITS + 1)}
-
-
 def check_wire(name: str) -> None:
     """Raises ConfigurationError unless `name` is a valid value of the `wire` option."""
-    if name not in NAMES:
-        raise unknown_name_error("wire format", name, NAMES)
+    if name not in WIRE_OPTIONS:
+        raise unknown_name_error("wire format", name, WIRE_OPTIONS)
 
 
 def find_codec(name: str, index_bits: int = MIN_INDEX_BITS) -> Codec | None:
@@ -293,6 +92,16 @@ def find_codec(name: str, index_bits: int = MIN_INDEX_BITS) -> Codec | None:
 
     Only "sparse" uses `index_bits`.
     """
+    class_name = WIRE_FORMATS.get(name)
+    if class_name is None:
+        return None
     if name == "sparse":
-        return _SPARSE[index_bits]
-    return _DENSE.get(name)
+        return _create_codec(class_name, index_bits)
+    return _create_codec(class_name)
+
+
+@cache
+def _create_codec(class_name: str, *arguments: int) -> Codec:
+    from lasgd.library.core import codec_implementations  # loads torch
+
+    return getattr(codec_implementations, class_name)(*arguments)

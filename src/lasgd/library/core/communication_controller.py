@@ -32,7 +32,7 @@ from typing import Annotated, Any, Literal, TypedDict
 from msgspec import Meta
 
 from lasgd.library.common.protocol import Amount, Count
-from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
+from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, WireFormat, find_codec
 
 MAX_FRAGMENTS = 20
 """The largest fragment count that `fragments="auto"` chooses."""
@@ -123,7 +123,7 @@ class ControllerState(TypedDict):
     It leaves out the settings, which every rank has from its script.
     """
 
-    wire: Literal["fp32", "bf16", "int8", "sparse"]
+    wire: WireFormat
     index_bits: IndexBits
     fragments: FragmentCount
     needs_codec: bool

@@ -47,7 +47,8 @@ from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
 from lasgd.library.core.algorithm_requests import AllReduceInput
-from lasgd.library.core.codecs import Codec, ceil_div
+from lasgd.library.core.codec_implementations import ceil_div
+from lasgd.library.core.codecs import Codec
 from lasgd.library.core.upload_shares import RoundShares
 
 

@@ -154,7 +154,7 @@ class RunRecord(_JsonRecord):
     fragments: int | None = None
     """The number of fragments into which the model was split at the end of the run."""
     wire: str | None = None
-    """The wire format (fp32, bf16, int8 or sparse) in use at the end of the run."""
+    """The wire format in use at the end of the run."""
     ranks: list[RankSummary] = []
     error: str | None = None
     health: list[HealthEvent] = []

@@ -104,7 +104,7 @@ class TrainingStats:
     fragments: int
     """The number of fragments that the model is split into. Each round averages one."""
     wire: str
-    """The current wire format: "fp32", "bf16", "int8" or "sparse"."""
+    """The current wire format, such as "fp32" or "sparse"."""
     elapsed_s: float
     """Seconds since the start of the run, including the time before it was resumed from a
     checkpoint."""
