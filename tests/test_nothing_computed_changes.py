@@ -22,7 +22,6 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from helpers import slow
 from lasgd.lab.simulator.recipe_run import run_simulation
 from lasgd.library.algorithms import registry
 from lasgd.recipe.settings import SimulationSettings
@@ -111,7 +110,11 @@ def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
     ),
 )
 @pytest.mark.parametrize(
-    "name", [name if name.startswith("lasgd") else slow(name) for name in RUNS]
+    "name",
+    [
+        name if name.startswith("lasgd") else pytest.param(name, marks=pytest.mark.slow)
+        for name in RUNS
+    ],
 )
 def test_a_run_gives_the_same_model_and_trace_as_ever(name, tmp_path):
     assert fingerprints(tmp_path / "run", RUNS[name]) == json.loads(STORED.read_text())[name]

@@ -1,6 +1,6 @@
 """On a GPU, events alone keep the two threads' operations in order.
 
-An adversary runs it, see tests/fake_gpu.py.
+An adversary runs it, see tests/support/fake_gpu.py.
 
 Every local step adds 1 to each parameter, and every mean lies one more STRIDE above its snapshot
 than the last. So a value tells which steps and which corrections are in it, exactly.

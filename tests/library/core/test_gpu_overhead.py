@@ -1,5 +1,5 @@
 """Allocations, kernel launches and stream waits of a replica on a GPU, observed with
-tests/fake_gpu.py.
+tests/support/fake_gpu.py.
 """
 
 from __future__ import annotations
