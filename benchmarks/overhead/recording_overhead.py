@@ -23,7 +23,7 @@ import torch
 from torch import nn
 
 import lasgd
-from lasgd.library.config.averaging_config import attach_arguments
+from shared.attach_options import attach_arguments
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 

@@ -16,7 +16,6 @@ from torch import Tensor, nn
 
 import lasgd
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
 from lasgd.library.core.flat_layout import FlatLayout
@@ -24,6 +23,7 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.averaging import Averaging
+from shared.attach_options import attach_arguments
 from shared.gpu_jobs import BATCH_SIZE, Job, JobFactory, sgd
 from shared.replica_digests import wait_identical
 from shared.thread_ranks import run_ranks, synchronize_stream

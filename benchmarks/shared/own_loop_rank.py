@@ -20,7 +20,7 @@ import lasgd
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.communication.rendezvous.torchrun import wait_transport
-from lasgd.library.config.averaging_config import attach_arguments
+from shared.attach_options import attach_arguments
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 START_TIMEOUT_S = 60.0

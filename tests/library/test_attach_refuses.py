@@ -10,8 +10,8 @@ import lasgd
 from helpers import alone, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
 from scripted_driver import vector
+from shared.attach_options import attach_arguments
 
 
 def attach_all(models, **options):

@@ -15,7 +15,7 @@ from torch import nn
 import lasgd
 from lasgd.library.checkpoint.storage import list_shards
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
+from shared.attach_options import attach_arguments
 
 LIMIT_S = 60.0
 """Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a

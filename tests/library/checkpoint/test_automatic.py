@@ -20,7 +20,7 @@ from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, va
 from lasgd.library.checkpoint import checkpointer, transfer
 from lasgd.library.checkpoint.storage import list_shards, load_shard
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
+from shared.attach_options import attach_arguments
 
 N = 400
 DATA = torch.arange(N)

@@ -29,9 +29,9 @@ from helpers import (
 from lasgd.library.checkpoint.stateful import RngState
 from lasgd.library.checkpoint.storage import ShardStorage
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
+from shared.attach_options import attach_arguments
 
 
 class Rank:

@@ -11,7 +11,7 @@ import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
+from shared.attach_options import attach_arguments
 
 
 def attached(n: int = 2, **options) -> list[lasgd.Averaging]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from lasgd.library.common.errors import ConfigurationError
@@ -128,13 +128,3 @@ class AveragingConfig:
     def _check(self, name: str, is_valid: bool, expected: str) -> None:
         if not is_valid:
             raise ConfigurationError(f"{name} should be {expected}, got {getattr(self, name)!r}")
-
-
-def attach_arguments(**options: Any) -> dict[str, Any]:
-    """Returns keyword arguments for `attach`, with all options that are AveragingConfig fields moved into `config`."""
-    overrides = {
-        each.name: options.pop(each.name)
-        for each in fields(AveragingConfig)
-        if each.name in options
-    }
-    return options | {"config": replace(options.get("config") or AveragingConfig(), **overrides)}

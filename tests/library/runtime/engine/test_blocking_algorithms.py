@@ -20,8 +20,8 @@ from helpers import (
 )
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.library.core.run_state import EndReason
+from shared.attach_options import attach_arguments
 
 WAITING = ["local_sgd", "sync_sgd"]
 

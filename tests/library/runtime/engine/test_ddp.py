@@ -25,10 +25,10 @@ from lasgd.library.common.errors import (
     PeerError,
 )
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.engine.ddp import GradientSyncedReplica
+from shared.attach_options import attach_arguments
 
 
 def values(model) -> torch.Tensor:

@@ -13,7 +13,7 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
-from lasgd.library.config.averaging_config import attach_arguments
+from shared.attach_options import attach_arguments
 
 
 def warnings_for(seeds: list[int], by_hand: bool, named: bool = False) -> list[str]:
