@@ -42,6 +42,16 @@ SLOW = (
     "0",
 )
 QUICK = (*WIDE, "--samples", "2000", "--evaluations", "2", "--checkpoints", "0", "--workers", "0")
+TORCHRUN = (
+    "-m",
+    "torch.distributed.run",
+    "--standalone",
+    "--nproc-per-node",
+    "2",
+    "-m",
+    "lasgd",
+    "train",
+)
 in_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for processes in /proc")
 
 
@@ -74,18 +84,8 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
 
 @in_proc
 def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path):
-    torchrun = (
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node",
-        "2",
-        "-m",
-        "lasgd",
-        "train",
-    )
     out = tmp_path / "run"
-    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
+    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=TORCHRUN)) as command:
         wait_checkpoint(out, 2)
         # torchrun hands it to everything that its ranks have started
         command.signal(signal.SIGTERM)
@@ -101,18 +101,8 @@ def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path
 
 @in_proc
 def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
-    torchrun = (
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node",
-        "2",
-        "-m",
-        "lasgd",
-        "train",
-    )
     out = tmp_path / "run"
-    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
+    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=TORCHRUN)) as command:
         wait_checkpoint(out, 2)
         command.signal(signal.SIGKILL)
         command.wait()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from fake_ranks import FAKE, Fakes
+from fake_ranks import FAKE
 from lasgd.emulation import network_namespaces
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
 from lasgd.library.common.errors import ConfigurationError, DataError, LasgdError, PeerError
@@ -23,13 +23,6 @@ from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
-
-
-@pytest.fixture
-def fakes(tmp_path, monkeypatch):
-    fakes = Fakes(tmp_path, monkeypatch)
-    yield fakes
-    fakes.close()
 
 
 def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import io
-
 import pytest
-from rich.console import Console
 
 import lasgd.lab.compare.progress as module
 from compare_folders import plan, write_comparison
+from consoles import make_console, written
 from lasgd.lab.compare.plan import ComparisonEntry, PlannedRun
 from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
 from lasgd.lab.compare.results import RunOutput
@@ -39,21 +37,6 @@ def clock(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(module, "time", clock)
     return clock
-
-
-def make_console(terminal: bool = False, width: int = 100) -> Console:
-    return Console(
-        file=io.StringIO(),
-        force_terminal=terminal,
-        width=width,
-        color_system=None,
-        legacy_windows=False,
-    )
-
-
-def written(console: Console) -> str:
-    assert isinstance(console.file, io.StringIO)
-    return console.file.getvalue()
 
 
 def render(progress: ComparisonProgress) -> str:

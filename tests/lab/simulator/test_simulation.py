@@ -26,7 +26,6 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.status_header import RankStatusField
 
 VECTOR = ModelSize(10_000)
-COMMUNICATING = [name for name in registry.names() if registry.find(name).shares_run_state]
 
 
 def plan(

@@ -1,5 +1,4 @@
 import fcntl
-import io
 import multiprocessing
 import os
 import tarfile
@@ -7,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from archives import pack
 from lasgd.library.common.errors import DataError
 from lasgd.recipe.data.archive import archive_stem, default_cache, unpack_cached, wait_lock
 
@@ -14,12 +14,7 @@ FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)
 
 
 def make_tar(path: Path, mode: str = "w", files: dict[str, bytes] = FILES) -> Path:
-    with tarfile.open(path, mode) as tar:
-        for name, content in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(content)
-            tar.addfile(member, io.BytesIO(content))
-    return path
+    return pack(path, files, mode)
 
 
 def content(folder: Path) -> dict[str, bytes]:

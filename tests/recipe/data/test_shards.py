@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import io
-import tarfile
 from pathlib import Path
 
 import pytest
 import torch
 from PIL import Image
 
+from archives import pack
 from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import webdataset as shards_module
 from lasgd.recipe.data.batches import training_batches
@@ -21,16 +21,6 @@ def image(number: int) -> bytes:
     written = io.BytesIO()
     Image.new("RGB", (16, 16), (number, 255 - number, 7)).save(written, "PNG")
     return written.getvalue()
-
-
-def pack(path: Path, files: dict[str, bytes], mode: str = "w") -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with tarfile.open(path, mode) as tar:
-        for name, content in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(content)
-            tar.addfile(member, io.BytesIO(content))
-    return path
 
 
 def examples(first: int, label_of=lambda number: number % 2) -> dict[str, bytes]:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import io
 from dataclasses import asdict, replace
 
 import pytest
 import torch
-from rich.console import Console
 
+from consoles import make_console
 from helpers import alone, small_model
 from lasgd.library.run_folder.progress import progress_line
 from lasgd.recipe.display.live import (
@@ -45,18 +44,8 @@ NOTHING_YET = replace(
 )
 
 
-def console(terminal: bool, width: int = 80) -> Console:
-    return Console(
-        file=io.StringIO(),
-        force_terminal=terminal,
-        width=width,
-        color_system=None,
-        legacy_windows=False,
-    )
-
-
 def text_of(display: ProgressDisplay, width: int) -> str:
-    paper = console(terminal=False, width=width)
+    paper = make_console(terminal=False, width=width)
     paper.print(display.render())
     return paper.file.getvalue()  # type: ignore[attr-defined]
 
@@ -90,7 +79,7 @@ def run(**changes) -> dict:
 
 
 def summary(width: int = 80, **changes) -> str:
-    paper = console(terminal=False, width=width)
+    paper = make_console(terminal=False, width=width)
     print_summary(run(**changes), paper, out="runs/one")
     return paper.file.getvalue()  # type: ignore[attr-defined]
 
@@ -152,7 +141,7 @@ def test_a_status_is_shown_until_it_is_taken_back():
 
 
 def test_a_terminal_gets_the_latest_state_when_the_display_closes():
-    paper = console(terminal=True)
+    paper = make_console(terminal=True, width=80)
     with ProgressDisplay("a run", paper) as display:
         display.update(replace(HALF, samples=1))
         display.update(HALF)
@@ -161,7 +150,7 @@ def test_a_terminal_gets_the_latest_state_when_the_display_closes():
 
 
 def test_a_log_gets_plain_lines_and_each_note_once():
-    paper = console(terminal=False)
+    paper = make_console(terminal=False, width=80)
     with ProgressDisplay("a run", paper, log_interval_s=1000.0) as display:
         display.update(replace(HALF, notes=("one",)))
         display._print_line()

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
-from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, wait_all
+from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.common.errors import (
@@ -29,10 +29,6 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.engine.ddp import GradientSyncedReplica
 from shared.attach_options import attach_arguments
-
-
-def values(model) -> torch.Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def step(call, optimizer, seed: int) -> None:
