@@ -53,7 +53,7 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
         "fragments": 3,
     },
     "local_sgd, every five steps": {"algorithm": "local_sgd", "steps_per_round": 5.0},
-    "lasgd, ranks run away and sit out": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},
+    "lasgd, ranks diverge and recover": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},
 }
 """What is run, and in what it differs from `CLUSTER`."""
 
@@ -82,7 +82,7 @@ def _spread(*shape: int) -> Tensor:
 
 
 def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
-    """SHA-256 of the final model and of the trace of one simulated run, which is written to `out`."""
+    """Simulates one run in `out`, and returns the SHA-256 of its final model and its trace."""
     out.mkdir()
     assert run_simulation(SimulationSettings.model_validate(CLUSTER | changes), out) == 0
     model = hashlib.sha256()

@@ -1,4 +1,4 @@
-"""`lasgd compare` with real runs: two entries, one condition, one seed; and a Ctrl-C in the middle."""
+"""`lasgd compare` with real runs of two entries, and with a Ctrl-C in the middle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`lasgd train --elastic` with real ranks that are killed, and with others that take their places."""
+"""`lasgd train --elastic` with real ranks that are killed and replaced."""
 
 from __future__ import annotations
 

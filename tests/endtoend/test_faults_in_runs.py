@@ -1,4 +1,4 @@
-"""`lasgd train --faults`: what befalls real ranks, and what the run's record says of it."""
+"""`lasgd train --faults`: faults in real ranks, and what the run's record says of them."""
 
 from __future__ import annotations
 

@@ -28,7 +28,13 @@ from torch import nn
 
 class Net(nn.Sequential):
     def __init__(self, num_classes):
-        super().__init__(nn.Flatten(), nn.Linear(64, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, num_classes))
+        super().__init__(
+            nn.Flatten(),
+            nn.Linear(64, 32),
+            nn.BatchNorm1d(32),
+            nn.ReLU(),
+            nn.Linear(32, num_classes),
+        )
 """
 
 

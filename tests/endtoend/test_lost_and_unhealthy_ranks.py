@@ -221,7 +221,9 @@ class Net(nn.Sequential):
     """A model of one's own, in the current folder."""
 
     def __init__(self, num_classes, width=32):
-        super().__init__(nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, num_classes))
+        super().__init__(
+            nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, num_classes)
+        )
 
 
 def uneven(num_classes):
@@ -229,9 +231,10 @@ def uneven(num_classes):
 
 
 class Unhealthy(Net):
-    """Gets NaN weights on the ranks in UNHEALTHY at the 20th batch, and at every later one if PERMANENT is set.
+    """Gets NaN weights at the 20th batch on the ranks in UNHEALTHY.
 
-    With FACTOR given, one gradient is that multiple of the weights instead, once the usual drift is known.
+    With PERMANENT, it also gets them at every later batch. With FACTOR, one gradient is that
+    multiple of the weights instead, once the usual drift is known.
     """
 
     def __init__(self, num_classes):

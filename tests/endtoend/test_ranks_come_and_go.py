@@ -28,7 +28,7 @@ LATEST_S = 90.0
 
 
 def train(folder: str, name: str, environment: dict[str, str]) -> None:
-    """One rank: notes its progress at every step until the test has seen enough, and how it ended."""
+    """Runs one rank, which records its progress at every step and how it ended."""
     os.environ.update(environment)
     import torch
 

@@ -86,7 +86,7 @@ def equal_states(left, right) -> bool:
     return left == right
 
 
-def test_a_killed_run_resumes_with_the_remaining_samples_and_the_state_of_the_newest_common_checkpoint(
+def test_a_killed_run_resumes_with_the_remaining_samples_from_the_newest_common_checkpoint(
     tmp_path,
 ):
     out = tmp_path / "run"

@@ -97,25 +97,27 @@ import torch
 from torch import nn
 
 
-class Sick(nn.Sequential):
+class Unhealthy(nn.Sequential):
     """Its loss is NaN on rank 1 from the 20th batch on."""
 
     def __init__(self, num_classes):
-        super().__init__(nn.Flatten(), nn.Linear(64, 32), nn.BatchNorm1d(32), nn.Linear(32, num_classes))
+        super().__init__(
+            nn.Flatten(), nn.Linear(64, 32), nn.BatchNorm1d(32), nn.Linear(32, num_classes)
+        )
         self.batches = 0
 
     def forward(self, images):
         self.batches += self.training
-        is_sick = os.environ["RANK"] == "1" and self.batches > 20
-        return super().forward(images) * (torch.nan if is_sick else 1.0)
+        is_unhealthy = os.environ["RANK"] == "1" and self.batches > 20
+        return super().forward(images) * (torch.nan if is_unhealthy else 1.0)
 '''
 
 
 def test_nan_on_one_rank_spreads_with_the_mean_and_ends_the_run_on_all(tmp_path):
-    (tmp_path / "my_sick_model.py").write_text(UNHEALTHY)
+    (tmp_path / "my_unhealthy_model.py").write_text(UNHEALTHY)
     options = (
         "--model",
-        "my_sick_model:Sick",
+        "my_unhealthy_model:Unhealthy",
         "--samples",
         "6000",
         "--evaluations",

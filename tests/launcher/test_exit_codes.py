@@ -24,7 +24,8 @@ def reach(point):
         signal.raise_signal(signal.SIGKILL)
     if f"{os.environ['LASGD_RANK']} {point}" in os.environ["HANGS"]:
         time.sleep(600)
-    if f"{os.environ['LASGD_RANK']} {point}" in os.environ["IS_PREEMPTED"] and os.environ.pop("ONCE", ""):
+    is_preempted = f"{os.environ['LASGD_RANK']} {point}" in os.environ["IS_PREEMPTED"]
+    if is_preempted and os.environ.pop("ONCE", ""):
         os.kill(os.getppid(), signal.SIGTERM)
 
 reach("import")
@@ -50,7 +51,7 @@ IS_RANK_0_LOST = "0 not in averaging.runtime.run_state.members"
 
 @pytest.fixture
 def run(tmp_path):
-    """Returns a function that runs rank 0 and rank 1 on a machine each, and returns both commands."""
+    """Returns a function that runs ranks 0 and 1 on a machine each and returns the commands."""
     (tmp_path / "train.py").write_text(SCRIPT)
     defaults = {
         "FAILS": "",

@@ -157,7 +157,7 @@ def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has
 
 
 def forward(listener: socket.socket, port: int, delay_s: float) -> None:
-    """Forwards the connections of `listener` to a loopback port with a delay, until it is closed."""
+    """Forwards the connections of `listener` to a loopback port with a delay, until closed."""
 
     def copy(source: socket.socket, target: socket.socket) -> None:
         with source, suppress(OSError):

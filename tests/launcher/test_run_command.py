@@ -21,7 +21,9 @@ import multiprocessing, os, sys, time, torch, lasgd
 name, model = sys.argv[1], torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-averaging = lasgd.attach(model, optimizer, seconds=600, batch_size=1, adapt_steps=False, weighting="samples")
+averaging = lasgd.attach(
+    model, optimizer, seconds=600, batch_size=1, adapt_steps=False, weighting="samples"
+)
 print("starts with", averaging.world_size, "joined" if averaging.has_joined else "initial")
 if name == "only":  # the rank's signal handler must not protect its workers
     (worker := multiprocessing.Process(target=time.sleep, args=[600])).start()
@@ -49,7 +51,8 @@ import json, os, sys, time, lasgd
 from pathlib import Path
 
 with open("starts", "a") as file:
-    file.write(json.dumps({"argv": sys.argv[1:], "path": sys.path[0], "pid": os.getpid(), **os.environ}) + "\\n")
+    record = {"argv": sys.argv[1:], "path": sys.path[0], "pid": os.getpid(), **os.environ}
+    file.write(json.dumps(record) + "\\n")
 exec(os.environ["BEHAVIOR"])
 """
 TRAINING = "Path(os.environ['LASGD_STATE_FILE']).write_text('training'); "
@@ -151,7 +154,7 @@ def test_a_run_whose_last_rank_is_preempted_is_not_finished_and_keeps_its_invita
 @pytest.mark.parametrize(
     ("behavior", "count", "message"),
     [
-        ("1 / 0", 1, 'script.py", line 7, in <module>'),
+        ("1 / 0", 1, 'script.py", line 8, in <module>'),
         ("sys.exit(2)", 1, "exited with code 2"),
         ("os.kill(os.getpid(), 9)", 2, "was killed by SIGKILL; it is not replaced"),
         (TRAINING + "1 / 0", 2, "failed: division by zero; it is not replaced"),
@@ -217,7 +220,8 @@ import time, torch, lasgd
 model, data = torch.nn.Linear(1, 1), torch.linspace(0, 1, 800)[:, None]
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 averaging = lasgd.attach(model, optimizer, samples=800, batch_size=1)
-for step, x in enumerate(averaging.batches(torch.utils.data.DataLoader(data, sampler=lasgd.ElasticSampler(data)))):
+loader = torch.utils.data.DataLoader(data, sampler=lasgd.ElasticSampler(data))
+for step, x in enumerate(averaging.batches(loader)):
     model(x).sum().backward()
     optimizer.step()
     time.sleep(0.01)

@@ -57,5 +57,6 @@ if behaviour == "raise unclosed":
 else:
     with averaging:
         train()
-line = f"digest {averaging.runtime.replica.layout.content_digest()} rounds {averaging.runtime.run_state.round}\n"
+digest = averaging.runtime.replica.layout.content_digest()
+line = f"digest {digest} rounds {averaging.runtime.run_state.round}\n"
 os.write(1, line.encode())  # at once, so that lines of several ranks do not mix

@@ -79,7 +79,7 @@ def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_pa
 
 
 @pytest.mark.slow
-def test_a_rank_that_raises_without_a_with_block_ends_by_its_own_error_and_the_others_have_its_words(
+def test_a_rank_that_raises_without_a_with_block_ends_by_its_error_and_the_others_report_it(
     tmp_path,
 ):
     with running(Ranks(tmp_path, "raise unclosed", 2, only=(0,))) as ranks:

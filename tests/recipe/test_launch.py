@@ -371,7 +371,8 @@ assert x.item() == 3, x
 host, port = os.environ["LASGD_STORE"].split(":")
 port = f"{int(port):04X}"
 if host == "127.0.0.1" and os.path.exists("/proc/net/tcp6"):
-    rows = [row.split() for name in ("tcp", "tcp6") for row in open(f"/proc/net/{name}").readlines()[1:]]
+    tables = [open(f"/proc/net/{name}").readlines()[1:] for name in ("tcp", "tcp6")]
+    rows = [row.split() for table in tables for row in table]
     listening = [row[1] for row in rows if row[3] == "0A" and row[1].endswith(":" + port)]
     assert listening == ["0100007F:" + port], listening
 group.leave()

@@ -1,7 +1,7 @@
 """What every Group must do. Subclass with a `make` and pytest collects the claims for it:
 
 class TestMine(GroupContract):
-    def make(self, world_size): return [function that joins and returns rank r's group, for each rank]
+    def make(self, world_size): return [for each rank, a function that joins and returns its group]
 """
 
 from __future__ import annotations

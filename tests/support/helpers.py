@@ -28,7 +28,7 @@ def slow(*values: Any) -> Any:
 
 
 def wait_all(targets: list[Callable[[], Any]], timeout_s: float = LIMIT_S) -> list[Any]:
-    """Runs all targets in threads of their own; their results, or the exceptions they ended with."""
+    """Runs each target in its own thread, and returns their results or exceptions."""
     results: list[Any] = [TimeoutError("never ended")] * len(targets)
 
     def run(index: int) -> None:

@@ -1,7 +1,7 @@
-"""Small quadratics on a virtual cluster: runs whose end can be reckoned by hand.
+"""Small quadratics on a virtual cluster: runs whose result can be computed by hand.
 
     run = Run("ad_psgd", targets=[[0.0], [4.0]], steps=200, lr=0.1)
-    run.x(0), run.ranks[0].tally, run.of(0, "compute")
+    run.x(0), run.ranks[0].counters, run.of(0, "compute")
 
 Rank i descends 0.5 |x - target_i|^2; the optimum of the mean is the mean of the targets.
 """

@@ -1,10 +1,10 @@
-"""Drives the algorithms' own generators in one thread: the test decides what happens next on which
-rank.
+"""Drives the algorithms' generators in one thread, in the order that the test chooses.
 
-ranks = Ranks([model_0, model_1], samples=100)
-ranks.step(0, gradient)          one local step of rank 0: Gradient, Update, step boundary
-ranks.begin_round()              every rank takes its snapshot
-ranks.deliver() / ranks.fail(e)  the round ends on every rank, one way or the other
+Example:
+    ranks = Ranks([model_0, model_1], samples=100)
+    ranks.step(0, gradient)  # one local step of rank 0, including its step boundary
+    ranks.begin_round()      # every rank takes its snapshot
+    ranks.deliver()          # the round completes on every rank; `ranks.fail(error)` fails it
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class Ranks:
             self.step(rank)
 
     def end(self) -> None:
-        """Delivers rounds until every communicator has finished, then shows the last exact average."""
+        """Delivers rounds until all communicators finish, then applies the last exact average."""
         while any(asked is not None for asked in self.pending):
             self.round()
         for replica in self.replicas:

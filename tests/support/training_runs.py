@@ -35,7 +35,7 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = LIMIT
 
 
 def complete_checkpoint_numbers(out: Path, world_size: int) -> list[int]:
-    """Returns the numbers of the checkpoints that have a shard of every rank, in ascending order."""
+    """Returns the numbers of the checkpoints that have a shard of every rank, oldest first."""
     return sorted(
         int(checkpoint.name)
         for checkpoint in (out / "checkpoints").glob("*")

@@ -84,7 +84,7 @@ class Host:
         return process
 
     def run(self, script: str) -> subprocess.CompletedProcess[str]:
-        """Runs a shell script in the host's folder, up to its end or the first command that fails."""
+        """Runs a shell script in the host's folder, and stops at the first command that fails."""
         return subprocess.run(
             [*self._enter, self.name, str(self._hosts), "sh", "-ec", script],
             cwd=self.folder,

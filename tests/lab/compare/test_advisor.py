@@ -269,7 +269,8 @@ def test_every_algorithm_that_communicates_is_advised_on_and_progress_reports_so
         f"simulating {n}" for n in registry.names() if n in tried
     ]
     assert (
-        "diloco takes the same time as local_sgd. post_local_sgd takes the same time as local_sgd:steps-per-round=1, "
+        "diloco takes the same time as local_sgd. "
+        "post_local_sgd takes the same time as local_sgd:steps-per-round=1, "
         "then as local_sgd." in " ".join(printed(estimates).split())
     )
 

@@ -33,12 +33,16 @@ import json, sys
 from simgrid import Actor, Engine, LinkInRoute, Mailbox, NetZone, this_actor
 
 plan = json.loads(sys.argv[1])
-engine = Engine(["simgrid", "--cfg=network/model:CM02", "--cfg=network/crosstraffic:0", "--cfg=network/TCP-gamma:1e18",
-                 "--cfg=network/weight-S:0", "--log=root.thresh:critical"])
+engine = Engine(["simgrid", "--cfg=network/model:CM02", "--cfg=network/crosstraffic:0",
+                 "--cfg=network/TCP-gamma:1e18", "--cfg=network/weight-S:0",
+                 "--log=root.thresh:critical"])
 zone = NetZone.create_full_zone("ranks")
 n = len(plan["up"])
 hosts = [zone.create_host(f"rank{r}", 1e9) for r in range(n)]
-ups = [zone.create_link(f"up{r}", plan["up"][r]).set_latency(plan["latency_s"]).seal() for r in range(n)]
+ups = [
+    zone.create_link(f"up{r}", plan["up"][r]).set_latency(plan["latency_s"]).seal()
+    for r in range(n)
+]
 downs = [zone.create_link(f"down{r}", plan["down"][r]).set_latency(0).seal() for r in range(n)]
 for s in range(n):
     for t in range(n):

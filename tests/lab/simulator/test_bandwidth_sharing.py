@@ -1,4 +1,4 @@
-"""Messages that share links: max-min fairness as its definition has it, and events in their order."""
+"""Messages share links with max-min fairness, and their events come in order."""
 
 from __future__ import annotations
 

@@ -1,29 +1,30 @@
-"""LASGD on quadratics in virtual time is what can be worked out on paper, to 1e-6 in float64 and
-over 200 steps.
+"""LASGD on quadratics in virtual time equals its closed forms, to 1e-6 in float64 over 200 steps.
 
-f_i(x) = a/2 (x - c_i)^2 on rank i, steps of 1 s, rate l. With q = 1 - l a a local step alone is x
-<- q x + (1 - q) c_i. Written for one element; x(k) is x at boundary k, u_i = x_i - mean_j x_j, e_i
-= c_i - mean_j c_j. Corrections of a round sum to zero over the ranks, so in all cases
+Rank i minimizes f_i(x) = a/2 (x - c_i)^2 with steps of 1 s and the learning rate l. With
+q = 1 - l a, a local step alone is x <- q x + (1 - q) c_i. The formulas are for one element:
+x(k) is x at step boundary k, u_i = x_i - mean_j x_j, and e_i = c_i - mean_j c_j. The corrections
+of a round sum to zero over the ranks, so in all cases
 
-    mean(k) - mean c = q^k (mean(0) - mean c)                                                              (mean)
+    mean(k) - mean c = q^k (mean(0) - mean c)                                       (mean)
 
-**A network that answers within the step.** The snapshot is x_i(k), its correction is shown at
-boundary k + 1: x_i(k+1) = q x_i(k) + (1 - q) c_i + mean(k) - x_i(k). Of that the deviation is
+**A network that answers within the step.** The snapshot is x_i(k), and its correction is applied
+at boundary k + 1: x_i(k+1) = q x_i(k) + (1 - q) c_i + mean(k) - x_i(k). The deviation is then
 u(k+1) = -l a u(k) + l a e, hence
 
-    u(k) = u* + (-l a)^(k - k0) (u(k0) - u*),   u* = l a e / (1 + l a)                                     (fast)
+    u(k) = u* + (-l a)^(k - k0) (u(k0) - u*),   u* = l a e / (1 + l a)              (fast)
 
-**F fragments in turn, each within a step.** Each element's correction is shown once in F steps,
-others are plain:
-over the F steps u' = q^(F-1) (-l a u + l a e) + (1 - q^(F-1)) e.                                          (turns)
+**F fragments in turn, each within a step.** Each element's correction is applied once in F steps,
+and the other steps are plain. Over the F steps
+
+    u' = q^(F-1) (-l a u + l a e) + (1 - q^(F-1)) e                                 (turns)
 
 **Rounds of d steps, back to back.** Round k begins in the step after boundary b = k d + b0, when
-the last one's mean has just come: the snapshot is s = X + R with X = x(b) and R = r(b), not shown
-yet. It is shown at boundary b + 1, with the gradient of x(b); d - 1 plain steps follow; then r(b +
-d) = mean s - s. With Q = q^d, of the deviations
+the previous mean has just arrived. The snapshot is s = X + R with X = x(b) and R = r(b), which is
+applied only at boundary b + 1, with the gradient of x(b). After d - 1 plain steps,
+r(b + d) = mean s - s. With Q = q^d, the deviations follow
 
-    X' = Q X + q^(d-1) R + (1 - Q) e                 A = | Q   q^(d-1) |
-    R' = -X - R                                          | -1    -1    |                                   (slow)
+    X' = Q X + q^(d-1) R + (1 - Q) e            A = | Q   q^(d-1) |
+    R' = -X - R                                     | -1    -1    |                 (slow)
 
 so (X, R)(k) = v + A^k ((X, R)(0) - v) with v = A v + ((1 - Q) e, 0). For d = 1 that is the delayed
 recursion u(k+1) = -l a (u(k) + u(k-1)) + 2 l a e, whose roots are those of z^2 + l a z + l a.

@@ -118,8 +118,8 @@ def test_every_message_arrives_once_in_the_order_of_its_connection_and_in_time(
                 n for _, n in sent
             ]
     for when, source, target, number in arrived:
-        least_s = network.message_s(source, target, messages[number][3])
-        assert when >= messages[number][0] + least_s - 1e-9
+        min_s = network.message_s(source, target, messages[number][3])
+        assert when >= messages[number][0] + min_s - 1e-9
 
 
 def test_where_only_an_all_reduces_time_is_known_messages_are_as_slow_as_on_its_links():

@@ -184,7 +184,7 @@ def test_without_momentum_of_its_own_the_mean_is_synchronous_sgd():
 
 
 def test_momentum_and_delay_together_leave_a_small_stability_margin():
-    """Synchronous SGD is stable up to 2 (1 + mu); a whole vector late by ten steps is not by far."""
+    """Synchronous SGD is stable up to 2 (1 + mu); ten steps of staleness lower that limit."""
     assert (
         ReplicaDriftModel(10, 10, 0.9).limit()
         < 0.07

@@ -30,7 +30,8 @@ def make_model():
     return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1))
 
 size = int(os.environ.get("SIZE", 400))
-x = torch.randn(size, 4, generator=torch.Generator().manual_seed(int(os.environ.get("DATA_SEED", 0))))
+data_seed = int(os.environ.get("DATA_SEED", 0))
+x = torch.randn(size, 4, generator=torch.Generator().manual_seed(data_seed))
 data = TensorDataset(x, x.sum(1, keepdim=True), torch.arange(size))
 loader = DataLoader(data, batch_size=4, shuffle=True)
 model, result = make_model(), {"seen": [], "lr": []}
@@ -439,7 +440,10 @@ def test_a_shell_script_leaves_on_sigterm_without_ending_the_run_and_its_helper_
     machines,
 ):
     machines.write(UNTIL_STOPPED)
-    script = f'"{sys.executable}" -c "import torch; torch.nn.Linear(1, 1)"\n"{sys.executable}" ../program.py\n'
+    script = (
+        f'"{sys.executable}" -c "import torch; torch.nn.Linear(1, 1)"\n'
+        f'"{sys.executable}" ../program.py\n'
+    )
     (machines.folder / "train.sh").write_text(script)
     first, second = machines.start("a"), machines.start("b", "--", "sh", "../train.sh")
     wait_output(second, "epoch in")

@@ -70,7 +70,7 @@ def test_it_is_judged_again_after_that_and_the_others_continue_together():
         move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
         for _ in range(6):
             cycle(ranks, [1.0] * 4)
-    assert [sickness.rank for sickness in ranks.run_states[2].health_incidents] == [1, 1]
+    assert [incident.rank for incident in ranks.run_states[2].health_incidents] == [1, 1]
     ranks.cycle()
     ranks.boundary()
     assert max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models) < 20
@@ -98,7 +98,7 @@ def test_where_all_ranks_steps_grow_at_once_nobody_ends_and_nobody_loses_a_step(
     before = [ranks.z(rank) for rank in range(4)]
     ranks.round()
     assert ranks.run_states[0].end is None
-    assert [sickness.rank for sickness in ranks.run_states[0].health_incidents] == [0, 1, 2, 3]
+    assert [incident.rank for incident in ranks.run_states[0].health_incidents] == [0, 1, 2, 3]
     assert all(replica.health is Health.HEALTHY for replica in ranks.replicas)
     assert all(torch.equal(ranks.z(rank), before[rank]) for rank in range(4))
     ranks.boundary()
@@ -136,7 +136,7 @@ def test_nan_on_all_ranks_after_that_is_still_the_end():
     ranks.boundary()
     ranks.round()
     assert ranks.run_states[0].end is not None
-    assert {sickness.health for sickness in ranks.run_states[0].health_incidents} == {
+    assert {incident.health for incident in ranks.run_states[0].health_incidents} == {
         Health.NOT_FINITE
     }
 
@@ -195,7 +195,7 @@ def test_one_that_was_recovering_when_it_was_stored_recovers_when_it_continues()
     ranks.boundary()
     ranks.replicas[1].load_state(ranks.replicas[1].wait_state(1.0) | {"is_recovering": True})
     ranks.round()
-    assert [sickness.rank for sickness in ranks.run_states[0].health_incidents] == [1]
+    assert [incident.rank for incident in ranks.run_states[0].health_incidents] == [1]
     for _ in range(3):
         ranks.round()
     assert not ranks.replicas[1].is_recovering
@@ -218,5 +218,5 @@ def test_a_rank_whose_steps_are_larger_from_now_on_recovers_once():
     for _ in range(8):
         cycle(ranks, [1.0, 30 * MAX_DRIFT_GROWTH, 1.0, 1.0])
     assert [
-        sickness.rank for sickness in ranks.run_states[0].health_incidents if sickness.rank == 1
+        incident.rank for incident in ranks.run_states[0].health_incidents if incident.rank == 1
     ] == [1]

@@ -53,7 +53,7 @@ def test_an_unhealthy_rank_applies_nothing_until_it_has_adopted_a_whole_cycle():
     assert vector(ranks.models[2]).tolist() == [0.5] * 6
 
 
-def test_a_correction_that_was_still_to_be_applied_when_the_rank_became_unhealthy_is_not_applied_twice():
+def test_a_correction_that_was_pending_when_the_rank_became_unhealthy_is_not_applied_twice():
     ranks = three(3)
     ranks.cycle()  # all three fragments have arrived on rank 1, none is applied
     spoil(ranks, 1)

@@ -17,7 +17,7 @@ def decoded(codec: TopKCodec, message: torch.Tensor, size: int) -> torch.Tensor:
     return values
 
 
-def test_a_message_holds_the_largest_entries_of_every_block_in_fourteen_bits_and_the_buffers_exactly():
+def test_a_message_holds_the_largest_entries_of_each_block_in_14_bits_and_the_buffers_exactly():
     size = 2 * BLOCK + 10 + 3  # the last block has fewer values than k
     update = torch.randn(size, generator=torch.Generator().manual_seed(0))
     codec, error = TopKCodec(size, buffers=3, top_k=64), update.clone()

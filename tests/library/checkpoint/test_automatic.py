@@ -191,7 +191,7 @@ def test_a_scheduler_that_is_not_registered_is_reported(tmp_path, caplog):
     assert caplog.text.count("averaging.register_state(scheduler=scheduler)") == 1
 
 
-def test_a_run_that_stops_in_the_last_step_of_an_epoch_resumes_with_its_scheduler_and_without_a_warning(
+def test_a_run_stopped_in_the_last_step_of_an_epoch_resumes_with_its_scheduler_and_no_warning(
     tmp_path,
 ):
     def train(stops):

@@ -27,7 +27,7 @@ def cosine(optimizer, epochs):
 
 
 def launch(folder, epochs, ranks=1, make_scheduler=cosine, schedules_first=False):
-    """Returns for each rank its first and last weights, and its learning rate and samples by epoch."""
+    """Returns each rank's first and last weights, and its learning rate and samples by epoch."""
     network = ScriptedNetwork(ranks, deliver_at_once=True)
     models = [small_model() for _ in range(ranks)]
 

@@ -293,7 +293,9 @@ def test_staleness_counts_local_steps_from_the_snapshot_to_the_merge():
 
 
 def test_staleness_does_not_grow_where_each_round_begins_before_the_last_mean_is_applied():
-    # 1. m arrives within a local step;  2. the next snapshot is taken at once;  3. the boundary applies m;  and again
+    # 1. The mean arrives within a local step.
+    # 2. The next snapshot is taken at once.
+    # 3. The step boundary applies the mean, and all this repeats.
     ranks = Ranks([Point([0.0]), Point([2.0])])
     ranks.begin_round()
     for _ in range(20):
@@ -352,7 +354,9 @@ def test_a_repartition_sends_the_buffers_own_values_where_no_mean_is_to_be_appli
 
 
 def test_a_merge_finds_the_lock_taken_and_applies_at_the_next_boundary_instead():
-    # 1. a correction has arrived;  2. the communicator holds the lock;  3. the boundary comes and does not wait.
+    # 1. A correction has arrived.
+    # 2. The communicator holds the lock.
+    # 3. The step boundary comes and does not wait.
     ranks = Ranks([Point([0.0]), Point([2.0])])
     ranks.round()
     replica = ranks.replicas[0]
@@ -435,7 +439,7 @@ def test_content_digest_does_not_depend_on_strides_but_on_every_bit():
 # Memory that tensors share
 
 
-def test_a_state_dict_shares_memory_with_the_model_only_in_frozen_parameters_and_not_there_if_they_are_to_be_copied():
+def test_a_state_dict_shares_memory_only_with_frozen_parameters_and_only_if_they_are_not_copied():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[0].weight.requires_grad_(False)
     layout, live = FlatLayout(model), model.state_dict()

@@ -248,11 +248,11 @@ class SimulatedLink:
     long the one before it took.
     """
 
-    def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, most_parts=1000, seed=0, least=1):
+    def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, max_fragments=1000, seed=0, least=1):
         self.latency = latency
         self.bandwidth = bandwidth
         self.noise = noise
-        self.most_parts = most_parts
+        self.max_fragments = max_fragments
         self.run_state = SharedRunState(1, 10**9, fragments="auto", min_fragments=least)
         self.num_fragments, self.cycle_position, self.latest = 1, -1, (0.0, 0)
         self.random = random.Random(seed)
@@ -262,7 +262,7 @@ class SimulatedLink:
         for _ in range(rounds):
             self.cycle_position = (self.cycle_position + 1) % self.num_fragments
             if self.cycle_position == 0:
-                self.num_fragments = min(self.run_state.fragments, self.most_parts)
+                self.num_fragments = min(self.run_state.fragments, self.max_fragments)
             agree(
                 [self.run_state],
                 [counters(step_s=0.5)],
@@ -362,7 +362,7 @@ def test_a_link_that_changes_its_speed_mid_run_is_followed(before, after, fragme
 
 
 def test_rows_too_long_for_the_fragments_asked_for_end_in_a_stable_number():
-    wire = SimulatedLink(bandwidth=10.0, most_parts=3)
+    wire = SimulatedLink(bandwidth=10.0, max_fragments=3)
     wire.run(200)
     assert wire.asked[-1] <= MAX_FRAGMENTS
     assert wire.changes() <= 2

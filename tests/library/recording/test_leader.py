@@ -1,4 +1,4 @@
-"""Which rank writes the run folder and the trackers when ranks join, fail or use different disks."""
+"""Which rank writes the run folder and trackers when ranks join, fail or use different disks."""
 
 from __future__ import annotations
 

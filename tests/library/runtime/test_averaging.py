@@ -163,8 +163,10 @@ def test_a_rank_in_the_middle_of_a_long_step_joins_round_after_round(two):
 
 
 def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(two):
-    # 1. a correction is there;  2. the communicator's lock is taken;  3. a step ends, with the correction still unseen;
-    # 4. the lock is free, and the next step shows it.
+    # 1. A correction has arrived.
+    # 2. The communicator's lock is taken.
+    # 3. A step ends without applying the correction.
+    # 4. The lock is free, and the next step applies it.
     ranks = two()
     ranks.step(0)
     ranks.begin()
@@ -333,7 +335,8 @@ def test_the_end_agreed_while_a_rank_is_inside_a_long_step_discards_that_step(tw
 
 
 def test_stop_from_a_signal_that_arrives_while_the_communicator_is_being_woken_is_harmless(two):
-    # 1. the first gradient wakes the communicator;  2. in the middle of that a signal's handler calls stop().
+    # 1. The first gradient wakes the communicator.
+    # 2. In the middle of that, a signal handler calls stop().
     ranks = two(samples=10**6)
     (averaging, *_), wake = ranks.averagings, ranks.averagings[0].runtime.workers.communicator._wake
 
@@ -525,7 +528,7 @@ def test_a_resumed_rank_goes_on_with_the_momentum_of_rank_0s_mean():
     assert resumed == [[1.0, 0.5], [1.0, 0.5]]
 
 
-def test_momentum_of_coarse_averages_keeps_one_copy_of_the_mean_for_both():
+def test_momentum_of_quantized_averages_keeps_one_copy_of_the_mean_for_both():
     settings = {"algorithm_settings": {"outer_momentum": 0.8}}
     network = ScriptedNetwork(1, deliver_at_once=True)
     averaging, _ = attach(Point([1.0] * 300), network.group(0), wire="int8", **settings)
@@ -931,7 +934,7 @@ def test_independent_ranks_never_exchange_a_vector():
     assert vector(models[0]).item() == 0.0
 
 
-def test_waking_up_and_making_the_snapshot_are_part_of_a_round_so_that_rounds_keep_the_agreed_pace():
+def test_waking_up_and_the_snapshot_count_as_part_of_a_round_so_rounds_keep_the_agreed_pace():
     network = ScriptedNetwork(1, deliver_at_once=True)
     model = Point([0.0])
     averaging, optimizer = attach(model, network.group(0))

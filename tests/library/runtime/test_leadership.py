@@ -40,7 +40,7 @@ def is_leader(
     return Leadership(group, run_state, node or LoneRank(torch.nn.Module())).is_leader()
 
 
-def test_a_rank_that_may_have_been_evicted_does_not_lead_unless_it_was_alone_or_the_run_is_complete():
+def test_a_rank_that_may_have_been_evicted_leads_only_if_it_was_alone_or_the_run_is_complete():
     assert is_leader(0, (0, 1))
     assert not is_leader(0, (0, 1), has_lease=False)
     assert is_leader(0, (0,), has_lease=False)

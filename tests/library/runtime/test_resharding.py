@@ -1,4 +1,4 @@
-"""Resuming with a different number of ranks preserves what the saved ranks had learned and counted."""
+"""Resuming with a different number of ranks preserves what the saved ranks learned and counted."""
 
 from __future__ import annotations
 

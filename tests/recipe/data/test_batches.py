@@ -370,7 +370,7 @@ def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", [0, 2])
-def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_abandoned_pass_and_a_skip(
+def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_abandoned_pass_and_skip(
     folder, workers
 ):
     data = open_data(str(folder))

@@ -63,7 +63,7 @@ the joint batch, and once under `lasgd run` on two machines with separate disks,
 Every rank is a complete training with a shorter epoch. `len(loader)` is its share of the batches, and its step counter,
 logs and checkpoints are its own. What it evaluates and saves is the average of all ranks. When the first program ends,
 that average is final, and the remaining steps of the others do not change it.
-"""
+"""  # noqa: E501 (Markdown has longer lines)
 
 
 def frameworks() -> list[str]:
@@ -250,13 +250,17 @@ def _differences(
                 yield f"{key} of the ranks is {actual}, and should be {each.expected[key]}"
         elif key in each.identical:
             if actual[0] != actual[1]:
-                yield f"{key} differs between the ranks: {str(actual[0])[:200]} and {str(actual[1])[:200]}"
+                first, second = str(actual[0])[:200], str(actual[1])[:200]
+                yield f"{key} differs between the ranks: {first} and {second}"
         elif key in each.covered:
             trained = Counter(actual[0] + actual[1])
             coverage = (trained & Counter(expected)).total() / len(expected)
             volume = trained.total() / len(expected)
             if coverage < MIN_COVERAGE or volume > MAX_VOLUME:
-                yield f"{key} has {coverage:.0%} of the reference's samples, and {volume:.0%} of their number"
+                yield (
+                    f"{key} has {coverage:.0%} of the reference's samples, "
+                    f"and {volume:.0%} of their number"
+                )
         elif not all(_is_close(expected, value, each.tolerance.get(key, 0.0)) for value in actual):
             yield f"{key} of the ranks is {actual}, and the reference's is {expected}"
 

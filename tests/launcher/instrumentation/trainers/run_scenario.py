@@ -1,4 +1,4 @@
-"""Runs a scenario's script on a simulated device: `python run_scenario.py FRAMEWORK NAME OPTIONS`."""
+"""Runs a scenario on a simulated device: `python run_scenario.py FRAMEWORK NAME OPTIONS`."""
 
 from __future__ import annotations
 

@@ -156,7 +156,8 @@ SCHEDULE = LOSS | {"rates": 1e-9}
         "Loggers, `LearningRateMonitor`, `DeviceStatsMonitor`, `is_global_zero`": differs(
             "Every rank is a single main process, and logs its own run."
         ),
-        "`ProgressBar`, `TQDMProgressBar`, `ModelSummary`, `LambdaCallback`, `is_last_batch`": works(),
+        "`ProgressBar`, `TQDMProgressBar`, `ModelSummary`, `LambdaCallback`, "
+        "`is_last_batch`": works(),
         "`Checkpoint`, `save_checkpoint`": works(),
     },
     tolerance=SCHEDULE,
@@ -213,7 +214,8 @@ def wrong_estimate(job: Job) -> dict[str, Any]:
 
 @scenario(
     {
-        "`max_steps`, `min_steps`, `val_check_interval` and `limit_train_batches` as numbers of batches": differs(
+        "`max_steps`, `min_steps`, "
+        "`val_check_interval` and `limit_train_batches` as numbers of batches": differs(
             "Each rank counts its own steps, and the run ends when the fastest one has reached the "
             "limit."
         ),
@@ -259,7 +261,8 @@ def steps(job: Job) -> dict[str, Any]:
         "`EarlyStopping`, `should_stop`, `min_epochs`": works(
             "The first program that ends also ends the run."
         ),
-        "`ModelCheckpoint(monitor=..., save_top_k=..., every_n_epochs=...)`, `ckpt_path='best'`": differs(
+        "`ModelCheckpoint(monitor=..., save_top_k=..., every_n_epochs=...)`, "
+        "`ckpt_path='best'`": differs(
             "Each rank chooses among its own checkpoints. One that is behind saves a later average "
             "for the same epoch."
         ),
@@ -351,7 +354,8 @@ def manual_optimization(job: Job) -> dict[str, Any]:
     {
         "Custom samplers, `LightningDataModule`, `num_workers`": works(),
         "`reload_dataloaders_every_n_epochs` with loaders of the same length": works(),
-        "`GradientAccumulationScheduler`, `check_val_every_n_epoch`, `precision='bf16-mixed'`": works(),
+        "`GradientAccumulationScheduler`, `check_val_every_n_epoch`, "
+        "`precision='bf16-mixed'`": works(),
     },
     tolerance=SCHEDULE,
 )

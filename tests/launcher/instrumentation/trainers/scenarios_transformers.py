@@ -164,9 +164,8 @@ def tokenizer():
         "`evaluate()`, `predict()`, `compute_metrics`": works(
             "Every rank evaluates the average on all data."
         ),
-        "`state.global_step`, `state.max_steps`, `total_flos`, `num_input_tokens_seen`, the logged `loss`": differs(
-            "They cover this rank's batches."
-        ),
+        "`state.global_step`, `state.max_steps`, `total_flos`, "
+        "`num_input_tokens_seen`, the logged `loss`": differs("They cover this rank's batches."),
         "`DefaultFlowCallback`, `ProgressCallback`, `PrinterCallback`": works(),
         "`TensorBoardCallback`, `is_world_process_zero()`": differs(
             "Every rank is a single main process, and logs its own run."
@@ -222,7 +221,8 @@ def wrong_estimate(job: Job):
 
 @scenario(
     {
-        "`max_steps`, and `warmup_steps`, `logging_steps`, `eval_steps` as numbers of steps": differs(
+        "`max_steps`, and `warmup_steps`, `logging_steps`, "
+        "`eval_steps` as numbers of steps": differs(
             "Each rank counts its own steps, and the run ends when the fastest one has reached the "
             "limit."
         ),
@@ -469,7 +469,8 @@ def resume_a_stream(job: Job):
 
 @scenario(
     {
-        "`resume_from_checkpoint` with checkpoints of different ages, or none on a machine": differs(
+        "`resume_from_checkpoint` with checkpoints of different ages, "
+        "or none on a machine": differs(
             "All ranks get the weights of the newest one, and each keeps its own optimizer state "
             "and step counter."
         )
@@ -580,9 +581,8 @@ def precomputed_reference(job: Job):
 
 @scenario(
     {
-        "`hyperparameter_search()`, a second `train()` with `model_init`, several Trainers": refused(
-            "Start a separate `lasgd run` for each model."
-        )
+        "`hyperparameter_search()`, a second `train()` with `model_init`, "
+        "several Trainers": refused("Start a separate `lasgd run` for each model.")
     },
     error="separate `lasgd run` for each model",
 )

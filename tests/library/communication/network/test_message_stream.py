@@ -76,7 +76,7 @@ class Link:
     st.lists(st.tuples(st.integers(0, 50_000), st.sampled_from(Priority)), max_size=8),
     st.integers(0, 1000),
 )
-def test_every_message_arrives_once_unchanged_and_in_the_order_of_its_queue_although_packets_are_lost(
+def test_every_message_arrives_once_unchanged_and_in_the_order_of_its_queue_despite_packet_loss(
     plan, seed
 ):
     link, generator = Link(), random.Random(seed)

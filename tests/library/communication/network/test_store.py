@@ -1,4 +1,4 @@
-"""The authenticated store: its operations, its limits, and its handling of unauthenticated clients."""
+"""The authenticated store's operations, limits, and handling of unauthenticated clients."""
 
 from __future__ import annotations
 

@@ -59,8 +59,10 @@ def client(port: int) -> dist.TCPStore:
 
 
 def test_the_store_outlives_the_averaging_that_made_it_for_whoever_has_come_for_the_next(port):
-    # 1. rank 0 attaches and is done; 2. rank 1 is early and meets the old server; 3. rank 0 drops its first
-    # averaging, and the server would go with it; 4. rank 0 attaches again.
+    # 1. Rank 0 attaches and finishes.
+    # 2. Rank 1 is early and connects to the old server.
+    # 3. Rank 0 drops its first averaging, and the server would go with it.
+    # 4. Rank 0 attaches again.
     store = _connect_bootstrap_store(0, 2, LIMIT_S)
     early = client(port)
     del store
@@ -165,7 +167,7 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
 
 @pytest.fixture
 def discover_on_both(monkeypatch, tmp_path) -> Callable[..., list]:
-    """What both ranks learn of their store through a store of torch's, by the environment of each."""
+    """Returns what both ranks learn of their store through torch's, given their environments."""
     for name in (
         "LASGD_SECRET",
         "LASGD_SECRET_FILE",

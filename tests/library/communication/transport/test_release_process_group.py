@@ -31,9 +31,12 @@ threads = [threading.Thread(target=make, args=(rank,)) for rank in range(2)]
 [thread.start() for thread in threads]
 [thread.join() for thread in threads]
 held = groups.pop(0)
-ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2), process_group=held[1], init_sync=False)
+ddp = torch.nn.parallel.DistributedDataParallel(
+    torch.nn.Linear(2, 2), process_group=held[1], init_sync=False
+)
 held += [vars(ddp).pop(name, None) for name in ("process_group", "logger", "reducer")]
-torch._C._stash_obj_in_tls("mine", object())  # as a backward pass has it: a collective keeps the thread's state
+# A backward pass does this too: a collective keeps the thread's state.
+torch._C._stash_obj_in_tls("mine", object())
 held[0].allreduce([torch.ones(1000)])
 begin_s = time.monotonic()
 release_process_group(held)

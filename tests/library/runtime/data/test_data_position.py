@@ -170,7 +170,7 @@ def test_datasets_that_cannot_be_divided_are_refused_on_all_ranks(loaders, words
 
 
 def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8):
-    """Returns the batches that one rank trained on, and its state after going through torch.save."""
+    """Returns the batches that one rank trained on, and its state after `torch.save`."""
     model = small_model()
     optimizer, seen = torch.optim.SGD(model.parameters(), lr=0.01), []
     averaging = alone(model, optimizer, samples=samples, batch_size=batch_size)

@@ -1,5 +1,5 @@
-"""Synchronous SGD three ways, two real ranks each: DistributedDataParallel, ours over it, and our
-text alone.
+"""Synchronous SGD three ways, two real ranks each: DistributedDataParallel, lasgd over it, and
+lasgd's algorithm alone.
 """
 
 from __future__ import annotations

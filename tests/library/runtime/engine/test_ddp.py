@@ -184,11 +184,11 @@ def with_gradients(*gradients: torch.Tensor) -> GradientSyncedReplica:
     return GradientSyncedReplica(model, RankCounters(1))
 
 
-@pytest.mark.parametrize("sick", [math.nan, math.inf, -math.inf])
-def test_nan_and_inf_are_found_wherever_they_are(sick):
+@pytest.mark.parametrize("non_finite", [math.nan, math.inf, -math.inf])
+def test_nan_and_inf_are_found_wherever_they_are(non_finite):
     for place in range(5):
         flat = torch.arange(5.0)
-        flat[place] = sick
+        flat[place] = non_finite
         assert (
             with_gradients(flat[:2], flat[2:].view(1, 3), torch.empty(0)).gradient().weight == 0.0
         )

@@ -116,7 +116,7 @@ def test_a_failed_agreement_ends_every_rank_also_those_that_wait_for_a_message(a
         assert "the link is cut" in str(error)
 
 
-def test_what_the_exchanger_stumbles_over_is_raised_at_the_next_step_boundary(monkeypatch):
+def test_an_error_in_the_p2p_worker_is_raised_at_the_next_step_boundary(monkeypatch):
     def broken(replica, run_state, settings):
         yield "nonsense"
 

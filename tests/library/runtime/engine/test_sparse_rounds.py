@@ -65,7 +65,7 @@ def train(
     lr: float = 0.01,
     **options: Any,
 ):
-    """Trains in threads, which take one step per round, and returns each rank's averaging or error."""
+    """Trains in threads at one step per round, and returns each rank's averaging or error."""
     network, config = ScriptedNetwork(RANKS, deliver_at_once=True), options.pop("config", {})
     options = {"samples": RANKS * ROUNDS, "batch_size": 1, "timeout_s": LIMIT_S, **options}
 

@@ -59,11 +59,11 @@ def test_every_phase_is_reachable_and_drawn():
 def test_the_first_failure_counts_and_keeps_its_cause():
     lifecycle, woken = running(), []
     lifecycle.on_failure = lambda: woken.append(lifecycle.phase)
-    lifecycle.fail(ZeroDivisionError("first"), "the exchanger")
+    lifecycle.fail(ZeroDivisionError("first"), "the p2p-worker")
     lifecycle.fail_by_peer(PeerError("second"))
     assert (woken, lifecycle.phase) == ([LifecyclePhase.FAILED], LifecyclePhase.FAILED)
     with pytest.raises(
-        InternalError, match="round 1: the exchanger stopped: ZeroDivisionError: first"
+        InternalError, match="round 1: the p2p-worker stopped: ZeroDivisionError: first"
     ) as met:
         lifecycle.raise_failure()
     assert isinstance(met.value.__cause__, ZeroDivisionError)

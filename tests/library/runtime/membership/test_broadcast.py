@@ -1,4 +1,4 @@
-"""Copying tensors and checkpoints to the ranks that lack them, and only as far as they lack them."""
+"""Ranks receive only those tensors and checkpoints that they lack."""
 
 from __future__ import annotations
 

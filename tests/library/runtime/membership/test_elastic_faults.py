@@ -1,4 +1,4 @@
-"""Ranks that return, leave and join, with the real `attach` on a scripted cluster in virtual time."""
+"""Ranks return, leave and join, with the real `attach` on a scripted cluster in virtual time."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_the_only_rank_with_the_model_leaves_only_after_a_joining_rank_has_it():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_joining_rank_has_the_model_after_attach_even_if_its_communicator_is_preempted_in_every_lock(
+def test_a_joining_rank_has_the_model_after_attach_if_its_communicator_is_preempted_in_every_lock(
     seed,
 ):
     outcome = run(
@@ -93,7 +93,7 @@ def test_a_joining_rank_has_the_model_after_attach_even_if_its_communicator_is_p
     assert attached["has_joined"] and attached["origin"] == 0 and attached["certain"]
 
 
-def test_a_run_does_not_end_before_it_has_the_progress_of_a_rank_whose_samples_complete_the_budget():
+def test_a_run_waits_for_the_progress_of_a_rank_whose_samples_complete_the_budget():
     outcome = run(
         (1, 1), Fault("partition", (1,), at_s=4.0, duration_s=9.0), workload={"shares_data": False}
     )

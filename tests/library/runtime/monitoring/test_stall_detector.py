@@ -16,7 +16,7 @@ RANKS = range(3)
 
 
 class SimulatedRounds:
-    """Three ranks in virtual time, of which each round tells `rank` how many steps they have taken."""
+    """Three ranks in virtual time. Each round tells `rank` how many steps they have taken."""
 
     def __init__(self, rank: int = 0, step_s: float = 0.1) -> None:
         self.notes: list[str] = []

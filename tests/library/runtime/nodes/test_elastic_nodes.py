@@ -38,7 +38,9 @@ for parameter in model.parameters():
     parameter.detach().zero_()
 optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=1.0)
 config, steps = lasgd.AveragingConfig(fragments=4, wire="fp32"), 0
-with lasgd.attach(model, optimizer, samples=200, batch_size=1, adapt_steps=False, config=config) as averaging:
+with lasgd.attach(
+    model, optimizer, samples=200, batch_size=1, adapt_steps=False, config=config
+) as averaging:
     while not averaging.finished:
         model().backward()
         optimizer.step()
@@ -49,7 +51,8 @@ with lasgd.attach(model, optimizer, samples=200, batch_size=1, adapt_steps=False
             means = [mean.full_tensor() for mean in averaging.mean_weights().values()]
             assert all(((-steps <= mean) & (mean < 0)).all() for mean in means), means
     assert averaging.rank or averaging.runtime.counters.staleness.merges > 4
-assert all((parameter.to_local() <= -95).all() for parameter in model.parameters()), list(model.parameters())
+parameters = list(model.parameters())
+assert all((parameter.to_local() <= -95).all() for parameter in parameters), parameters
 dist.destroy_process_group()
 """
 """Every step subtracts 1 from every weight. As the only member, the node gets corrections of zero.

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(TIMEOUT_S + 30)]
 
 STEPS = 300
 TEST = torch.randn(512, 6, generator=torch.Generator().manual_seed(9))
-SICK_STEP = 5
+UNHEALTHY_STEP = 5
 FRAGMENTS = 2
 LEARNT = 0.5
 """The error that training ends below. It begins at 6."""
@@ -80,7 +80,7 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        if rank == 0 and len(after) == SICK_STEP:
+        if rank == 0 and len(after) == UNHEALTHY_STEP:
             with torch.no_grad():
                 next(iter(model.parameters())).fill_(torch.nan)
         after.append(digest(model.parameters()) if kind == "whole" else "")
@@ -102,7 +102,7 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         "sent": averaging.runtime.bytes_sent,
         "rounds": averaging.runtime.run_state.round,
         "flush_cycles": averaging.runtime.run_state.flush_cycles,
-        "sick": [incident.rank for incident in incidents],
+        "unhealthy": [incident.rank for incident in incidents],
         "not finite": [
             incident.rank for incident in incidents if incident.health is Health.NOT_FINITE
         ],
@@ -139,7 +139,7 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
             for step, pair in enumerate(zip(one["after"], other["after"], strict=True))
             if len({*pair}) > 1
         ]
-        assert differs == ([SICK_STEP] if one is told[0] else [])
+        assert differs == ([UNHEALTHY_STEP] if one is told[0] else [])
     assert told[0]["after"] != told[2]["after"], "nodes do not wait for each other"
     assert len({rank["end"] for rank in told}) == 1
     assert len({rank["mean"] for rank in told}) == 1
@@ -160,7 +160,7 @@ def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(
     assert told[0]["end"] != told[1]["end"]
     assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
     # A busy machine can add a reset for divergence, while the cleared momentum builds up again.
-    assert [rank["sick"][0] for rank in told] == [0, 1, 0, 1], (
+    assert [rank["unhealthy"][0] for rank in told] == [0, 1, 0, 1], (
         "the whole node takes the others' mean"
     )
 
@@ -196,7 +196,7 @@ def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(
     assert pauses.steps == steps
 
 
-def test_a_rank_that_is_sick_shows_nothing_before_its_whole_node_can():
+def test_an_unhealthy_rank_applies_no_correction_before_its_whole_node_can():
     assert [who.allows_merge(is_healthy=False) for who in NodeHealth] == [True, False, False, True]
     assert [who.allows_merge(is_healthy=True) for who in NodeHealth] == [True, True, False, True]
 

@@ -90,7 +90,7 @@ def test_corrected_sgd_reaches_the_optimum_with_gradients_that_have_almost_vanis
     assert x.grad.abs().max() < 0.3  # 1.5 without the correction
 
 
-def test_the_mean_is_not_biased_if_one_rank_detects_the_difference_first_and_the_other_is_ready_later():
+def test_the_mean_is_not_biased_if_one_rank_detects_the_difference_before_the_other_is_ready():
     def before_round(round_: int, first: RankCounters, second: RankCounters) -> None:
         first.wants_weighting = round_ >= 10
         second.can_correct_drift &= round_ >= 20

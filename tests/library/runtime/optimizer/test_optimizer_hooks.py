@@ -495,8 +495,8 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
             vector(model)
         ).all().item()
 
-    (sick, healthy), (_, recovered) = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
-    assert {s.rank for s in sick} == {1}
+    (incidents, healthy), (_, recovered) = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
+    assert {incident.rank for incident in incidents} == {1}
     assert healthy and recovered
 
 

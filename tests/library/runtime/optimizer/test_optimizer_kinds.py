@@ -209,7 +209,7 @@ def last_step_sizes(uses: list[bool], local: bool = False) -> list[float]:
     return (before - values(model))[::4].tolist()
 
 
-def test_only_a_parameter_that_is_used_irregularly_takes_longer_steps_and_a_local_one_takes_the_users():
+def test_only_an_irregularly_used_parameter_takes_longer_steps_and_a_local_one_takes_the_users():
     usual = 2**0.375 * 0.35
     irregular = [step in (20, 50, 95, 99) for step in range(100)]
     assert last_step_sizes(irregular) == pytest.approx([usual, 1.53 * usual])
