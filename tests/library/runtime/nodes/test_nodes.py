@@ -17,8 +17,9 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.replica_health import Health, NodeHealth
 from lasgd.library.core.status_header import HEADER_COLUMNS
+from lasgd.library.runtime.nodes.node_roles import _local_shards
 from lasgd.library.runtime.nodes.node_sync import NodeSyncIntervalTuner
-from lasgd.library.runtime.nodes.role_selection import _check_equal_sizes, _local_shards
+from lasgd.library.runtime.nodes.role_selection import _check_equal_sizes
 from ports import free_port
 from warm_python import server
 
