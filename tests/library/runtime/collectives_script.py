@@ -36,8 +36,8 @@ def same_operation_after_the_epoch(averaging, step):
         for _ in averaging.batches([0]):
             step()
             if rank == 0:
-                # same_operation_after_the_epoch
-                dist.all_reduce(torch.ones(1), async_op=True).wait()
+                ones = torch.ones(1)
+                dist.all_reduce(ones, async_op=True).wait()  # same_operation_after_the_epoch
         dist.all_reduce(torch.ones(1))
 
 
