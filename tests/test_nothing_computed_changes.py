@@ -22,7 +22,6 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from helpers import slow
 from lasgd.lab.simulator.recipe_run import run_simulation
 from lasgd.library.algorithms import registry
 from lasgd.recipe.settings import SimulationSettings
@@ -54,7 +53,7 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
         "fragments": 3,
     },
     "local_sgd, every five steps": {"algorithm": "local_sgd", "steps_per_round": 5.0},
-    "lasgd, ranks run away and sit out": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},
+    "lasgd, ranks diverge and recover": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},
 }
 """What is run, and in what it differs from `CLUSTER`."""
 
@@ -83,7 +82,7 @@ def _spread(*shape: int) -> Tensor:
 
 
 def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
-    """SHA-256 of the final model and of the trace of one simulated run, which is written to `out`."""
+    """Simulates one run in `out`, and returns the SHA-256 of its final model and its trace."""
     out.mkdir()
     assert run_simulation(SimulationSettings.model_validate(CLUSTER | changes), out) == 0
     model = hashlib.sha256()
@@ -111,7 +110,11 @@ def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
     ),
 )
 @pytest.mark.parametrize(
-    "name", [name if name.startswith("lasgd") else slow(name) for name in RUNS]
+    "name",
+    [
+        name if name.startswith("lasgd") else pytest.param(name, marks=pytest.mark.slow)
+        for name in RUNS
+    ],
 )
 def test_a_run_gives_the_same_model_and_trace_as_ever(name, tmp_path):
     assert fingerprints(tmp_path / "run", RUNS[name]) == json.loads(STORED.read_text())[name]

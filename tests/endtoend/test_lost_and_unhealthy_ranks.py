@@ -42,6 +42,16 @@ SLOW = (
     "0",
 )
 QUICK = (*WIDE, "--samples", "2000", "--evaluations", "2", "--checkpoints", "0", "--workers", "0")
+TORCHRUN = (
+    "-m",
+    "torch.distributed.run",
+    "--standalone",
+    "--nproc-per-node",
+    "2",
+    "-m",
+    "lasgd",
+    "train",
+)
 in_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for processes in /proc")
 
 
@@ -74,18 +84,8 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
 
 @in_proc
 def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path):
-    torchrun = (
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node",
-        "2",
-        "-m",
-        "lasgd",
-        "train",
-    )
     out = tmp_path / "run"
-    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
+    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=TORCHRUN)) as command:
         wait_checkpoint(out, 2)
         # torchrun hands it to everything that its ranks have started
         command.signal(signal.SIGTERM)
@@ -101,18 +101,8 @@ def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path
 
 @in_proc
 def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
-    torchrun = (
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node",
-        "2",
-        "-m",
-        "lasgd",
-        "train",
-    )
     out = tmp_path / "run"
-    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=torchrun)) as command:
+    with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=TORCHRUN)) as command:
         wait_checkpoint(out, 2)
         command.signal(signal.SIGKILL)
         command.wait()
@@ -231,7 +221,9 @@ class Net(nn.Sequential):
     """A model of one's own, in the current folder."""
 
     def __init__(self, num_classes, width=32):
-        super().__init__(nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, num_classes))
+        super().__init__(
+            nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, num_classes)
+        )
 
 
 def uneven(num_classes):
@@ -239,9 +231,10 @@ def uneven(num_classes):
 
 
 class Unhealthy(Net):
-    """Gets NaN weights on the ranks in UNHEALTHY at the 20th batch, and at every later one if PERMANENT is set.
+    """Gets NaN weights at the 20th batch on the ranks in UNHEALTHY.
 
-    With FACTOR given, one gradient is that multiple of the weights instead, once the usual drift is known.
+    With PERMANENT, it also gets them at every later batch. With FACTOR, one gradient is that
+    multiple of the weights instead, once the usual drift is known.
     """
 
     def __init__(self, num_classes):

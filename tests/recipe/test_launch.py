@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from fake_ranks import FAKE, Fakes
+from fake_ranks import FAKE
 from lasgd.emulation import network_namespaces
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
 from lasgd.library.common.errors import ConfigurationError, DataError, LasgdError, PeerError
@@ -23,13 +23,6 @@ from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
-
-
-@pytest.fixture
-def fakes(tmp_path, monkeypatch):
-    fakes = Fakes(tmp_path, monkeypatch)
-    yield fakes
-    fakes.close()
 
 
 def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch):
@@ -378,7 +371,8 @@ assert x.item() == 3, x
 host, port = os.environ["LASGD_STORE"].split(":")
 port = f"{int(port):04X}"
 if host == "127.0.0.1" and os.path.exists("/proc/net/tcp6"):
-    rows = [row.split() for name in ("tcp", "tcp6") for row in open(f"/proc/net/{name}").readlines()[1:]]
+    tables = [open(f"/proc/net/{name}").readlines()[1:] for name in ("tcp", "tcp6")]
+    rows = [row.split() for table in tables for row in table]
     listening = [row[1] for row in rows if row[3] == "0A" and row[1].endswith(":" + port)]
     assert listening == ["0100007F:" + port], listening
 group.leave()

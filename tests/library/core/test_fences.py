@@ -1,6 +1,6 @@
 """On a GPU, events alone keep the two threads' operations in order.
 
-An adversary runs it, see tests/fake_gpu.py.
+An adversary runs it, see tests/support/fake_gpu.py.
 
 Every local step adds 1 to each parameter, and every mean lies one more STRIDE above its snapshot
 than the last. So a value tells which steps and which corrections are in it, exactly.
@@ -99,9 +99,15 @@ class Model(nn.Module):
 class Run:
     """One rank whose two threads and whose GPU take turns at random."""
 
-    def __init__(self, gpu: FakeGpu, keeps_mean: bool = False):
+    def __init__(self, gpu: FakeGpu, keeps_mean: bool = False, compresses: bool = False):
         self.gpu, self.model, self.counters = gpu, Model(gpu.random.random() < 0.5), RankCounters(1)
-        self.replica = Replica(self.model, self.counters, fragments=3, keeps_mean=keeps_mean)
+        self.replica = Replica(
+            self.model,
+            self.counters,
+            fragments=3,
+            keeps_mean=keeps_mean,
+            sends_from_device=compresses,
+        )
         self.replica.hand_over_all()
         self.corrections, self.arrived = gpu.host_zeros(SIZE), gpu.host_zeros(SIZE)
         self.above = 0  # how far the latest mean lies above its snapshot
@@ -357,7 +363,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
         header[0, RankStatusField.WEIGHT] = 1.0
         run_state = SharedRunState(1, 100, wire=gpu.random.choice(("int8", "bf16", "sparse")))
         with gpu:
-            one = Run(gpu, keeps_mean=True)
+            one = Run(gpu, keeps_mean=True, compresses=True)
             averager = CompressingAverager(LoopbackGroup(), one.replica, run_state)
             for _ in range(6):
                 fragment = one.replica.next_fragment(2)

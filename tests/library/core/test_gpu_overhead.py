@@ -1,5 +1,5 @@
 """Allocations, kernel launches and stream waits of a replica on a GPU, observed with
-tests/fake_gpu.py.
+tests/support/fake_gpu.py.
 """
 
 from __future__ import annotations
@@ -60,8 +60,7 @@ def run_round(replica: Replica, fragments: int = 1, **options: float) -> None:
 def test_a_replica_that_quantizes_on_the_device_allocates_no_staging_buffers(gpu, allocations):
     model = nn.Linear(10, 10, bias=False)
     with gpu:
-        replica = Replica(model, RankCounters(1), fragments=2)
-        replica.sends_from_device = True
+        replica = Replica(model, RankCounters(1), fragments=2, sends_from_device=True)
         run_round(replica, 2)
     assert allocations == [100, 50], "the residual and the send buffer"
 
