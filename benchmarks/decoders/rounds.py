@@ -29,7 +29,6 @@ from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
 from lasgd.library.core.membership_transition import MemberSyncState, plan_transition
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
-from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
     SAMPLER_COLUMN,
@@ -56,11 +55,10 @@ def new_run_state(has_schedule: bool) -> SharedRunState:
         2, 10_000, fragments="auto", checkpoints=4, wire="auto", model_size=(10**6, 4)
     )
     if has_schedule:
-        run_state.sample_schedule = SampleSchedule(
-            DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)}
-        )
+        schedule = SampleSchedule(DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)})
+        run_state.share_dataset(schedule)
     else:
-        run_state.shard_weighting = ShardWeighting(is_active=True)
+        run_state.track_shards(is_active=True)
     return run_state
 
 

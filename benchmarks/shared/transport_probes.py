@@ -48,7 +48,7 @@ def start_known_sums(run: RankProcesses, ranks: int, transport: str) -> SumCount
 
 def _check_sums(ranks: int, transport: str, counts: SumCounts) -> None:
     group = lasgd.connect(lasgd.AveragingConfig(transport=transport))
-    group.rendezvous.has_model = True
+    group.rendezvous.mark_synchronized()
 
     def values(
         rank: int, number: int

@@ -108,6 +108,13 @@ class FakeGroup:
 
     def announce_end(self) -> None: ...
 
+    def stop_waiting_when(self, is_leaving: Any) -> None: ...
+
+    def mark_synchronized(self) -> None: ...
+
+    def mark_complete(self) -> None:
+        self.is_complete = True
+
 
 class Member:
     """A replica whose values are its rank, about to take the last exact average with the others."""

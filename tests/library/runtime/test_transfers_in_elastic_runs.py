@@ -252,7 +252,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
         if self._group.rank != 1 or self._run_state.round != 10 or events:
             return mean
         events.append("missed")
-        self._run_state.change_due = True
+        self._run_state.require_membership_change()
         return FailedResponse(PeerError("the round has failed on this rank only"))
 
     def poisoning(self, *arguments):

@@ -288,7 +288,7 @@ class SimulatedCluster:
         work = coroutine.rank.work
         if work is not None:
             work.gradient()
-        coroutine.timer.has_gradient = True
+        coroutine.timer.gradient_done()
         if coroutine.gradient_waiters:
             for event, delay_s in coroutine.gradient_waiters:
                 self.clock.at(self.clock.now_s + delay_s, event)

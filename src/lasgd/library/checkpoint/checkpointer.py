@@ -359,7 +359,8 @@ class Checkpointer:
             )
             self._initial_lrs = saved_lrs
         runtime.load_state_dict(shard.pop("averaging"))
-        runtime.run_state.durable_checkpoint = runtime.counters.saved_checkpoint = self._last_saved
+        runtime.run_state.set_durable_checkpoint(self._last_saved)
+        runtime.counters.saved_checkpoint = self._last_saved
         self._last_trigger = self._trigger()
         self._loaded = shard
         self._must_resume &= source.resolve() != self._folder.resolve()

@@ -159,6 +159,10 @@ class CompressedAllReduce:
             for offset, segment_codes in zip(offsets, codes, strict=False)
         ]
 
+    def replace_mean(self, latest: Tensor) -> None:
+        """Makes the following rounds encode against `latest`, and update it in place."""
+        self.latest = latest
+
     def store_mean(self, mean: Tensor, begin: int) -> Tensor:
         """Stores an uncompressed `mean` at offset `begin` of the latest mean; returns that view."""
         return self.latest[begin : begin + mean.numel()].copy_(mean)

@@ -174,6 +174,10 @@ class StepTimer:
         self._record = record
         self._since_s: float | None = None  # the end of the latest wait within the current step
 
+    def gradient_done(self) -> None:
+        """Marks the end of the backward pass. Waits from here to `step_done` belong to the step."""
+        self.has_gradient = True
+
     def record_wait(
         self, begin_s: float, end_s: float, before: str | None = None, *, drops_step: bool = False
     ) -> None:

@@ -180,8 +180,8 @@ def check_run_state(state: RunStateDict, sender: str) -> None:
 class SharedRunState:
     """The progress, schedule and membership of a run, identical on all ranks.
 
-    Any thread may read the attributes. Every round calls `header` before its all-reduce, and
-    `agree` after it.
+    Any thread may read the attributes, but only the methods change them. Every round calls `header`
+    before its all-reduce, and `agree` after it.
     """
 
     def __init__(
@@ -198,6 +198,8 @@ class SharedRunState:
         wire: str = "fp32",
         model_size: tuple[int, int] = (0, 4),
         is_local: bool = False,
+        members: Sequence[int] | None = None,
+        sample_schedule: SampleSchedule | None = None,
     ):
         """Creates the state of a run that has not started yet.
 
@@ -216,6 +218,8 @@ class SharedRunState:
             wire: The name of the wire format, or "auto" to adapt it to the link.
             model_size: The number of averaged elements, and the bytes of one.
             is_local: Whether all ranks share a host, in which case the link is not probed.
+            members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
+            sample_schedule: The schedule of a shared dataset, if it is known already.
         """
         if (samples is None) == (seconds is None):
             raise ConfigurationError(
@@ -254,7 +258,7 @@ class SharedRunState:
         self._checkpoint_due_s = self._next_checkpoint_s()
 
         # Membership and health
-        self.members: Sequence[int] = range(world_size)
+        self.members: Sequence[int] = members or range(world_size)
         """The participating ranks, in ascending order. Each has one row in the header."""
         self.changes: list[MembershipChange] = []
         """The history of ranks joining and leaving the run."""
@@ -302,8 +306,8 @@ class SharedRunState:
         """The fraction of the ranks that sent new weights in the latest round."""
         self._without_update: frozenset[int] = frozenset()  # they sent the latest mean instead
 
-        # Training data. The runtime sets these two before the first round.
-        self.sample_schedule: SampleSchedule | None = None
+        # Training data
+        self.sample_schedule = sample_schedule
         """Which rank trains on which samples, if the ranks share a dataset."""
         self.shard_weighting: ShardWeighting | None = None
         """The ranks' learning rate factors, if they may have different data."""
@@ -325,6 +329,20 @@ class SharedRunState:
         self._is_local = is_local or world_size == 1
         if not self._is_local:
             self.controller.probe()
+
+    # Before the first round
+
+    def share_dataset(self, schedule: SampleSchedule) -> None:
+        """Lets the rounds divide a dataset among the ranks, starting from `schedule`."""
+        self.sample_schedule = schedule
+
+    def track_shards(self, is_active: bool) -> ShardWeighting:
+        """Creates and returns the `shard_weighting`, which every round then updates.
+
+        Unless it `is_active`, it has no effect until a rank requests weighting by shard.
+        """
+        self.shard_weighting = ShardWeighting(is_active=is_active)
+        return self.shard_weighting
 
     # Progress
 
@@ -529,6 +547,16 @@ class SharedRunState:
         """Ends the run because no rank had finite values to contribute to the final average."""
         self.end = EndReason.DIVERGED
 
+    def depart(self) -> None:
+        """Ends the run on this rank only, while the other ranks continue."""
+        self.end = EndReason.DEPARTED
+
+    def finish_extension(self) -> None:
+        """Records that all members have added the unfrozen parameters to the flat vector."""
+        self.extension_due = False
+        # No rank has a latest mean of the new parameters, so all have to catch up as after a join.
+        self.has_joining_ranks = True
+
     # Surveys and external writes
 
     def record_survey(self, result: SurveyResult) -> None:
@@ -583,6 +611,24 @@ class SharedRunState:
             self.evaluation = min(evaluation, self._completed_intervals(self._evaluations))
         self._passed_checkpoints = self._completed_intervals(self._checkpoints)
         self._checkpoint_due_s = self._next_checkpoint_s()
+
+    def set_durable_checkpoint(self, number: int) -> None:
+        """Records which checkpoint all ranks have on disk, after the run has resumed."""
+        self.durable_checkpoint = number
+
+    def require_membership_change(self) -> None:
+        """Makes the members resynchronize before the next round, as a rank was lost outside one."""
+        self.change_due = True
+
+    def plan_mean_transfer(self, has_senders: bool) -> None:
+        """Decides whether the ranks that lack the latest mean receive it outside the rounds.
+
+        `has_senders` means that some members have that mean, and a connection to send it over.
+        """
+        # `wire` depends on `transfers_mean`, which must therefore be set before it is read.
+        self.transfers_mean = has_senders and self.end is None
+        if self.wire == "fp32":  # such rounds carry the whole mean themselves
+            self.transfers_mean = False
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state in a JSON-serializable form, for a rank that has missed rounds."""

@@ -39,8 +39,7 @@ class SampleCursor:
         self.trained: Ranges = ()
         """Positions that this rank has trained on, sorted. It contains all that no round has
         confirmed yet."""
-        self.agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
-        """On the ranks of a multi-GPU node, replaces the next positions with the leader's."""
+        self._agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
@@ -53,6 +52,10 @@ class SampleCursor:
         self._max_untrained = 0
 
     # Training thread
+
+    def follow_leader(self, agree: Callable[[Ranges], Ranges]) -> None:
+        """Has `agree` replace the next positions with those of the leader of a multi-GPU node."""
+        self._agree = agree
 
     @property
     def untrained(self) -> int:
@@ -77,7 +80,7 @@ class SampleCursor:
         if end != math.inf:
             below_end = covered_prefix(ranges, ((0, int(end)),))
             ranges = split(ranges, below_end)[0]
-        return self.agree(ranges)
+        return self._agree(ranges)
 
     def draw(self, samples: int, end: float = math.inf) -> Ranges:
         """Returns the same positions as `peek`, and takes them from the queue."""

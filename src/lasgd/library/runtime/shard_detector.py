@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.monitoring.usage_checks import batch_tensors
@@ -47,7 +46,7 @@ class ShardDetector(RuntimeComponent):
         self._context = context
         self._can_weight = can_weight
         self._warn = warn
-        self._weighting = context.run_state.shard_weighting = ShardWeighting(is_active=False)
+        self._weighting = context.run_state.track_shards(is_active=False)
         self._basis = torch.randn(
             MAX_ELEMENTS, FEATURES, generator=torch.Generator().manual_seed(0), device="cpu"
         )

@@ -19,7 +19,6 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.replica_hooks import ReplicaHooks, TensorTest
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
@@ -167,7 +166,7 @@ class RankWorkers:
         if plan.program is not None:
             self._extension = plan.program.create_extension(context)
         self.rounds = RoundExecutor(context, self.averager, membership, self._extension)
-        self.communicator = Communicator(context, self.rounds)
+        self.communicator = Communicator(context, self.rounds, membership)
 
     def _create_step_components(self) -> None:
         """Creates the components that are called at every optimizer step."""
@@ -251,7 +250,7 @@ class RankWorkers:
         if not plan.role.is_member:
             return
         if plan.weighting == "shard" and self.override is not None:
-            context.run_state.shard_weighting = ShardWeighting(is_active=True)
+            context.run_state.track_shards(is_active=True)
             context.replica.counters.wants_weighting = True
         elif plan.weighting == "auto" and not plan.algorithm.is_synchronous:
             detector = ShardDetector(context, plan.role.module, plan.can_weight, self.warn)
@@ -368,7 +367,8 @@ class RankWorkers:
 
 def _create_run_state(plan: RunPlan) -> SharedRunState:
     config = plan.config
-    run_state = SharedRunState(
+    sample_schedule = None if plan.program is None else plan.program.sample_schedule
+    return SharedRunState(
         plan.group.world_size,
         samples=plan.samples,
         seconds=plan.seconds,
@@ -381,11 +381,9 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         min_fragments=plan.algorithm.min_fragments,
         model_size=(plan.layout.size, plan.layout.dtype.itemsize),
         is_local=plan.group.is_local,
+        members=plan.group.members,
+        sample_schedule=sample_schedule,
     )
-    run_state.members = plan.group.members
-    if plan.program is not None:
-        run_state.sample_schedule = plan.program.sample_schedule
-    return run_state
 
 
 def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:

@@ -28,7 +28,7 @@ class Rendezvous(ABC):
         self.is_change_requested = False
         """Whether another rank is waiting for the next generation."""
         self.has_model = False
-        """Whether this rank's model is synchronized with the run. The runtime sets it."""
+        """Whether this rank's model is synchronized with the run."""
         self.is_complete = False
         """Whether all members are known to have the final average."""
         self.has_other_leader = False
@@ -41,14 +41,29 @@ class Rendezvous(ABC):
         self.contacts: dict[int, Contact] = {}
         """The messengers of the members by rank. Until a joining rank is admitted, those that have
         the model."""
-        self.is_leaving: Callable[[], bool] = lambda: False
-        """Returns whether this rank wants to leave, and so should not wait for a server that is
-        down."""
+        self._is_leaving: Callable[[], bool] = lambda: False
         self._on_peer_lost: Callable[[], None] = lambda: None
 
     def call_on_peer_lost(self, callback: Callable[[], None]) -> None:
         """Has a background thread call `callback` when the current generation loses a member."""
         self._on_peer_lost = callback
+
+    def stop_waiting_when(self, is_leaving: Callable[[], bool]) -> None:
+        """Makes this rank stop waiting for a server that is down once `is_leaving()` is true."""
+        self._is_leaving = is_leaving
+
+    def mark_synchronized(self) -> None:
+        """Records that this rank has the run's model, so that the run can continue from it."""
+        self.has_model = True
+
+    def mark_complete(self) -> None:
+        """Records that all members have confirmed the final average."""
+        self.is_complete = True
+
+    def mirror_leader(self, members: Sequence[int], is_joining: bool) -> None:
+        """Shows the membership of a node's leader on a follower, which is not connected itself."""
+        self.members = tuple(members)
+        self.is_joining = is_joining
 
     @abstractmethod
     def wait_initial(self, deadline_s: float) -> Transport | None:

@@ -173,6 +173,10 @@ class RankGroup:
                 self._disconnect()
                 self._begin_generation(self.rendezvous.wait_initial(deadline_s))
 
+    def record_progress(self, at_s: float) -> None:
+        """Postpones the deadline of `wait_retrying`, because a transfer has advanced at `at_s`."""
+        self.progress_s = max(self.progress_s, at_s)
+
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
     ) -> tuple[float, float]:

@@ -277,7 +277,7 @@ class LighthouseRendezvous(Rendezvous):
                 if is_down and self.generation and not has_warned:
                     has_warned = True
                     self._warn_of_outage()
-                if time.monotonic() > deadline_s or (is_down and self.is_leaving()):
+                if time.monotonic() > deadline_s or (is_down and self._is_leaving()):
                     raise PeerError(
                         f"{error}. Is the run's lighthouse at {self.address} running?"
                     ) from error

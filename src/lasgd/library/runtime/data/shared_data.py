@@ -112,7 +112,7 @@ class SharedData:
                 )
             else:
                 window = 0 if loader.is_shuffled else WINDOW_STEPS * sum(self._batch_sizes.values())
-                run_state.sample_schedule = SampleSchedule.create(
+                schedule = SampleSchedule.create(
                     dataset,
                     epoch or (loader.size or window, 1),
                     run_state.budget,
@@ -120,11 +120,14 @@ class SharedData:
                     self._saved_positions(),
                     window,
                 )
+                run_state.share_dataset(schedule)
             self.cursor = SampleCursor(self._counters, lambda: run_state.sample_schedule)  # type: ignore[arg-type]
         if (split := self._split) is not None:
             loader.part = (split.local_rank, split.ranks)
             topic = f"a batch of {loader.batch_size}"
-            self.cursor.agree = lambda ranges: tuple(map(tuple, split.wait_first(topic, ranges)))
+            self.cursor.follow_leader(
+                lambda ranges: tuple(map(tuple, split.wait_first(topic, ranges)))
+            )
         if self._loader is not None and self._loader.dataset is not loader.dataset:
             self._summaries = None
         self._loader = loader

@@ -1,4 +1,7 @@
-"""Computes the mean of one round over the transport, in full precision or compressed."""
+"""Computes the mean of one round over the transport, in full precision or compressed.
+
+core/compressed_all_reduce.py has the arithmetic of compressed rounds. This module moves their data.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -33,13 +36,17 @@ from lasgd.library.runtime.membership.broadcast import Pieces
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.library.runtime.monitoring.checksum import checksum_if_cheap
 
+T = TypeVar("T")
+
 MAX_SEGMENTS = 8
 PIPELINED_SEGMENT_BYTES = 2**14
 SEQUENTIAL_SEGMENT_BYTES = 2**20
 """A compressed round is split into segments of at least this many bytes per peer. Between sites,
 that keeps the link busy. With Gloo, it limits the temporary memory."""
+
 MIN_MEASURED_BYTES = 2**12
 """Smaller sparse messages say too little about the rate of an uplink."""
+
 MIN_BUFFER_BLOCK = 1024
 MAX_BUFFER_BLOCKS = 64
 """Sparse rounds compare a fragment's buffers with their latest mean in blocks of at least this many
@@ -54,6 +61,7 @@ class Averager:
         self._replica = replica
         self._buffer = StagingBuffer(replica.fences.host_buffer)
         self.mean_transfer: MeanTransfer | None = None
+        """Sends the latest mean to joining ranks. Only compressed rounds need that."""
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -64,7 +72,8 @@ class Averager:
         """
         sent = request.sent
         if sent.values.numel():
-            # a survey may be larger
+            # The all-reduce works in place, but the correction needs the sent values afterwards.
+            # A survey may be larger than any fragment.
             capacity = max(self._replica.max_fragment_size, sent.values.numel())
             vector = self._buffer.view_like(sent.values, capacity).copy_(sent.values)
         else:
@@ -73,7 +82,9 @@ class Averager:
             vector.mul_(sent.weight)
         weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
         self._replica.counters.checksum = checksum_if_cheap([vector], header)
-        return AllReduceResult(vector.div_(weight) if weight else None, header), arrived_s
+        if not weight:  # no rank has contributed
+            return AllReduceResult(None, header), arrived_s
+        return AllReduceResult(vector.div_(weight), header), arrived_s
 
     def _wait_sum(
         self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float
@@ -90,7 +101,7 @@ class Averager:
         return {}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Restores the averager's checkpoint state, which must be equal on all ranks, before the first round."""
+        """Restores a checkpoint state, which must be equal on all ranks, before the first round."""
 
     def set_layout(self, layout: FlatLayout) -> None:
         """Adapts to a change of the averaged parameters."""
@@ -101,8 +112,16 @@ class Averager:
         self._buffer.release()  # Gloo may still write into the buffer of a failed round
 
 
+class _AveragedBuffers(NamedTuple):
+    """The result of averaging the model's buffers separately from a sparse round."""
+
+    write: Callable[[Tensor], None]  # stores the means in the buffers' part of the latest mean
+    sent_bytes: int
+    arrived_s: float
+
+
 class CompressingAverager(Averager):
-    """Computes means with the codec that the run has chosen, or in full precision if it has chosen fp32."""
+    """Computes means in the wire format that the run has chosen for each round."""
 
     def __init__(self, group: RankGroup, replica: Replica, run_state: SharedRunState):
         super().__init__(group, replica)
@@ -111,9 +130,8 @@ class CompressingAverager(Averager):
         latest = replica.parameters(replica.share_mean())
         replica.fences.after_training()  # orders the communicator's first access after that copy
         self._all_reduce = CompressedAllReduce(group.rank, group.members, latest)
-        self._transfer = self.mean_transfer = MeanTransfer(
-            self._all_reduce, group, replica, run_state
-        )
+        self._transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
+        self.mean_transfer = self._transfer
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -121,274 +139,308 @@ class CompressingAverager(Averager):
         """Runs one round and returns the mean and its arrival time. Raises PeerError."""
         sent = request.sent
         codec = self._run_state.codec
-        if (
-            request.exact
-            and self._run_state.flush_cycles
-            and (result := self._wait_verified(sent, header, timeout_s))
-        ):
-            return result
-        if sent.purpose is RoundPurpose.STATUS:
+        if request.exact and self._run_state.flush_cycles:
+            # The link is too slow for an exact final average, so the latest mean replaces it.
+            verified = self._wait_verified(sent, header, timeout_s)
+            if verified is not None:
+                return verified
+        if sent.purpose is RoundPurpose.STATUS:  # it has no weights, so the latest mean stays
             return super().wait_mean(request, header, timeout_s)
-        if (
-            codec is not None
-            and sent.values.numel()
-            and not request.exact
-            and sent.purpose is RoundPurpose.ORDINARY
-        ):
-            mean, arrived_s = self._wait_compressed(codec, sent, header, timeout_s)
+
+        is_ordinary = sent.purpose is RoundPurpose.ORDINARY and not request.exact
+        if codec is not None and is_ordinary and sent.values.numel():
+            result = self._wait_compressed(codec, sent, header, timeout_s)
         else:
-            self._all_reduce.free_buffers()
-            mean, arrived_s = super().wait_mean(request, header, timeout_s)
-            if mean.values is not None and not request.exact:
-                store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
-                values = self._transfer.wait_updated(
-                    store, sent.begin, sent.values.nbytes, timeout_s
-                )
-                mean = AllReduceResult(values, header)
-        self._measure_upload()
-        return mean, arrived_s
+            result = self._wait_uncompressed(request, header, timeout_s)
+        self._replica.counters.upload_s = self._upload_s()
+        return result
 
-    def _measure_upload(self) -> None:
-        codec = self._run_state.codec
-        links = self._group.links()
-        thin = self._run_state.shares.periods
-        if (
-            codec is not None
-            and codec.name == "sparse"
-            and self._row_bytes(codec) < MIN_MEASURED_BYTES
-        ):
-            links = {}
-        # nothing is reduced by thin ranks
-        peers = [rank for rank in links if rank not in thin] or links
-        rate = statistics.median([links[rank].bytes_per_s for rank in peers] or [0.0])
-        self._replica.counters.upload_s = rate and 2 * self._replica.layout.size / (
-            self._group.world_size * rate
-        )
+    # Rounds in full precision
 
-    def _row_bytes(self, codec: Codec) -> int:
-        return (
-            self._replica.max_fragment_size
-            * codec.block_bytes
-            // (codec.block * self._group.world_size)
-        )
+    def _wait_uncompressed(
+        self, request: AllReduceMean, header: Tensor, timeout_s: float
+    ) -> tuple[AllReduceResult, float]:
+        self._all_reduce.free_buffers()
+        mean, arrived_s = super().wait_mean(request, header, timeout_s)
+        if mean.values is None or request.exact:
+            return mean, arrived_s
+        # Later rounds may be compressed, and then encode their differences from this mean.
+        sent = request.sent
+        store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
+        values = self._transfer.wait_updated(store, sent.begin, sent.values.nbytes, timeout_s)
+        return AllReduceResult(values, header), arrived_s
 
     def _wait_sum(
         self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float
     ) -> tuple[float, float]:
-        """Leaves the ranks that send only parts out of the final average, unless no other rank contributes."""
-        group = self._group
         periods = self._run_state.periods
+        if is_final and any(periods):
+            return self._wait_sum_without_thin_ranks(header, vector, periods, timeout_s)
+        return super()._wait_sum(header, vector, is_final, timeout_s)
+
+    def _wait_sum_without_thin_ranks(
+        self, header: Tensor, vector: Tensor, periods: list[int], timeout_s: float
+    ) -> tuple[float, float]:
+        """Sums a fragment of the final average, which ranks with a thin uplink only receive.
+
+        Their upload in fp32 would take too long (docs/design/0031-thin-uplinks.md). A rank with
+        period 0 reduces a chunk, and one with a period above 1 usually sends only parts.
+        """
+        group = self._group
+        own_index = group.members.index(group.rank)
         empty = vector[:0]
-        position = group.members.index(group.rank)
-        if not (is_final and any(periods)):
-            return super()._wait_sum(header, vector, is_final, timeout_s)
+
+        # The header travels first, because its weights decide who sends anything.
         group.wait_all_reduce(header, empty, timeout_s)
-        weights = [
-            weight * (period <= 1) for weight, period in zip(_weights(header), periods, strict=True)
-        ]
-        weights = weights if any(weights) else _weights(header)
+        weights = _weights(header)
+        for index, period in enumerate(periods):
+            if period > 1:
+                weights[index] = 0.0
+        if not any(weights):  # only thin ranks have anything to contribute
+            weights = _weights(header)
+
+        # Reduce-scatter. The chunks are views, so the all-gather below fills `vector`.
         parts = iter(vector.tensor_split(periods.count(0)))
-        chunks = [empty if period else next(parts) for period in periods]
-        received = [torch.empty_like(chunks[position]) if weight else empty for weight in weights]
-        outgoing = chunks if weights[position] else [empty] * len(chunks)
-        group.wait_all_to_all(header.new_zeros(len(chunks), 1), outgoing, received, timeout_s)
-        total = sum((row for row in received if len(row)), torch.zeros_like(chunks[position]))
-        return sum(weights), group.wait_all_gather(total, chunks, timeout_s)
+        chunks = []
+        for period in periods:
+            chunks.append(empty if period else next(parts))
+        own_chunk = chunks[own_index]
+        outgoing = chunks if weights[own_index] else [empty] * len(chunks)
+        received = [empty] * len(chunks)
+        for index, weight in enumerate(weights):
+            if weight:
+                received[index] = torch.empty_like(own_chunk)
+        group.wait_all_to_all(_placeholder_header(header), outgoing, received, timeout_s)
+
+        total = sum((row for row in received if len(row)), torch.zeros_like(own_chunk))
+        arrived_s = group.wait_all_gather(total, chunks, timeout_s)
+        return sum(weights), arrived_s
+
+    # Compressed rounds
 
     def _wait_compressed(
         self, codec: Codec, sent: AllReduceInput, header: Tensor, timeout_s: float
     ) -> tuple[AllReduceResult, float]:
-        """Runs a compressed round.
-
-        The sparse codec leaves out buffers, because it could make a variance negative.
-        """
+        """Encodes and exchanges the values, and adds the resulting update to the latest mean."""
         group = self._group
-        replica = self._replica
         run_state = self._run_state
-        all_reduce = self._all_reduce
         self._buffer.release()  # only fp32 rounds use it
         is_sparse = codec.name == "sparse"
-        row_bytes = self._row_bytes(codec)
         end = sent.begin + sent.values.numel()
         parameters = sent.values.numel() - sent.buffers
-        shares = RoundShares(
-            run_state.periods, run_state.round // len(replica.fragments), parameters
-        )
-        min_segment_bytes = PIPELINED_SEGMENT_BYTES if group.links() else SEQUENTIAL_SEGMENT_BYTES
-        count = min(MAX_SEGMENTS, max(1, row_bytes // min_segment_bytes))
-        encoded = replace(sent, values=sent.values[:parameters]) if is_sparse else sent
-        segments = all_reduce.encode(codec, encoded, shares, count, replica.max_fragment_size)
+        cycle = run_state.round // len(self._replica.fragments)
+        shares = RoundShares(run_state.periods, cycle, parameters)
+
+        segments = self._encode(codec, sent, shares)
         arrived_s = self._wait_segments(segments, header, timeout_s)
         if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
-
         gathered = [row for segment in segments for row in segment.gathered]
-        write_buffers = None
-        buffer_bytes = 0
-        if is_sparse:
-            if sent.buffers and run_state.sends_buffers:
-                write_buffers, buffer_bytes, arrived_s = self._wait_buffers(sent, header, timeout_s)
-            run_state.count_sparse_round(
-                group.world_size * row_bytes, buffer_bytes, end == replica.layout.size
-            )
 
+        buffers = None
+        if is_sparse:
+            buffer_bytes = 0
+            if sent.buffers and run_state.sends_buffers:
+                buffers = self._wait_buffers(sent, header, timeout_s)
+                buffer_bytes = buffers.sent_bytes
+                arrived_s = buffers.arrived_s
+            payload_bytes = group.world_size * self._row_bytes(codec)
+            ends_cycle = end == self._replica.layout.size
+            run_state.count_sparse_round(payload_bytes, buffer_bytes, ends_cycle)
+
+        # The latest mean changes only after the last communication that can fail, so that a failed
+        # round leaves it as it was.
         def update() -> Tensor:
             for segment in segments:
                 segment.finish()
-            mean = all_reduce.latest[sent.begin : end]
-            if write_buffers is not None:
-                write_buffers(mean[parameters:])
+            mean = self._all_reduce.latest[sent.begin : end]
+            if buffers is not None:
+                buffers.write(mean[parameters:])
             if is_sparse:
                 self._transfer.remember(sent.begin, parameters, gathered)
             return mean
 
-        mean = self._transfer.wait_updated(
-            update, sent.begin, sum(row.nbytes for row in gathered), timeout_s
+        round_bytes = sum(row.nbytes for row in gathered)
+        mean = self._transfer.wait_updated(update, sent.begin, round_bytes, timeout_s)
+        result = AllReduceResult(
+            mean,
+            header,
+            is_partial=shares.periods[group.members.index(group.rank)] > 1,
+            is_sparse=is_sparse,
+            has_buffers=not is_sparse or buffers is not None,
         )
-        is_partial = shares.periods[group.members.index(group.rank)] > 1
-        has_buffers = not is_sparse or write_buffers is not None
-        return AllReduceResult(mean, header, None, is_partial, is_sparse, has_buffers), arrived_s
+        return result, arrived_s
+
+    def _encode(
+        self, codec: Codec, sent: AllReduceInput, shares: RoundShares
+    ) -> list[CompressedSegment]:
+        if codec.name == "sparse":
+            # This codec leaves out the model's buffers, because it could make a variance negative.
+            parameters = sent.values.numel() - sent.buffers
+            sent = replace(sent, values=sent.values[:parameters])
+        is_pipelined = bool(self._group.links())  # Gloo reports no links
+        min_bytes = PIPELINED_SEGMENT_BYTES if is_pipelined else SEQUENTIAL_SEGMENT_BYTES
+        count = min(MAX_SEGMENTS, max(1, self._row_bytes(codec) // min_bytes))
+        return self._all_reduce.encode(codec, sent, shares, count, self._replica.max_fragment_size)
+
+    def _row_bytes(self, codec: Codec) -> int:
+        """Returns the encoded size of one rank's share of the largest fragment."""
+        elements = self._replica.max_fragment_size
+        return elements * codec.block_bytes // (codec.block * self._group.world_size)
 
     def _wait_segments(
         self, segments: Sequence[CompressedSegment], header: Tensor, timeout_s: float
     ) -> float:
-        """Exchanges and checks the rows of all segments, through host memory if they are on a GPU."""
-        if not segments:
-            return self._group.wait_all_reduce(header, torch.empty(0), timeout_s)[1]
-        codes = self._all_reduce.codes
-        is_on_host = self._replica.fences.is_on_host
-        mirror = codes if is_on_host else self._host_codes.view_like(codes, codes.numel())
-
-        def on_host(rows: Sequence[Tensor], copies: bool = False) -> list[Tensor]:
-            views = [mirror[row.storage_offset() : row.storage_offset() + len(row)] for row in rows]
-            return (
-                [view.copy_(row) for view, row in zip(views, rows, strict=True)]
-                if copies and not is_on_host
-                else views
-            )
-
-        def to_device(rows: Sequence[Tensor]) -> None:
-            for row, view in zip(rows, on_host(rows), strict=True) if not is_on_host else ():
-                row.copy_(view)
+        """Scatters, reduces and gathers the rows of all segments. Returns the arrival time."""
+        if not segments:  # a sparse round of a fragment that consists of buffers only
+            _, arrived_s = self._group.wait_all_reduce(header, torch.empty(0), timeout_s)
+            return arrived_s
+        mirror = _HostMirror(
+            self._all_reduce.codes, self._host_codes, self._replica.fences.is_on_host
+        )
 
         def reduce(segment: CompressedSegment) -> Tensor:
-            to_device(segment.incoming)
-            return on_host([checked(partial(segment.reduce, _weights(header)))], copies=True)[0]
+            # The transport calls this once the header and the segment's incoming rows are here.
+            mirror.to_device(segment.incoming)
+            row = self._abort_on_error(partial(segment.reduce, _weights(header)))
+            return mirror.to_host([row])[0]
 
-        def checked(step: Callable[[], Any]) -> Any:
-            try:
-                return step()
-            except PeerError as error:
-                # an elastic run continues, and would not report it otherwise
-                logging.getLogger("lasgd").warning(
-                    f"rank {self._group.rank}: round {self._run_state.round + 1}: {error}"
-                )
-                self._group.abort()
-                raise
-
-        rows = [
-            Segment(
-                on_host(each.outgoing, copies=True),
-                on_host(each.incoming),
-                partial(reduce, each),
-                on_host(each.gathered),
-            )
-            for each in segments
-        ]
-        arrived_s = self._group.wait_scatter_gather(header, rows, timeout_s)
-        self._replica.counters.checksum = checksum_if_cheap(
-            [row for each in rows for row in each.gathered], header
-        )
+        host_segments = []
         for segment in segments:
-            to_device(segment.gathered)
-            checked(segment.check_gathered)
+            outgoing = mirror.to_host(segment.outgoing)
+            incoming = mirror.views(segment.incoming)
+            gathered = mirror.views(segment.gathered)
+            host_segments.append(Segment(outgoing, incoming, partial(reduce, segment), gathered))
+        arrived_s = self._group.wait_scatter_gather(header, host_segments, timeout_s)
+
+        all_gathered = [row for segment in host_segments for row in segment.gathered]
+        self._replica.counters.checksum = checksum_if_cheap(all_gathered, header)
+        for segment in segments:
+            mirror.to_device(segment.gathered)
+            self._abort_on_error(segment.check_gathered)
         return arrived_s
+
+    def _abort_on_error(self, check: Callable[[], T]) -> T:
+        """Calls a function that validates received rows, and ends the generation if it raises."""
+        try:
+            return check()
+        except PeerError as error:
+            # An elastic run continues, and would not report the error otherwise.
+            where = f"rank {self._group.rank}: round {self._run_state.round + 1}"
+            logging.getLogger("lasgd").warning(f"{where}: {error}")
+            self._group.abort()
+            raise
 
     def _wait_buffers(
         self, sent: AllReduceInput, header: Tensor, timeout_s: float
-    ) -> tuple[Callable[[Tensor], None], int, float]:
-        """Averages the blocks of the model's buffers that have changed on any rank, so constant masks cost nothing.
-
-        Returns a function that writes them into the buffers' latest mean, the bytes sent, and the
-        arrival time.
-        """
+    ) -> _AveragedBuffers:
+        """Averages the blocks of the model's buffers that have changed on any rank, in fp32."""
         end = sent.begin + sent.values.numel()
         own = sent.values[-sent.buffers :]
         latest = self._all_reduce.latest[end - sent.buffers : end]
-        size = max(MIN_BUFFER_BLOCK, sent.buffers // MAX_BUFFER_BLOCKS)
-        no_status = header.new_zeros(len(header), 1)
-        blocks = list(zip(own.split(size), latest.split(size), strict=True))
-        votes = torch.tensor(
-            [float(bool(sent.weight) and not torch.equal(*pair)) for pair in blocks]
-        )
+        block_size = max(MIN_BUFFER_BLOCK, sent.buffers // MAX_BUFFER_BLOCKS)
+        own_blocks = own.split(block_size)
+
+        # The ranks first vote on the blocks, so that constant buffers such as masks cost nothing.
+        own_votes = []
+        for block, latest_block in zip(own_blocks, latest.split(block_size), strict=True):
+            has_changed = bool(sent.weight) and not torch.equal(block, latest_block)
+            own_votes.append(float(has_changed))
+        votes = torch.tensor(own_votes)
         _, arrived_s = self._group.wait_all_reduce(votes, torch.empty(0), timeout_s)
         changed = votes.nonzero().view(-1).tolist()
-        total = (
-            torch.cat([own[:0], *(blocks[index][0] for index in changed)]).cpu().mul_(sent.weight)
-        )
+
+        changed_blocks = [own_blocks[index] for index in changed]
+        total = torch.cat([own[:0], *changed_blocks])  # `cat` rejects an empty list
+        total = total.cpu().mul_(sent.weight)
         if changed:
-            _, arrived_s = self._group.wait_all_reduce(no_status, total, timeout_s)
+            placeholder = _placeholder_header(header)
+            _, arrived_s = self._group.wait_all_reduce(placeholder, total, timeout_s)
 
         def write(target: Tensor) -> None:
-            for index, mean in zip(
-                changed, total.div_(sum(_weights(header))).split(size), strict=False
-            ):
-                target[index * size : (index + 1) * size].copy_(mean)
+            means = total.div_(sum(_weights(header))).split(block_size)
+            # An empty tensor splits into one block, so the lengths may differ.
+            for index, mean in zip(changed, means, strict=False):
+                target[index * block_size : (index + 1) * block_size].copy_(mean)
 
-        return write, votes.nbytes + total.nbytes, arrived_s
+        return _AveragedBuffers(write, votes.nbytes + total.nbytes, arrived_s)
 
     def _wait_verified(
         self, sent: AllReduceInput, header: Tensor, timeout_s: float
     ) -> tuple[AllReduceResult, float] | None:
-        """Returns the latest mean with freshly averaged buffers, or None unless it is equal on all ranks."""
+        """Returns the latest mean with newly averaged buffers, if it is equal on all ranks."""
         group = self._group
-        own_status = header.clone()
+        own_header = header.clone()
         latest = self._all_reduce.latest[sent.begin : sent.begin + sent.values.numel()]
-        digest = torch.frombuffer(bytearray(Pieces([latest]).summary.encode()), dtype=torch.uint8)
+        summary = Pieces([latest]).summary.encode()
+        digest = torch.frombuffer(bytearray(summary), dtype=torch.uint8)
         digests = torch.empty(group.world_size, len(digest), dtype=torch.uint8)
-        _, arrived_s = group.wait_all_to_all(
-            header, digest.expand_as(digests).contiguous(), digests, timeout_s
-        )
+        outgoing = digest.expand_as(digests).contiguous()
+        _, arrived_s = group.wait_all_to_all(header, outgoing, digests, timeout_s)
+
         if not any(_weights(header)) or not bool((digests == digest).all()):
-            header.copy_(own_status)
+            # The caller falls back to an exact average, which sums the header again.
+            header.copy_(own_header)
             return None
         if sent.buffers:
-            write, _, arrived_s = self._wait_buffers(sent, header, timeout_s)
-            write(latest[-sent.buffers :])
+            buffers = self._wait_buffers(sent, header, timeout_s)
+            buffers.write(latest[-sent.buffers :])
+            arrived_s = buffers.arrived_s
         return AllReduceResult(latest, header), arrived_s
+
+    def _upload_s(self) -> float:
+        """Returns the upload time from which the ranks detect a thin uplink, or 0 if unknown."""
+        codec = self._run_state.codec
+        links = self._group.links()
+        if not links:
+            return 0.0
+        if codec and codec.name == "sparse" and self._row_bytes(codec) < MIN_MEASURED_BYTES:
+            return 0.0
+
+        # Thin ranks reduce nothing, so the links to the other ranks carry most of the data.
+        thin_ranks = self._run_state.shares.periods
+        peers = [rank for rank in links if rank not in thin_ranks]
+        if not peers:
+            peers = list(links)
+        bytes_per_s = statistics.median(links[rank].bytes_per_s for rank in peers)
+        if not bytes_per_s:
+            return 0.0
+        # Each peer gets an equal share twice, in the scatter and in the gather.
+        return 2 * self._replica.layout.size / (self._group.world_size * bytes_per_s)
+
+    # Changes of the layout or the members, and checkpoints
 
     def set_layout(self, layout: FlatLayout) -> None:
         """Converts the latest mean to `layout`.
 
-        Ranks have the same one after a cycle of full-precision rounds.
+        It is equal on all ranks again after a cycle of full-precision rounds.
         """
-        self._transfer.end()
+        self._transfer.end()  # its pieces are views of the old vector
         with self._replica.fences.side_stream():
-            latest = self._all_reduce.latest
-            self._all_reduce.latest = layout.convert(
-                latest, layout.of(latest), self._replica.share_mean()
-            )
+            old = self._all_reduce.latest
+            new = layout.convert(old, layout.of(old), self._replica.share_mean())
+            self._all_reduce.replace_mean(new)
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Reassigns the chunks of the compressed all-reduce to `members`, and discards the communication buffers."""
+        """Reassigns the chunks to `members`, and discards the communication buffers."""
         super().set_members(members)
         self._host_codes.release()
         self._all_reduce.set_members(members)
 
     def state(self, copies: bool = True) -> dict[str, Any]:
-        """Returns a flat CPU copy of the latest mean, against which differences are encoded, for a checkpoint.
+        """Returns a flat CPU copy of the latest mean, for a checkpoint.
 
-        Without `copies`, it returns the mean itself while rounds are sparse, because sending it
-        again would be slow.
+        Without `copies`, it returns the mean itself, and only while rounds are sparse. Sending it
+        again after resuming would then be slow.
         """
-        if not copies:
-            is_needed = (
-                self._run_state.wire == "sparse"
-                and self._replica.layout is self._replica.initial_layout
-            )
-            return {"latest_mean": self._all_reduce.latest} if is_needed else {}
-        with self._replica.fences.side_stream():
-            return {"latest_mean": self._all_reduce.latest.to("cpu", copy=True)}
+        if copies:
+            with self._replica.fences.side_stream():
+                return {"latest_mean": self._all_reduce.latest.to("cpu", copy=True)}
+        # Checkpoints store their tensors in the initial layout.
+        has_initial_layout = self._replica.layout is self._replica.initial_layout
+        if self._run_state.wire == "sparse" and has_initial_layout:
+            return {"latest_mean": self._all_reduce.latest}
+        return {}
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Restores the latest mean, against which differences are encoded, from a checkpoint."""
@@ -397,6 +449,44 @@ class CompressingAverager(Averager):
                 self._all_reduce.latest.copy_(state["latest_mean"])
 
 
+class _HostMirror:
+    """Host memory with the same layout as a round's codes, because transports need CPU tensors.
+
+    A row is a slice of the codes. If they are on the host already, nothing is copied.
+    """
+
+    def __init__(self, codes: Tensor, buffer: StagingBuffer, is_on_host: bool):
+        self._is_on_host = is_on_host
+        self._memory = codes if is_on_host else buffer.view_like(codes, codes.numel())
+
+    def views(self, rows: Sequence[Tensor]) -> list[Tensor]:
+        """Returns the host memory of `rows`, without copying their values."""
+        views = []
+        for row in rows:
+            begin = row.storage_offset()
+            views.append(self._memory[begin : begin + len(row)])
+        return views
+
+    def to_host(self, rows: Sequence[Tensor]) -> list[Tensor]:
+        """Copies `rows` to their host memory, and returns that."""
+        views = self.views(rows)
+        if not self._is_on_host:
+            for view, row in zip(views, rows, strict=True):
+                view.copy_(row)
+        return views
+
+    def to_device(self, rows: Sequence[Tensor]) -> None:
+        """Overwrites `rows` with their host memory."""
+        if not self._is_on_host:
+            for row, view in zip(rows, self.views(rows), strict=True):
+                row.copy_(view)
+
+
 def _weights(header: Tensor) -> list[float]:
     """Returns the ranks' weights in the weighted mean, read from the all-reduced status header."""
     return header.numpy()[:, RankStatusField.WEIGHT].tolist()
+
+
+def _placeholder_header(header: Tensor) -> Tensor:
+    """Returns a minimal header for a further collective of a round that has summed `header`."""
+    return header.new_zeros(len(header), 1)

@@ -1,4 +1,4 @@
-"""Synchronous SGD with DistributedDataParallel (DDP), which all-reduces gradient buckets during the backward pass.
+"""Synchronous SGD with DistributedDataParallel (DDP), which averages in the backward pass.
 
 1. The communication hook starts a bucket's all-reduce and returns a future. Hooks run in the same
    order on all ranks.
@@ -12,11 +12,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -43,26 +44,26 @@ from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.membership.broadcast import wait_broadcast
 from lasgd.library.runtime.optimizer.optimizer_hooks import CopySafeHook
 
+_EMPTY = torch.empty(0)
+
 
 class GradientSyncedReplica(Replica):
-    """A replica whose gradients DistributedDataParallel has already averaged during the backward pass."""
+    """A replica whose gradients DDP has already averaged during the backward pass."""
 
     @torch.no_grad()
     def gradient(self) -> AllReduceInput:
         """Returns an empty all-reduce input, whose weight is 0 if any gradient is NaN or Inf."""
-        parameters = [
-            slot.tensor() for slot in self.layout.slots if slot.section is not TensorCategory.BUFFER
-        ]
-        gradients = [
-            real_view(each.grad) for each in parameters if each.grad is not None and each.numel()
-        ]
+        gradients = []
+        for slot in self.layout.slots:
+            if slot.section is TensorCategory.BUFFER:
+                continue
+            parameter = slot.tensor()
+            if parameter.grad is not None and parameter.numel():
+                gradients.append(real_view(parameter.grad))
         return AllReduceInput(_EMPTY, weight=float(_is_finite(gradients)), is_gradient=True)
 
     def set_gradient(self, outcome: AllReduceResult | FailedResponse) -> None:
-        """Does nothing, because DDP has averaged the gradients and broadcasts buffers in the next forward pass."""
-
-
-_EMPTY = torch.empty(0)
+        """Does nothing, because DDP averages the gradients and broadcasts the buffers itself."""
 
 
 def _is_finite(tensors: list[Tensor]) -> bool:
@@ -70,8 +71,9 @@ def _is_finite(tensors: list[Tensor]) -> bool:
     if all(tensor.is_cuda for tensor in tensors):
         extremes = torch._foreach_norm(tensors, math.inf)  # few kernels; on a CPU it is slow
     else:
-        # propagates NaN
-        extremes = [extreme for tensor in tensors for extreme in torch.aminmax(tensor)]
+        extremes = []
+        for tensor in tensors:
+            extremes.extend(torch.aminmax(tensor))  # which propagates NaN
     return bool(torch.stack([extreme.double() for extreme in extremes]).isfinite().all())
 
 
@@ -83,11 +85,13 @@ class PendingBucket:
     future: torch.futures.Future[Tensor]
     handle: Any  # the all-reduce's handle, or the PeerError that prevented its start
     ready_s: float
-    on_complete: Callable[[PendingBucket], None]
+    on_complete: Callable[[PendingBucket], None] | None
 
     def complete(self) -> None:
         """Completes the bucket's future, so that the backward pass can continue."""
-        self.on_complete(self)
+        # The callback comes first, so that the training thread sees its writes when it continues.
+        if self.on_complete is not None:
+            self.on_complete(self)
         self.future.set_result(self.tensor)
 
 
@@ -124,16 +128,19 @@ class BucketWaiter(threading.Thread):
         while (bucket := self._queue.get()) is not None:
             begin_s = time.monotonic()
             if self._lifecycle.failure is None:
-                self._guard(lambda bucket=bucket: self._wait_reduced(bucket))
-            bucket.complete()
-            self._guard(lambda begin_s=begin_s: self._record("round", begin_s, time.monotonic()))
+                with self._storing_errors():
+                    self._wait_reduced(bucket)
+            bucket.complete()  # even after a failure, or the backward pass would never return
+            with self._storing_errors():
+                self._record("round", begin_s, time.monotonic())
         self._ended.set()
         self._complete_queued()
 
-    def _guard(self, action: Callable[[], None]) -> None:
-        """Calls `action` and records any exception as this rank's failure."""
+    @contextlib.contextmanager
+    def _storing_errors(self) -> Iterator[None]:
+        """Stores any exception of the block as this rank's failure, instead of raising it."""
         try:
-            action()
+            yield
         except PeerError as error:
             self._lifecycle.fail_by_peer(error)
         except BaseException as error:
@@ -155,7 +162,7 @@ class BucketWaiter(threading.Thread):
 
 
 class DDPGradientSync(RuntimeComponent):
-    """Wraps the model in DistributedDataParallel, measures its communication time and converts its errors."""
+    """Wraps the model in DDP, measures its communication time and converts its errors."""
 
     def __init__(self, context: RankContext, model: nn.Module, communicator: Communicator):
         """Opens a process group for the gradients. Collective."""
@@ -167,20 +174,27 @@ class DDPGradientSync(RuntimeComponent):
         self._model = model
         self._communicator = communicator
         self._timeout_s = context.config.start_timeout_s  # until the first step is complete
-        self._gradient_group = gradient_group = context.group.transport.wait_gradient_group(
-            self._timeout_s
-        )
+
+        gradient_group = context.group.transport.wait_gradient_group(self._timeout_s)
+        self._gradient_group = gradient_group
         self._waiter = BucketWaiter(gradient_group, context.lifecycle, context.record_interval)
-        context.lifecycle.on_failure = gradient_group.leave
-        communicator.check_peers = gradient_group.check_peers
-        # submitted again after each optimizer step
+        # The training thread may be blocked inside DDP when this rank or another one fails. Both
+        # callbacks close the process group, which makes its pending collectives fail.
+        context.lifecycle.call_on_failure(gradient_group.leave)
+        communicator.watch_peers(gradient_group.check_peers)
+
+        # This request is submitted again after each optimizer step.
         self._header_request: AllReduceMean | None = None
         self._waits: list[tuple[float, float]] = []  # since the latest local step
-        self._is_reduced = False
+        self._is_reduced = False  # whether the current gradients have been all-reduced
         self._forward_begin_s: float | None = None  # set while DDP prepares the forward pass
         self._is_closed = False
-        self.module = self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
-        self._ddp.broadcast_buffers = context.config.broadcast_buffers
+
+        self._ddp = _ReleasableDDP(
+            model, gradient_group, self._forward, context.config.broadcast_buffers
+        )
+        self.module = self._ddp
+        """The wrapper that the training loop calls instead of the model."""
         # The method carries no annotations because DDP compares them with classes, and here they
         # would be strings.
         self._ddp.register_comm_hook(None, self._reduce)
@@ -198,7 +212,7 @@ class DDPGradientSync(RuntimeComponent):
         self._bucket_callbacks.append(callback)
 
     def request_handlers(self) -> RequestHandlers:
-        """Returns a handler that all-reduces only the per-rank status header, because DDP has averaged the gradients.
+        """Returns a handler that all-reduces only the status header, as DDP averages the gradients.
 
         The header is sent after an optimizer step and read at the next gradient, so it overlaps
         with computation.
@@ -206,13 +220,13 @@ class DDPGradientSync(RuntimeComponent):
         return {AllReduceMean: self._wait_header}
 
     def _wait_header(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
-        if self._header_request is None:
+        if self._header_request is None:  # in the first step, which no `step_done` has preceded
             self._communicator.submit(request)
         self._header_request = request
         return self._communicator.wait_result()
 
     def step_done(self) -> None:
-        """Starts the all-reduce of the next per-rank status header, which overlaps with the next forward pass."""
+        """Starts the all-reduce of the next status header, which overlaps with the forward pass."""
         if self._header_request is not None:
             self._communicator.submit(self._header_request)
 
@@ -240,12 +254,9 @@ class DDPGradientSync(RuntimeComponent):
         self._is_reduced = False
 
     def wait_equal_buffers(self) -> None:
-        """Broadcasts rank 0's buffers after training, because the last forward pass has changed them on each rank."""
-        buffers = [
-            b
-            for name, b in self._model.named_buffers()
-            if name not in self._context.replica.layout.local
-        ]
+        """Broadcasts rank 0's buffers, which the last forward pass has changed on each rank."""
+        local = self._context.replica.layout.local
+        buffers = [buffer for name, buffer in self._model.named_buffers() if name not in local]
         wait_broadcast(self._context.group, buffers, self._context.timeout_s)
 
     def finish(self) -> None:
@@ -270,47 +281,51 @@ class DDPGradientSync(RuntimeComponent):
             self._waiter.join(timeout_s)
 
     def _forward(self, ddp_forward: Callable[..., Any], *inputs: Any, **kwargs: Any) -> Any:
+        """Runs DDP's forward pass, and turns a failure of its buffer broadcast into a PeerError."""
         if self._is_closed:
             return self._model(*inputs, **kwargs)
         begin_s = self._forward_begin_s = time.monotonic()
         try:
             return ddp_forward(*inputs, **kwargs)
         except RuntimeError as error:
-            if self._forward_begin_s is None or "Expected to have finished reduction" in str(error):
+            has_reached_model = self._forward_begin_s is None
+            if has_reached_model or "Expected to have finished reduction" in str(error):
                 raise  # an error in the model, not in the network
             if self._lifecycle.failure is not None:
                 raise self._lifecycle.failure from error
-            failure = self._gradient_group.failure(
-                error, "DDP's broadcast", time.monotonic() - begin_s
-            )
+            elapsed_s = time.monotonic() - begin_s
+            failure = self._gradient_group.failure(error, "DDP's broadcast", elapsed_s)
             raise PeerError(f"{self._lifecycle.where}: {failure}") from error
 
     def _on_forward(self, *_: Any) -> None:
+        """Records the time of DDP's buffer broadcast, which has just preceded the model's call."""
         begin_s = self._forward_begin_s
         self._forward_begin_s = None
         if begin_s is None or not self._ddp.will_sync_module_buffers():
             return
-        self._gradient_group.wait_emulated_broadcast(
-            sum(buffer.nbytes for buffer in self._ddp.modules_buffers)
-        )
+        buffer_bytes = sum(buffer.nbytes for buffer in self._ddp.modules_buffers)
+        self._gradient_group.wait_emulated_broadcast(buffer_bytes)
         self._record_wait(begin_s, time.monotonic())
 
     def _on_accumulate(self, _: Tensor) -> None:
         self._is_reduced = False
 
     def _reduce(self, state, bucket):
+        """Starts the all-reduce of a bucket and returns its future. This is DDP's comm hook."""
         for callback in self._bucket_callbacks:
             callback()
         tensor = bucket.buffer().div_(self._context.group.world_size)
-        future = torch.futures.Future(devices=[tensor.device] if tensor.is_cuda else [])
+        cuda_devices = [tensor.device] if tensor.is_cuda else []
+        future = torch.futures.Future(devices=cuda_devices)
         ready_s = time.monotonic()
         try:
             handle = self._gradient_group.start_all_reduce(tensor, self._timeout_s)
         except PeerError as error:
-            handle = error
+            handle = error  # the waiter stores it, and lets the backward pass complete
         is_last = bucket.is_last()
         self._is_reduced = is_last
-        on_complete = self._on_last_bucket if is_last else lambda bucket: None
+        # Earlier buckets overlap with the backward pass, so only the last one counts as waiting.
+        on_complete = self._on_last_bucket if is_last else None
         self._waiter.submit(PendingBucket(tensor, future, handle, ready_s, on_complete))
         return future
 
@@ -323,23 +338,25 @@ class DDPGradientSync(RuntimeComponent):
 
 
 class _ReleasableDDP(DistributedDataParallel):
-    """A DistributedDataParallel whose forward pass goes through a callback and whose process group can be released."""
+    """A DDP wrapper that calls back in its forward pass, and can release its process group."""
 
     def __init__(
-        self, model: nn.Module, gradient_group: DDPProcessGroup, forward: Callable[..., Any]
+        self,
+        model: nn.Module,
+        gradient_group: DDPProcessGroup,
+        forward: Callable[..., Any],
+        broadcast_buffers: bool,
     ):
-        super().__init__(
-            model, process_group=gradient_group.process_group, init_sync=False
-        )  # attach has broadcast the model
+        # `attach` has broadcast the model already.
+        super().__init__(model, process_group=gradient_group.process_group, init_sync=False)
+        self.broadcast_buffers = broadcast_buffers
         self._around_forward = forward
         self._backend = gradient_group.backend
 
     def pop_references(self) -> list[Any]:
         """Removes and returns all references that this wrapper holds to its process group."""
-        return [
-            vars(self).pop(name, None)
-            for name in ("_backend", "process_group", "logger", "reducer")
-        ]
+        names = ("_backend", "process_group", "logger", "reducer")
+        return [vars(self).pop(name, None) for name in names]
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         return self._around_forward(super().forward, *inputs, **kwargs)

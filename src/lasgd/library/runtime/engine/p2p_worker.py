@@ -30,17 +30,20 @@ POLL_INTERVAL_S = 0.05
 
 
 class P2PWorker(BackgroundComponent):
-    """Executes an algorithm's send and receive requests, and runs its background `exchange` coroutine."""
+    """Executes an algorithm's send and receive requests, and runs its `exchange` coroutine."""
 
     def __init__(self, context: RankContext, p2p: P2PTransport):
         """Takes ownership of `p2p`."""
-        exchange = context.algorithm.exchange
-        self._run_state = context.run_state
-        coroutine = exchange(context.replica, context.run_state) if exchange else None
+        coroutine = None
+        if context.algorithm.exchange is not None:
+            coroutine = context.algorithm.exchange(context.replica, context.run_state)
         super().__init__("p2p-worker", coroutine, context.lifecycle)
+        self._run_state = context.run_state
         self._context = context
         self._p2p = p2p
-        self._due_s: float | None = None
+        self._due_s: float | None = None  # when the latest gossip exchange was due
+
+    # Called on the training thread. The background thread also uses `wait_receive` and `_send`.
 
     def request_handlers(self) -> RequestHandlers:
         """Returns the handlers for the training thread's point-to-point requests."""
@@ -60,7 +63,7 @@ class P2PWorker(BackgroundComponent):
     def wait_closed(self, timeout_s: float) -> None:
         """Waits for the background thread to exit, and then closes the channels."""
         super().wait_closed(timeout_s)
-        if not self.is_alive:
+        if not self.is_alive:  # otherwise it may still be using them
             self._p2p.leave()
 
     def wait_receive(
@@ -68,19 +71,17 @@ class P2PWorker(BackgroundComponent):
     ) -> ReceivedMessage | StopResponse:
         """Waits for a message.
 
-        Raises PeerError if it has the wrong size, or if a specific peer times out.
-
-        Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
+        Raises PeerError if it has the wrong size, or if a specific peer times out. Receiving from
+        any rank has no timeout, because the communicator's rounds detect lost ranks.
         """
         begin_s = time.monotonic()
         timeout_s = self._context.timeout_s
         while True:
-            is_last_poll = self._is_aborted() or (
-                request.until_end and self._run_state.end is not None
-            )
-            message = self._p2p.wait_receive(
-                channel, request.peer, 0.0 if is_last_poll else POLL_INTERVAL_S
-            )
+            # The end is checked before the poll, so a message that arrived before it is delivered.
+            has_ended = request.until_end and self._run_state.end is not None
+            is_last_poll = has_ended or self._is_aborted()
+            poll_s = 0.0 if is_last_poll else POLL_INTERVAL_S
+            message = self._p2p.wait_receive(channel, request.peer, poll_s)
             if message is not None:
                 if request.has_model:
                     self._check_model(message)
@@ -97,7 +98,9 @@ class P2PWorker(BackgroundComponent):
     def _check_model(self, message: P2PMessage) -> None:
         layout = self._context.replica.layout
         values = message.values
-        count = len(values) if values is not None and values.dtype == layout.dtype else 0
+        count = 0
+        if values is not None and values.dtype == layout.dtype:
+            count = len(values)
         if count != layout.size:
             raise PeerError(
                 f"{self._lifecycle.where}: rank {message.source} has sent {count:,} values, and "
@@ -113,6 +116,7 @@ class P2PWorker(BackgroundComponent):
         try:
             message = self.wait_receive(request)
         except PeerError as error:
+            # The background threads stop only if the failure is stored.
             self._lifecycle.fail(error, "the training thread")
             raise
         if is_training and self._lifecycle.failure is None:
@@ -120,7 +124,7 @@ class P2PWorker(BackgroundComponent):
         return message
 
     def _wait_ended(self, request: WaitGossipEnd) -> None:
-        """Waits for the background thread to exit, which it does within a timeout once the run has finished."""
+        """Waits for the background thread, which exits within a timeout once the run has ended."""
         while not self.ended.wait(POLL_INTERVAL_S):
             self._lifecycle.raise_failure()
 
@@ -151,10 +155,16 @@ class P2PWorker(BackgroundComponent):
         )
 
     def _wait_due(self, interval_s: float) -> StopResponse | None:
+        """Waits until the next gossip exchange is due. Returns StopResponse if there is none."""
         now_s = time.monotonic()
-        self._due_s = now_s if self._due_s is None else max(now_s, self._due_s + interval_s)
+        if self._due_s is None:
+            self._due_s = now_s
+        else:
+            # A late exchange shifts the schedule, so that no burst of exchanges follows it.
+            self._due_s = max(now_s, self._due_s + interval_s)
         while self._run_state.end is None and self._is_active():
-            if (remaining_s := self._due_s - time.monotonic()) <= 0:
+            remaining_s = self._due_s - time.monotonic()
+            if remaining_s <= 0:
                 return None
             self._closing.wait(min(remaining_s, POLL_INTERVAL_S))
         return StopResponse()

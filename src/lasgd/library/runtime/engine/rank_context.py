@@ -1,4 +1,4 @@
-"""The state and settings that all runtime components (background threads, hooks and monitors) of one rank share."""
+"""The state and settings that the background threads, hooks and monitors of one rank share."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class HeaderExtension(Protocol):
         ...
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Learns of a membership change, before the next round."""
+        """Called after a membership change, before the next round."""
         ...
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
@@ -47,7 +47,10 @@ class HeaderExtension(Protocol):
 
 @dataclass(eq=False)
 class RankContext:
-    """The objects that one rank's threads, hooks and monitors share. docs/explanation/concurrency.md lists owners."""
+    """The objects that one rank's threads, hooks and monitors share.
+
+    docs/explanation/concurrency.md says which thread may write to each.
+    """
 
     algorithm: Algorithm
     config: AveragingConfig
@@ -62,16 +65,15 @@ class RankContext:
     """False if this rank takes no part in rounds, because the leader of its node does."""
 
     def __post_init__(self) -> None:
+        layout = self.replica.layout
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
-        self.means = MeanCollector(
-            self.replica.layout.size, self.replica.layout.dtype, self.replica.latest_mean
-        )
+        self.means = MeanCollector(layout.size, layout.dtype, self.replica.latest_mean)
         self.peer_stats = RankStatusHistory(self.run_state.members)
         self.scalars = ScalarReducer(self.group, self.timeout_s)
         self.interval_callbacks: list[IntervalCallback] = []
 
     def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:
-        """Passes a timeline interval, such as "compute" or "round", to the registered callbacks."""
+        """Passes a timeline interval, such as "compute" or "round", to the callbacks."""
         for callback in self.interval_callbacks:
             callback(kind, begin_s, end_s)

@@ -1,9 +1,14 @@
-"""Executes averaging rounds: sends this rank's status and the values to average, and returns the mean of all ranks."""
+"""Runs one averaging round: sends this rank's status and values, and returns the mean.
+
+A round passes through three layers. The `MembershipManager` decides what happens if a rank is lost
+in it, the `RoundExecutor` adds the status header and the timeout, and the `Averager` communicates.
+"""
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Hashable
 from functools import partial
 
 import numpy as np
@@ -12,6 +17,7 @@ from torch import Tensor
 
 from lasgd.library.common.errors import PeerError, format_count
 from lasgd.library.core.algorithm_requests import (
+    AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     FailedResponse,
@@ -41,149 +47,201 @@ class RoundExecutor:
         membership: MembershipManager,
         extension: HeaderExtension | None = None,
     ):
-        self.membership = membership
-        self._extension = extension
         self.arrived_s: float | None = None
         """The `time.monotonic()` at which the latest mean arrived."""
         self._context = context
         self._averager = averager
+        self._membership = membership
+        self._extension = extension
         self._timeout = AdaptiveTimeout(context.timeout_s)
-        self._due_s: float | None = None
+        self._due_s: float | None = None  # None if the next round has not been scheduled
+        # The next header reports these two about the previous round, to let the ranks measure the
+        # link. A fragment count of 0 means that the duration does not describe it.
         self._round_s = 0.0
         self._round_fragments = 0
-        self._low_forecasts = 0
+        self._low_forecasts = 0  # consecutive rounds that have predicted too few transfers
         self._reported_writes: set[str] = set()
 
     def schedule(self, delay_s: float) -> float:
-        """Schedules the next round `delay_s` after the end of the previous one, and returns that `time.monotonic()`."""
+        """Returns the `time.monotonic()` of the next round, `delay_s` after the previous one."""
         if self._extension is not None and self._extension.is_urgent:
             delay_s = 0.0
-        self._due_s = (self.arrived_s or time.monotonic()) + delay_s
+        previous_end_s = self.arrived_s or time.monotonic()
+        self._due_s = previous_end_s + delay_s
         return self._due_s
 
     def wait_mean(
-        self, request: AllReduceMean, keeps_mean: bool
+        self, request: AllReduceMean, collects_mean: bool
     ) -> AllReduceResult | FailedResponse:
         """Runs one round and returns its result.
 
-        With `keeps_mean`, the mean is also collected for evaluation.
+        With `collects_mean`, the mean is also collected for evaluation.
         """
         lifecycle = self._context.lifecycle
         if lifecycle.failure is not None:
             return FailedResponse(lifecycle.failure)
+        run_round = partial(self._run_round, collects_mean=collects_mean)
         try:
             with self._context.replica.fences.side_stream():
-                return self.membership.wait_mean(
-                    request, partial(self._run_round, keeps_mean=keeps_mean)
-                )
-        except PeerError as error:
+                return self._membership.wait_mean(request, run_round)
+        except PeerError as error:  # the manager raises only what the run cannot survive
             lifecycle.fail_by_peer(error)
             return FailedResponse(error)
 
     def wait_final_confirmed(self) -> None:
         """Waits until all members have the final average, if the run ends with one."""
         if self._context.run_state.has_final_average:
-            self.membership.wait_final_confirmed(partial(self._run_round, keeps_mean=False))
+            self._membership.wait_final_confirmed(partial(self._run_round, collects_mean=False))
 
-    def _run_round(self, request: AllReduceMean, keeps_mean: bool) -> AllReduceResult:
+    def _run_round(self, request: AllReduceMean, collects_mean: bool) -> AllReduceResult:
+        """Runs one all-reduce with the current members. Raises PeerError."""
         context = self._context
         sent = request.sent
-        group = context.group
-        replica = context.replica
-        run_state = context.run_state
-        health = replica.health if sent.weight else replica.health or Health.NOT_FINITE
-        replica.counters.scalar = context.scalars.next_entry()
-        if context.shared_data is not None:
-            replica.counters.sampler_report = context.shared_data.report(time.monotonic())
-        header = run_state.header(
-            group.rank, replica.counters, sent.weight, health, self._round_s, self._round_fragments
-        )
-        extended = self._extend(header)
+        header = self._own_header(sent)
+
         begin_s = time.monotonic()
-        is_ordinary = sent.purpose is RoundPurpose.ORDINARY
-        kind = (
-            replica.layout.size,
-            len(replica.fragments),
-            run_state.codec,
-            request.exact,
-            sent.purpose,
-        )
-        configured_s = (
-            context.config.start_timeout_s if self.arrived_s is None else context.timeout_s
-        )
-        timeout_s = group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
-        context.peer_stats.round_limit_s = timeout_s
+        kind = self._kind_of(request)
+        timeout_s = self._timeout_s(kind)
+        context.peer_stats.begin_round(timeout_s)
         try:
-            mean, arrived_s = self._averager.wait_mean(request, extended, timeout_s)
+            # This sums the header in place, which fills in the rows of the other ranks.
+            mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
         except PeerError:
+            # The estimate may have been too short, and the next members may have other links.
             self._timeout.reset()
             raise
-        if self._extension is not None:
-            header = extended[:, :HEADER_COLUMNS]
-        check_header(header.numpy(), run_state.members)
-        if self._extension is not None:
-            self._extension.update(run_state.members, extended.numpy()[:, HEADER_COLUMNS:])
+
+        status = self._read_header(header)
         self._timeout.record(kind, arrived_s - begin_s)
         self._warn_if_link_too_slow()
         self._warn_of_partial_writes()
-        context.peer_stats.update(header)
-        context.scalars.update(run_state.members, context.peer_stats.latest)
+        context.peer_stats.update(status)
+        context.scalars.update(context.run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)
-            if keeps_mean and is_ordinary and not request.exact and mean.values is not None:
-                context.means.take(sent.begin, mean.values, run_state)
-        # The duration includes waking up and taking the snapshot. Otherwise every round would start
-        # late by that time.
-        self.arrived_s, self._round_s = arrived_s, arrived_s - (self._due_s or begin_s)
-        # Sparse rounds omit buffers, so a fragment that consists mostly of them says little about
-        # the link.
-        is_typical = is_ordinary and not (
-            mean.is_sparse and sent.begin and 2 * sent.buffers > sent.values.numel()
-        )
-        self._due_s, self._round_fragments = None, len(replica.fragments) if is_typical else 0
+            if collects_mean:
+                self._collect_mean(request, mean)
+        self._remember_duration(sent, mean, begin_s, arrived_s)
         return mean
 
-    def _extend(self, header: Tensor) -> Tensor:
-        """Returns `header` with the columns of the extension, if there is one."""
+    # The steps of a round
+
+    def _own_header(self, sent: AllReduceInput) -> Tensor:
+        """Returns the status header with this rank's row, and with any extension's columns."""
         context = self._context
+        counters = context.replica.counters
+        health = context.replica.health
+        if not sent.weight and health == Health.HEALTHY:
+            # A healthy rank sends weight 0 if it has just found NaN or Inf in these values.
+            health = Health.NOT_FINITE
+        counters.scalar = context.scalars.next_entry()
+        if context.shared_data is not None:
+            counters.sampler_report = context.shared_data.report(time.monotonic())
+        header = context.run_state.header(
+            context.group.rank, counters, sent.weight, health, self._round_s, self._round_fragments
+        )
         if self._extension is None:
             return header
+
         row = self._extension.row()
+        own_index = context.run_state.members.index(context.group.rank)
         # NumPy holds the GIL, which PyTorch would release in every operation.
         table = np.zeros((len(header), HEADER_COLUMNS + len(row)))
         table[:, :HEADER_COLUMNS] = header.numpy()
-        table[context.run_state.members.index(context.group.rank), HEADER_COLUMNS:] = row
+        table[own_index, HEADER_COLUMNS:] = row
         return torch.from_numpy(table)
 
+    def _kind_of(self, request: AllReduceMean) -> Hashable:
+        """Returns a key that is equal for rounds that should take about equally long."""
+        replica = self._context.replica
+        return (
+            replica.layout.size,
+            len(replica.fragments),
+            self._context.run_state.codec,
+            request.exact,
+            request.sent.purpose,
+        )
+
+    def _timeout_s(self, kind: Hashable) -> float:
+        context = self._context
+        configured_s = context.timeout_s
+        if self.arrived_s is None:
+            # The first round also waits for the slowest rank to begin training.
+            configured_s = context.config.start_timeout_s
+        return context.group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
+
+    def _read_header(self, header: Tensor) -> Tensor:
+        """Validates the summed header, and returns it without the columns of the extension.
+
+        Raises MalformedMessageError.
+        """
+        members = self._context.run_state.members
+        if self._extension is None:
+            check_header(header.numpy(), members)
+            return header
+        status = header[:, :HEADER_COLUMNS]
+        check_header(status.numpy(), members)
+        self._extension.update(members, header.numpy()[:, HEADER_COLUMNS:])
+        return status
+
+    def _collect_mean(self, request: AllReduceMean, mean: AllReduceResult) -> None:
+        is_ordinary = request.sent.purpose is RoundPurpose.ORDINARY and not request.exact
+        if is_ordinary and mean.values is not None:
+            self._context.means.take(request.sent.begin, mean.values, self._context.run_state)
+
+    def _remember_duration(
+        self, sent: AllReduceInput, mean: AllReduceResult, begin_s: float, arrived_s: float
+    ) -> None:
+        """Stores what the next round's header reports about this one."""
+        self.arrived_s = arrived_s
+        # The duration includes waking up and taking the snapshot. Otherwise every round would start
+        # late by that time.
+        self._round_s = arrived_s - (self._due_s or begin_s)
+        self._due_s = None
+
+        # Sparse rounds omit buffers, so a fragment that consists mostly of them says little about
+        # the link. The first fragment always counts, because it may be the only one.
+        is_mostly_buffers = 2 * sent.buffers > sent.values.numel()
+        is_too_small = mean.is_sparse and is_mostly_buffers and sent.begin > 0
+        if sent.purpose is RoundPurpose.ORDINARY and not is_too_small:
+            self._round_fragments = len(self._context.replica.fragments)
+        else:
+            self._round_fragments = 0
+
+    # Warnings
+
     def _warn_of_partial_writes(self) -> None:
-        run_state = self._context.run_state
-        names = [name for name in run_state.partial_writes if name not in self._reported_writes]
+        partial_writes = self._context.run_state.partial_writes
+        names = [name for name in partial_writes if name not in self._reported_writes]
+        if not names:
+            return
         self._reported_writes.update(names)
-        if names and self._context.group.rank == run_state.members[0]:
-            others = (
-                f" and {format_count(len(names) - 1, 'other tensor')}" if len(names) > 1 else ""
-            )
-            logging.getLogger("lasgd").warning(
-                f"{self._context.lifecycle.where}: only some ranks have written to "
-                f"{names[0]!r}{others} outside of optimizer.step(). Parameters continue from the "
-                "mean of all ranks. If the write is meant for the whole run, make it on every rank "
-                "at the same point of training, such as the end of an epoch"
-            )
+        tensors = repr(names[0])
+        if len(names) > 1:
+            tensors += f" and {format_count(len(names) - 1, 'other tensor')}"
+        self._warn_on_lowest_rank(
+            f"{self._context.lifecycle.where}: only some ranks have written to {tensors} outside "
+            "of optimizer.step(). Parameters continue from the mean of all ranks. If the write is "
+            "meant for the whole run, make it on every rank at the same point of training, such as "
+            "the end of an epoch"
+        )
 
     def _warn_if_link_too_slow(self) -> None:
-        run_state = self._context.run_state
-        if (
-            transfers := run_state.expected_transfers
-        ) >= MIN_TRANSFERS and self._low_forecasts < ROUNDS_BEFORE_WARNING:
+        if self._low_forecasts >= ROUNDS_BEFORE_WARNING:  # the warning has been logged
+            return
+        transfers = self._context.run_state.expected_transfers
+        if transfers >= MIN_TRANSFERS:
             self._low_forecasts = 0
             return
         self._low_forecasts += 1
-        if (
-            self._low_forecasts == ROUNDS_BEFORE_WARNING
-            and self._context.group.rank == run_state.members[0]
-        ):
-            logging.getLogger("lasgd").warning(
+        if self._low_forecasts == ROUNDS_BEFORE_WARNING:
+            self._warn_on_lowest_rank(
                 f"the links can carry only {transfers:.0%} of the model's bytes during this run, "
                 "so the final model may be worse than that of one machine alone. Train for longer, "
                 "train fewer parameters (as with LoRA), or use one machine"
             )
+
+    def _warn_on_lowest_rank(self, message: str) -> None:
+        # All ranks derive the same warning from the shared run state.
+        if self._context.group.rank == self._context.run_state.members[0]:
+            logging.getLogger("lasgd").warning(message)

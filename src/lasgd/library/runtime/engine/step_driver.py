@@ -1,16 +1,26 @@
 """Runs an algorithm's `compute` coroutine on the training thread, driven by the optimizer's hooks.
 
-    training loop      forward, backward | optimizer.step() | forward, backward ...
-    hook                          gradient_done()      step_done()
-    completed request            ComputeGradient     StepOptimizer
+The coroutine reads as if it owned the training loop:
 
-Runtime components, such as the communicator, handle all other requests of the coroutine inside
-these hooks, and may block.
+    while True:
+        yield ComputeGradient()
+        yield StepOptimizer()
+        replica.merge()
+
+But the user's script owns the loop. The coroutine therefore stays suspended at each of these two
+requests until a hook reports that the script has done the work:
+
+    training loop        forward, backward | optimizer.step() | forward, backward ...
+    hook                            gradient_done()      step_done()
+    completed request              ComputeGradient      StepOptimizer
+
+Any other request, such as an all-reduce, is answered inside the hook by a runtime component, and
+may block. LASGD makes none. Its communication runs on another thread (communicator.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from lasgd.library.common.errors import ConfigurationError, InternalError
@@ -28,21 +38,29 @@ class StepDriver:
     """Advances the algorithm's coroutine before and after each optimizer step."""
 
     def __init__(self, context: RankContext, components: Sequence[RuntimeComponent]):
-        """If several `components` (such as the communicator) handle one type of request, the first takes precedence."""
+        """Creates the coroutine, without running it yet.
+
+        The `components` are called at every step, in order. If several of them handle one type of
+        request, the first takes precedence.
+        """
         self._replica = context.replica
         self._run_state = context.run_state
         self._lifecycle = context.lifecycle
-        self._components = components
         self._timer = context.step_timer
         self._means = context.means
+        self._components = components
+
+        self._handlers: dict[type, Callable[[Any], Answer]] = {}
+        for component in components:
+            for request_type, handler in component.request_handlers().items():
+                self._handlers.setdefault(request_type, handler)
+
         self._coroutine = context.algorithm.compute(context.replica, context.run_state)
-        self._handlers = {
-            kind: handler
-            for each in reversed(components)
-            for kind, handler in each.request_handlers().items()
-        }
+        # The ComputeGradient or StepOptimizer at which the coroutine is suspended. It is None once
+        # the coroutine has returned.
         self._request: Any = None
-        self._is_mean = False  # whether the replica equals the mean of all ranks
+        # Whether a blocking all-reduce has just made the replica equal to the mean of all ranks.
+        self._holds_mean = False
 
     @property
     def has_ended(self) -> bool:
@@ -55,53 +73,64 @@ class StepDriver:
 
     def gradient_done(self) -> None:
         """Advances the algorithm after the backward pass, just before the optimizer steps."""
-        if self._request is None and not self._replica.is_frozen:
+        # A frozen replica has stored the final average, which replaces whatever later steps do.
+        if self.has_ended and not self._replica.is_frozen:
             raise ConfigurationError(
                 f"{self._lifecycle.where}: a local step after the run has finished, which this "
                 "algorithm cannot undo. Leave the loop when averaging.finished"
             )
+
         if isinstance(self._request, ComputeGradient):
-            self._timer.has_gradient = True
+            self._timer.gradient_done()
+            # The script has loaded its weights by now, so background threads may read the model.
             for component in self._components:
                 component.begin()
             for component in self._components:
                 component.gradient_done()
-            # to the StepOptimizer request, or to the end if the run has just finished
             self.advance()
-        if not isinstance(self._request, StepOptimizer | None):
+
+        # The optimizer is about to step, whatever the algorithm has requested.
+        if not self.has_ended and not isinstance(self._request, StepOptimizer):
             raise InternalError(
                 f"{self._lifecycle.where}: {self._request!r} was asked for between gradient and "
                 "update"
             )
 
     def step_done(self, now_s: float, skipped: int) -> None:
-        """Advances the algorithm after an optimizer step.
+        """Advances the algorithm after an optimizer step. This is the step boundary.
 
-        `skipped` counts steps that a GradScaler has skipped.
+        `skipped` counts the steps that a GradScaler has skipped.
         """
+        # On a GPU the step has only been enqueued. The communicator's stream waits for this fence.
         self._replica.fences.after_training()
+
+        # The step is counted first, because the algorithm may send the counters in a round.
         self._timer.step_done(now_s)
-        self._replica.counters.samples -= skipped * self._replica.counters.batch_size
-        if self._request is not None:
-            self.advance()
-        if self._request is not None:
-            for component in self._components:
-                component.step_done()
+        counters = self._replica.counters
+        counters.samples -= skipped * counters.batch_size
+
+        if self.has_ended:
+            return
+        self.advance()
+        if self.has_ended:  # `advance` has told the components to finish
+            return
+        for component in self._components:
+            component.step_done()
 
     def advance(self) -> None:
-        """Runs the algorithm until it requests a gradient or an optimizer step, and handles all earlier requests."""
+        """Runs the algorithm until it needs a gradient or an optimizer step, or returns."""
         try:
             request = self._coroutine.send(None)
             while not isinstance(request, ComputeGradient | StepOptimizer):
-                request = self._coroutine.send(self._handle(request))
+                answer = self._handle(request)
+                request = self._coroutine.send(answer)
         except StopIteration:
             request = None
             for component in self._components:
                 component.finish()
-        if self._is_mean and isinstance(request, ComputeGradient):
-            self._is_mean = False
-            if self._means.is_wanted(self._run_state):
-                self._means.take(0, self._replica.parameters(), self._run_state)
+
+        if self._holds_mean and isinstance(request, ComputeGradient):
+            self._collect_mean()
         self._request = request
 
     def close(self) -> None:
@@ -109,13 +138,23 @@ class StepDriver:
         self._coroutine.close()
 
     def _handle(self, request: Any) -> Answer:
-        if type(request) not in self._handlers:
+        """Has a component answer a request that the training loop does not complete itself."""
+        handler = self._handlers.get(type(request))
+        if handler is None:
             raise InternalError(
                 f"{self._lifecycle.where}: the training thread cannot answer "
                 f"{type(request).__name__}"
             )
-        answer = self._handlers[type(request)](request)
+        answer = handler(request)
+        # After a failure the answer has no values, so the algorithm must not continue with it.
         self._lifecycle.raise_failure()
         if isinstance(request, AllReduceMean):
-            self._is_mean = not request.exact
+            self._holds_mean = not request.exact  # the final average is applied separately
         return answer
+
+    def _collect_mean(self) -> None:
+        """Copies the model for evaluation, before the next local step moves it off the mean."""
+        # The result of the all-reduce would not do, because it may be a mean of gradients.
+        self._holds_mean = False
+        if self._means.is_wanted(self._run_state):
+            self._means.take(0, self._replica.parameters(), self._run_state)

@@ -1,6 +1,7 @@
 """Tells the replica's write detector which changes of the model come from an optimizer.
 
-Runs on the training thread.
+Any other change is an external write, such as loading weights or pruning
+(docs/design/0037-external-writes.md). The monitor runs on the training thread.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from lasgd.library.runtime.engine.rank_context import RankContext
 
 
 class WriteMonitor:
-    """Checks for external writes before optimizer steps, and accepts the model's values after them."""
+    """Checks for external writes before each optimizer step, and accepts the values after it."""
 
     def __init__(self, context: RankContext, is_enabled: bool, checks_steps: bool = True):
-        """Unless it `is_enabled`, it does nothing.
+        """Creates a monitor, which does nothing unless it `is_enabled`.
 
         Without `checks_steps`, it checks only before the first step.
         """
@@ -27,13 +28,13 @@ class WriteMonitor:
         self._replica = context.replica
         self._checks_steps = checks_steps
         self._has_stepped = False
-        # a CPU copy, from `continue_run` to the first step
+        # A CPU copy of the run's model, which exists from `continue_run` to the first step.
         self._run_weights: tuple[FlatLayout, Tensor] | None = None
         if is_enabled:
             self._replica.detect_writes()
 
     def continue_run(self) -> None:
-        """Declares that the model holds the training of a run that this rank has joined or resumed."""
+        """Declares that the model now holds the weights of a run that was joined or resumed."""
         if self._replica.writes is not None:
             self.accept()
             self._run_weights = self._replica.layout, self._replica.parameters()
@@ -72,15 +73,18 @@ class WriteMonitor:
             self.accept()
 
     def changed_parameters(self, ignored: Collection[str] = ()) -> list[str]:
-        """Returns the names of the parameters that have changed since the latest step, except the `ignored` ones."""
+        """Returns the parameters that have changed since the latest step, unless `ignored`."""
         writes = self._replica.writes
-        changed = writes.wait_changed() if writes is not None and self._checks_steps else []
-        return [slot.name for slot in _parameters(changed) if slot.name not in ignored]
+        if writes is None or not self._checks_steps:
+            return []
+        changed = _parameters(writes.wait_changed())
+        return [slot.name for slot in changed if slot.name not in ignored]
 
     def undo_initial_writes(self) -> None:
-        """Restores the run's model, which already contains what the script does to its weights before training.
+        """Restores the weights of a joined or resumed run if the script has overwritten them.
 
-        It has an effect only once after `continue_run`.
+        The run's model already contains whatever the script does to its weights before training.
+        This has an effect only once after `continue_run`.
         """
         writes = self._replica.writes
         run_weights = self._run_weights
@@ -88,18 +92,19 @@ class WriteMonitor:
         if writes is None or run_weights is None:
             return
         changed = writes.wait_changed()
-        if not (parameters := _parameters(changed)):
+        parameters = _parameters(changed)
+        if not parameters:
             return
-        problem = (
-            f"the script has overwritten {parameters[0].name!r} after this rank had joined or "
-            "resumed the run"
+        message = (
+            f"{self._context.lifecycle.where}: the script has overwritten {parameters[0].name!r} "
+            "after this rank had joined or resumed the run"
         )
-        message = f"{self._context.lifecycle.where}: {problem}"
         if not self._checks_steps:  # the replica holds only a copy of the model
             raise ConfigurationError(
                 f"{message}, which would roll the run back. Load weights before lasgd.attach"
             )
-        (layout, weights), names = run_weights, {slot.name for slot in changed}
+        layout, weights = run_weights
+        names = {slot.name for slot in changed}
         self._replica.restore([slot for slot in layout.slots if slot.name in names], weights)
         writes.accept()
         logging.getLogger("lasgd").warning(
@@ -108,16 +113,19 @@ class WriteMonitor:
         )
 
     def _handle_initial_writes(self, have_rounds_begun: bool) -> None:
+        """Handles what the script has written between `attach` and the first step."""
         writes = self._replica.writes
         if writes is None:
             return
         changed = writes.wait_changed()
         parameters = _parameters(changed)
         if parameters and not have_rounds_begun:
+            # Nothing has been averaged yet, so these values are simply the start of the run.
             self._replica.take_as_mean(parameters)
             writes.accept()
             writes.mark([slot.name for slot in changed if slot.section is TensorCategory.BUFFER])
-        if len(parameters) < len(changed):
+        has_changed_buffers = len(parameters) < len(changed)
+        if has_changed_buffers:
             writes.hold_until_calibrated()
 
 

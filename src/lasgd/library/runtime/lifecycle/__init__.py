@@ -1,1 +1,1 @@
-"""The phases of a run, the lifecycle interface of background threads and monitors, and the optimizer hooks."""
+"""The phases of a run (`phase`), and the interface of its threads and monitors (`component`)."""

@@ -1,4 +1,4 @@
-"""The interface of runtime components, such as background threads and monitors, which the training thread calls."""
+"""The interface through which the training thread calls background threads and monitors."""
 
 from __future__ import annotations
 
@@ -16,13 +16,18 @@ training thread."""
 
 
 class RuntimeComponent:
-    """Base class for a rank's worker threads and monitors.
+    """Base class for a rank's background threads and monitors.
 
-    The training thread calls its hooks, no-ops by default.
+    The training thread calls its hooks, which do nothing by default, in this order:
+
+        start, (begin, gradient_done, step_done) in each step, finish, wait_finalized,
+        close, wait_closed
+
+    After an error, it continues with `close`.
     """
 
     def request_handlers(self) -> RequestHandlers:
-        """Returns this object's handlers for the requests that the algorithm's `compute` coroutine yields."""
+        """Returns this component's handlers for requests of the algorithm's `compute` coroutine."""
         return {}
 
     def start(self) -> None:
@@ -32,21 +37,22 @@ class RuntimeComponent:
         """
 
     def begin(self) -> None:
-        """Called from the first gradient on, or when the rank leaves without one. Must be
-        idempotent and signal-safe.
+        """Called from the first gradient on, or when the rank leaves without one.
+
+        It must be idempotent and signal-safe.
         """
 
     def gradient_done(self) -> None:
         """Called after each backward pass, just before the optimizer step."""
 
     def step_done(self) -> None:
-        """Called after each optimizer step, once the algorithm has applied its pending corrections."""
+        """Called after each optimizer step, once the algorithm has applied its corrections."""
 
     def finish(self) -> None:
         """Called when the algorithm's `compute` coroutine has returned."""
 
     def on_idle(self) -> None:
-        """Called repeatedly while the training loop has no samples left and waits for the other ranks."""
+        """Called repeatedly while the training loop has no samples and waits for other ranks."""
 
     def wait_finalized(self) -> None:
         """Called on all ranks after the final average and before they disconnect.
@@ -55,7 +61,7 @@ class RuntimeComponent:
         """
 
     def close(self) -> None:
-        """Requests that this worker or monitor shut down promptly, without coordinating with other ranks."""
+        """Asks this component to shut down promptly, without coordinating with other ranks."""
 
     def wait_closed(self, timeout_s: float) -> None:
         """Waits for shutdown and releases resources.
@@ -65,16 +71,16 @@ class RuntimeComponent:
 
 
 class BackgroundComponent(RuntimeComponent):
-    """A background worker that runs one of the algorithm's coroutines on its own thread.
+    """A component with its own thread, which may run one of the algorithm's coroutines.
 
-    An exception on that thread is raised on the training thread at the next step boundary. `ended`
-    is always set.
+    An exception on that thread is raised on the training thread at the next step boundary.
     """
 
     def __init__(
         self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: RunLifecycle
     ):
         self.ended = threading.Event()
+        """Set when the background thread has finished, with or without an error."""
         self._name = name
         self._coroutine = coroutine
         self._lifecycle = lifecycle
@@ -91,13 +97,14 @@ class BackgroundComponent(RuntimeComponent):
         self._thread.start()
 
     def begin(self) -> None:
-        """Releases the background thread, which waits in `_wait_begun` until the model may be read."""
+        """Releases the background thread from `_wait_begun`, because the model may be read now."""
         if not self.has_begun:
             self.has_begun = True
             self._wake.put(None)
 
     def close(self) -> None:
         """Signals the background thread to exit."""
+        # In this order, a thread that `begin` releases sees that it has to exit.
         self._closing.set()
         self.begin()
 
@@ -122,6 +129,7 @@ class BackgroundComponent(RuntimeComponent):
         finally:
             if self._coroutine is not None:
                 self._coroutine.close()
+            # This comes last, so that whoever waits for it also sees the failure.
             self.ended.set()
 
     def _run(self) -> None:
@@ -131,7 +139,7 @@ class BackgroundComponent(RuntimeComponent):
     def _drive(
         self, coroutine: Generator[Request, Answer, None], handler: Callable[[Any], Answer]
     ) -> None:
-        """Runs `coroutine` to completion, sending back the result of `handler` for each request that it yields."""
+        """Runs `coroutine` to completion, and answers each of its requests with `handler`."""
         response: Answer = None
         while True:
             try:
@@ -145,4 +153,5 @@ class BackgroundComponent(RuntimeComponent):
         self._wake.get()
 
     def _is_active(self) -> bool:
+        """Returns whether no thread of this rank has failed, and `close` has not been called."""
         return self._lifecycle.failure is None and not self._closing.is_set()

@@ -57,25 +57,25 @@ class RunLifecycle:
 
     def __init__(self, rank: int, run_state: SharedRunState):
         self.failure: LasgdError | None = None
-        """The first error of any thread. The training thread raises it at its next step boundary.
-        """
+        """The first error of any thread, which the next step boundary raises."""
         self.raised_failure: LasgdError | None = None
         """The stored error, once it has been raised on the training thread; None until then."""
-        self.on_failure: Callable[[], None] = lambda: None
-        """Called once, on the thread that failed, to wake up threads that would otherwise wait
-        forever."""
+        self._on_failure: Callable[[], None] = lambda: None
         self._rank = rank
         self._run_state = run_state
         self.phase = LifecyclePhase.READY
         """The current lifecycle phase of this rank. Change it only through `move`."""
-        self._lock = threading.RLock()
+        self._lock = threading.RLock()  # reentrant, because `fail` calls `move`
+
+    def call_on_failure(self, callback: Callable[[], None]) -> None:
+        """Has the first thread that fails call `callback`, to wake up threads that are blocked."""
+        self._on_failure = callback
 
     @property
     def where(self) -> str:
         """A prefix for error messages, such as "rank 3 of 8: round 17"."""
-        return (
-            f"rank {self._rank} of {self._run_state.world_size}: round {self._run_state.round + 1}"
-        )
+        run_state = self._run_state
+        return f"rank {self._rank} of {run_state.world_size}: round {run_state.round + 1}"
 
     def move(self, event: str) -> LifecyclePhase:
         """Makes the transition for `event` and returns the new phase.
@@ -91,23 +91,23 @@ class RunLifecycle:
             return self.phase
 
     def fail(self, error: BaseException, source: str) -> None:
-        """Stores `error`, raised by the thread named `source`, as this rank's failure unless there already is one."""
+        """Stores an `error` of the thread named `source` as this rank's failure, if it has none."""
         failure = error
-        # unexpected exceptions must reach the training thread too
+        # Unexpected exceptions must reach the training thread too.
         if not isinstance(failure, LasgdError):
             failure = InternalError(
                 f"{self.where}: {source} stopped: {type(error).__name__}: {error}"
             )
             failure.__cause__ = error
         with self._lock:
-            if self.failure is not None:
+            if self.failure is not None:  # later errors are usually consequences of the first
                 return
             self.failure = failure
             self.move("fail")
-        self.on_failure()
+        self._on_failure()
 
     def fail_by_peer(self, error: PeerError) -> None:
-        """Stores a communication error as this rank's failure, prefixed with the rank and the round."""
+        """Stores a communication error as this rank's failure, prefixed with `where`."""
         self.fail(PeerError(f"{self.where}: {error}"), "the group")
 
     def raise_failure(self) -> None:

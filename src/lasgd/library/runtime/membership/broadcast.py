@@ -1,8 +1,8 @@
-"""Copies tensors from one rank to others, and sends each rank only the pieces that it does not have.
+"""Copies tensors from one rank to others, and sends each rank only the pieces that it lacks.
 
 The source lists the digests of its pieces, every rank answers which ones it lacks, and those travel
 in chunks. Timeouts apply to each chunk. A piece that has arrived stays, so a transfer that is
-repeated with another source continues.
+repeated with another source continues. See docs/design/0030-transfers.md.
 """
 
 from __future__ import annotations
@@ -27,18 +27,26 @@ from lasgd.library.common.transfer_progress import TransferProgress
 from lasgd.library.communication.rendezvous.group import RankGroup
 
 PIECE_BYTES = 2**18
+"""Tensors are compared in pieces of at most this size."""
+
 MIN_CHUNKS = 32
 MAX_CHUNK_BYTES = 2**22
 """A transfer has about this many chunks, to show its progress, or more if it is large."""
-DIGEST_BYTES = 20
+
+LENGTH_BYTES = 4
+HASH_BYTES = 16
+DIGEST_BYTES = LENGTH_BYTES + HASH_BYTES
+
 MAX_RESIZED_ELEMENTS = 2**20
+"""Limits the memory that another rank can make this rank allocate for a resized buffer."""
 
 _Shapes = list[Annotated[list[Count], Meta(max_length=64)]]
 
 
 def digest(data: bytes | memoryview) -> bytes:
     """Returns the length of `data` in four bytes, followed by 128 bits of its SHA-256."""
-    return (len(data) % 2**32).to_bytes(4) + hashlib.sha256(data).digest()[: DIGEST_BYTES - 4]
+    length = (len(data) % 2**32).to_bytes(LENGTH_BYTES)
+    return length + hashlib.sha256(data).digest()[:HASH_BYTES]
 
 
 def split_digests(joined: bytes) -> list[bytes]:
@@ -53,12 +61,16 @@ class Pieces:
         """The pieces are views of contiguous tensors, and of CPU copies of the others."""
         self.views: list[Tensor] = []
         self._copies: list[tuple[Tensor, Tensor]] = []
-        for tensor in (tensor.detach() for tensor in tensors if tensor.numel()):
-            if not tensor.is_contiguous():
-                self._copies.append((tensor, tensor := tensor.contiguous().cpu()))
-            self.views += (
-                tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).split(piece_bytes)
-            )
+        for tensor in tensors:
+            if not tensor.numel():
+                continue
+            memory = tensor.detach()
+            if not memory.is_contiguous():
+                copy = memory.contiguous().cpu()
+                self._copies.append((memory, copy))
+                memory = copy
+            flat = memory.as_strided((memory.numel(),), (1,))
+            self.views += flat.view(torch.uint8).split(piece_bytes)
 
     @functools.cached_property
     def digests(self) -> list[bytes]:
@@ -70,7 +82,7 @@ class Pieces:
     @property
     def summary(self) -> str:
         """One digest of all pieces."""
-        return digest(b"".join(self.digests))[4:].hex()
+        return digest(b"".join(self.digests))[LENGTH_BYTES:].hex()
 
     def write(self, index: int, values: Tensor, its_digest: bytes) -> None:
         """Overwrites a piece. `flush` must follow."""
@@ -90,50 +102,49 @@ def wait_broadcast(
     source: int | None = None,
     what: str = "weights",
 ) -> None:
-    """Overwrites `tensors` with the values of rank `source`, by default the lowest rank, bit for bit.
-
-    Collective.
-    """
+    """Overwrites `tensors` with those of rank `source`, by default the lowest rank. Collective."""
     pieces = Pieces(tensors)
-    if (
-        group.world_size > 1
-        and len(set(group.wait_gather("digest", pieces.summary, timeout_s, schema=Label))) > 1
-    ):
-        wait_copied(group, pieces, group.members[0] if source is None else source, what, timeout_s)
+    if group.world_size == 1:
+        return
+    # The ranks often agree already, which one digest shows without listing every piece.
+    summaries = group.wait_gather("digest", pieces.summary, timeout_s, schema=Label)
+    if len(set(summaries)) == 1:
+        return
+    if source is None:
+        source = group.members[0]
+    wait_copied(group, pieces, source, what, timeout_s)
 
 
 def wait_resized(
     group: RankGroup, tensors: Sequence[Tensor], may_be_source: bool, timeout_s: float
 ) -> int | None:
-    """Gives `tensors` the shapes that they have on the lowest rank that `may_be_source`, and returns that rank.
+    """Gives `tensors` their shapes on the lowest rank that `may_be_source`, and returns that rank.
 
     Collective. Shapes differ if a forward pass resizes buffers, and some rank has not run one.
     """
-    own = [list(tensor.shape) for tensor in tensors] if may_be_source else None
-    rows = group.wait_gather("shapes", own, timeout_s, schema=_Shapes | None)
-    source, shapes = next(
-        ((rank, row) for rank, row in zip(group.members, rows, strict=True) if row), (None, [])
-    )
-    if source is None:
-        return None
-    require(
-        len(shapes) == len(tensors),
-        f"rank {source}",
-        "shapes",
-        f"there are {len(shapes)}, not {len(tensors)}",
-    )
+    own_shapes = None
+    if may_be_source:
+        own_shapes = [list(tensor.shape) for tensor in tensors]
+    rows = group.wait_gather("shapes", own_shapes, timeout_s, schema=_Shapes | None)
+    for rank, shapes in zip(group.members, rows, strict=True):
+        if shapes:
+            _resize(tensors, shapes, f"rank {rank}")
+            return rank
+    return None
+
+
+def _resize(tensors: Sequence[Tensor], shapes: Sequence[list[int]], sender: str) -> None:
+    problem = f"there are {len(shapes)}, not {len(tensors)}"
+    require(len(shapes) == len(tensors), sender, "shapes", problem)
     for tensor, shape in zip(tensors, shapes, strict=True):
-        if shape != list(tensor.shape):
-            is_small = math.prod(max(1, size) for size in shape) <= MAX_RESIZED_ELEMENTS
-            is_valid = is_small and not isinstance(tensor, torch.nn.Parameter)
-            require(
-                is_valid,
-                f"rank {source}",
-                "shapes",
-                f"a tensor of the shape {list(tensor.shape)} has {shape}",
-            )
-            tensor.resize_(shape)
-    return source
+        if shape == list(tensor.shape):
+            continue
+        # A size of 0 must not hide other sizes that are huge.
+        is_small = math.prod(max(1, size) for size in shape) <= MAX_RESIZED_ELEMENTS
+        is_buffer = not isinstance(tensor, torch.nn.Parameter)
+        problem = f"a tensor of the shape {list(tensor.shape)} has {shape}"
+        require(is_small and is_buffer, sender, "shapes", problem)
+        tensor.resize_(shape)
 
 
 def wait_copied(
@@ -144,104 +155,129 @@ def wait_copied(
     timeout_s: float,
     known: Iterable[Tensor] = (),
 ) -> None:
-    """Makes `pieces` equal to those of rank `source`.
+    """Makes `pieces` equal to those of rank `source`. Collective.
 
-    Collective; a rank that needs no copy passes no pieces.
-
-    A piece that also occurs in the tensors `known` is taken from there. The source never writes to
-    its tensors, so it may be in a backward pass. `what` names the data in progress reports.
+    A rank that needs no copy passes no pieces. A piece that also occurs in the tensors `known` is
+    taken from there. The source never writes to its tensors, so it may be in a backward pass.
+    `what` names the data in progress reports.
     """
-    is_source = group.rank == source
-    origin = group.members.index(source)
-    listing = group.wait_exchange(
-        group.next_topic("pieces"), b"".join(pieces.digests * is_source), timeout_s
-    )[origin]
-    digests = split_digests(listing)
-    sizes = np.array([int.from_bytes(each[:4]) for each in digests], dtype=np.int64)
-    is_valid = len(listing) % DIGEST_BYTES == 0 and ((sizes > 0) & (sizes <= PIECE_BYTES)).all()
-    if pieces.views or is_source:
-        is_valid = is_valid and sizes.tolist() == [len(view) for view in pieces.views]
-    require(
-        is_valid, f"rank {source}", f"the pieces of {what}", "they do not have the expected sizes"
-    )
+    digests, sizes = _wait_listing(group, pieces, source, what, timeout_s)
     with contextlib.ExitStack() as stack:
         lacks = np.zeros(len(digests), dtype=bool)
         if pieces.views and pieces.digests != digests:
+            # Even after a failure, the pieces that have arrived must reach their tensors.
             stack.callback(pieces.flush)
-            others = Pieces(known)
-            available = dict(zip(others.digests, others.views, strict=True))
-            for index, (own, wanted) in enumerate(zip(pieces.digests, digests, strict=True)):
-                if own != wanted and wanted in available:
-                    pieces.write(index, available[wanted], wanted)
-                lacks[index] = pieces.digests[index] != wanted
-        own_answer = np.packbits(lacks).tobytes()
-        answers = list(group.wait_exchange(group.next_topic("lacking"), own_answer, timeout_s))
-        answers[group.members.index(group.rank)] = own_answer  # a store could have changed it
-        for rank, row in zip(group.members, answers, strict=True):
-            is_valid = len(row) == math.ceil(len(digests) / 8) and not (rank == source and any(row))
-            require(
-                is_valid,
-                f"rank {rank}",
-                f"the pieces of {what} that it lacks",
-                "they are not those of the source",
-            )
-        table = np.stack(
-            [np.unpackbits(np.frombuffer(row, np.uint8), count=len(digests)) for row in answers]
-        )
-        label = f"rank {group.rank} receives {what} from rank {source}"
+            _copy_known(pieces, digests, Pieces(known))
+            lacks[:] = [own != wanted for own, wanted in zip(pieces.digests, digests, strict=True)]
+        table = _wait_lacking(group, lacks, source, what, timeout_s)
+
+        is_source = group.rank == source
         if is_source:
-            label = (
-                f"rank {source} sends {what} to "
-                f"{format_ranks(np.array(group.members)[table.any(1)].tolist())}"
-            )
-        progress = TransferProgress(label, int(sizes[table.any(0) if is_source else lacks].sum()))
+            receivers = format_ranks(np.array(group.members)[table.any(1)].tolist())
+            label = f"rank {source} sends {what} to {receivers}"
+            total_bytes = sizes[table.any(0)].sum()
+        else:
+            label = f"rank {group.rank} receives {what} from rank {source}"
+            total_bytes = sizes[lacks].sum()
+        progress = TransferProgress(label, int(total_bytes))
         stack.callback(progress.close)
-        for receivers, indices in _chunks(table, sizes):
-            receives = lacks[indices[0]]
-            chunk = torch.empty(
-                int(sizes[indices].sum()) * bool(receives), dtype=torch.uint8, device="cpu"
-            )
+
+        origin = group.members.index(source)
+        for is_receiver, indices in _chunks(table, sizes):
+            receives = lacks[indices[0]]  # the same ranks lack all pieces of a chunk
             if is_source:
                 chunk = torch.cat([pieces.views[index].cpu() for index in indices])
-            _wait_chunk(group, chunk, origin, receivers, timeout_s)
+            else:
+                chunk_bytes = int(sizes[indices].sum()) if receives else 0
+                chunk = torch.empty(chunk_bytes, dtype=torch.uint8, device="cpu")
+            _wait_chunk(group, chunk, origin, is_receiver, timeout_s)
             if receives:
-                for index, values in zip(
-                    indices, chunk.split(sizes[indices].tolist()), strict=True
-                ):
+                parts = chunk.split(sizes[indices].tolist())
+                for index, values in zip(indices, parts, strict=True):
                     pieces.write(index, values, digests[index])
             progress.advance(chunk.nbytes)
-            group.progress_s = time.monotonic()
+            group.record_progress(time.monotonic())
+
+
+def _wait_listing(
+    group: RankGroup, pieces: Pieces, source: int, what: str, timeout_s: float
+) -> tuple[list[bytes], np.ndarray]:
+    """Returns the digest and the size of each of the source's pieces. Collective."""
+    is_source = group.rank == source
+    # Every rank hashes its pieces now, at the same time as the source.
+    own_listing = b"".join(pieces.digests)
+    if not is_source:
+        own_listing = b""
+    listings = group.wait_exchange(group.next_topic("pieces"), own_listing, timeout_s)
+    listing = listings[group.members.index(source)]
+    digests = split_digests(listing)
+    sizes = np.array([int.from_bytes(entry[:LENGTH_BYTES]) for entry in digests], dtype=np.int64)
+
+    is_valid = len(listing) % DIGEST_BYTES == 0 and ((sizes > 0) & (sizes <= PIECE_BYTES)).all()
+    if pieces.views or is_source:
+        is_valid = is_valid and sizes.tolist() == [len(view) for view in pieces.views]
+    problem = "they do not have the expected sizes"
+    require(is_valid, f"rank {source}", f"the pieces of {what}", problem)
+    return digests, sizes
+
+
+def _copy_known(pieces: Pieces, wanted_digests: Sequence[bytes], known: Pieces) -> None:
+    """Overwrites the pieces that differ from the wanted ones, where `known` has the right bytes."""
+    available = dict(zip(known.digests, known.views, strict=True))
+    for index, wanted in enumerate(wanted_digests):
+        if pieces.digests[index] != wanted and wanted in available:
+            pieces.write(index, available[wanted], wanted)
+
+
+def _wait_lacking(
+    group: RankGroup, lacks: np.ndarray, source: int, what: str, timeout_s: float
+) -> np.ndarray:
+    """All-gathers which pieces each member `lacks`, as a table (members, pieces) of 0 and 1."""
+    own_answer = np.packbits(lacks).tobytes()
+    answers = list(group.wait_exchange(group.next_topic("lacking"), own_answer, timeout_s))
+    answers[group.members.index(group.rank)] = own_answer  # a store could have changed it
+    rows = []
+    for rank, answer in zip(group.members, answers, strict=True):
+        is_valid = len(answer) == len(own_answer) and not (rank == source and any(answer))
+        subject = f"the pieces of {what} that it lacks"
+        require(is_valid, f"rank {rank}", subject, "they are not those of the source")
+        rows.append(np.unpackbits(np.frombuffer(answer, np.uint8), count=len(lacks)))
+    return np.stack(rows)
 
 
 def _chunks(table: np.ndarray, sizes: np.ndarray) -> Iterator[tuple[Sequence[int], list[int]]]:
-    """Groups pieces that the same ranks lack.
+    """Groups pieces that the same ranks lack into chunks.
 
-    Yields their column of `table` (ranks, pieces) and their indices.
+    Yields their column of `table` (members, pieces) and their indices.
     """
-    limit = min(MAX_CHUNK_BYTES, max(PIECE_BYTES, sizes[table.any(0)].sum() // MIN_CHUNKS))
-    groups: dict[tuple[int, ...], list[int]] = defaultdict(list)
-    for index in np.flatnonzero(table.any(0)).tolist():
-        groups[tuple(table[:, index].tolist())].append(index)
-    for receivers, indices in groups.items():
-        numbers = (sizes[indices].cumsum() - 1) // limit
-        yield from (
-            (receivers, part.tolist())
-            for part in np.split(indices, np.flatnonzero(np.diff(numbers)) + 1)
-        )
+    is_needed = table.any(0)
+    chunk_bytes = min(MAX_CHUNK_BYTES, max(PIECE_BYTES, sizes[is_needed].sum() // MIN_CHUNKS))
+    by_receivers: dict[tuple[int, ...], list[int]] = defaultdict(list)
+    for index in np.flatnonzero(is_needed).tolist():
+        by_receivers[tuple(table[:, index].tolist())].append(index)
+    for receivers, indices in by_receivers.items():
+        # A piece belongs to the chunk that contains its last byte.
+        chunk_numbers = (sizes[indices].cumsum() - 1) // chunk_bytes
+        boundaries = np.flatnonzero(np.diff(chunk_numbers)) + 1
+        for part in np.split(indices, boundaries):
+            yield receivers, part.tolist()
 
 
 def _wait_chunk(
-    group: RankGroup, chunk: Tensor, origin: int, receivers: Sequence[int], timeout_s: float
+    group: RankGroup, chunk: Tensor, origin: int, is_receiver: Sequence[int], timeout_s: float
 ) -> None:
-    """Copies `chunk` from the member with index `origin` to those that are marked in `receivers`."""
-    if sum(receivers) == group.world_size - 1:
-        return group.wait_broadcast(chunk, group.members[origin], timeout_s)
+    """Copies `chunk` from the member with index `origin` to those marked in `is_receiver`."""
+    if sum(is_receiver) == group.world_size - 1:
+        group.wait_broadcast(chunk, group.members[origin], timeout_s)
+        return
     # The other ranks take part with empty rows. Otherwise they would time out in their next
     # collective.
-    is_source = group.members[origin] == group.rank
-    nothing = chunk[:0]
-    sent = [chunk if is_source and receives else nothing for receives in receivers]
-    received = [
-        chunk if index == origin and not is_source else nothing for index in range(group.world_size)
-    ]
-    group.wait_all_to_all(torch.zeros(group.world_size, 1, device="cpu"), sent, received, timeout_s)
+    sent = [chunk[:0]] * group.world_size
+    received = list(sent)
+    if group.members[origin] == group.rank:
+        for index in np.flatnonzero(is_receiver):
+            sent[index] = chunk
+    else:
+        received[origin] = chunk  # which is empty unless this rank lacks it
+    header = torch.zeros(group.world_size, 1, device="cpu")
+    group.wait_all_to_all(header, sent, received, timeout_s)

@@ -33,8 +33,8 @@ class Departure:
         self._replica = replica
         self._run_state = run_state
         self._loop_ended_s: float | None = None
-        self._sent: Ranges = ()
-        self._rounds = 0
+        self._sent: Ranges = ()  # offsets in the flat vector
+        self._rounds = 0  # since the training loop has ended
 
     def before_snapshot(self) -> None:
         """Notes whether the training loop has ended.
@@ -54,36 +54,40 @@ class Departure:
         # A rank that sends no update keeps the compression errors of this rank's steps, instead of
         # averaging them.
         assert mean.header is not None
-        is_incomplete = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
-        is_patient = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
-        if is_incomplete and is_patient and self._run_state.controller.wire == "sparse":
+        lacks_updates = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
+        may_repeat = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
+        if lacks_updates and may_repeat and self._run_state.controller.wire == "sparse":
             return
-        if sent.weight:
-            is_complete = not (mean.is_sparse or mean.is_partial) or self._run_state.world_size == 1
-        else:
-            # of the ranks that contribute nothing, only a returning one has progress to send later
-            is_complete = self._replica.health is not Health.RETURNING
-        if is_complete:
-            self._sent = union([*self._sent, (sent.begin, sent.begin + sent.values.numel())])
+        if self._has_sent_everything(sent, mean):
+            end = sent.begin + sent.values.numel()
+            self._sent = union([*self._sent, (sent.begin, end)])
+
+    def _has_sent_everything(self, sent: AllReduceInput, mean: AllReduceResult) -> bool:
+        """Returns whether a round has left none of this rank's progress in its fragment unsent."""
+        if not sent.weight:
+            # Of the ranks that contribute nothing, only a returning one has progress to send later.
+            return self._replica.health is not Health.RETURNING
+        if self._run_state.world_size == 1:  # no other rank could receive the rest
+            return True
+        return not (mean.is_sparse or mean.is_partial)
 
     def restart(self) -> None:
-        """Forgets what has been sent, because the flat vector has changed or the run continues with another mean."""
+        """Forgets what has been sent, because the run has another flat vector or another mean."""
         self._sent = ()
         self._rounds = 0
 
     @property
     def is_complete(self) -> bool:
         """Whether the other ranks have all of this rank's progress."""
-        return (
-            count(self._sent) == self._replica.layout.size
-            and not self._run_state.needs_leaving_ranks
-        )
+        has_sent_all = count(self._sent) == self._replica.layout.size
+        return has_sent_all and not self._run_state.needs_leaving_ranks
 
     @property
     def is_due(self) -> bool:
         """Whether this rank wants to leave, and has sent everything or has run out of time."""
         if not self._replica.counters.is_leaving or self._loop_ended_s is None:
             return False
+        # However late it is, every fragment gets one round.
         has_sent_a_cycle = self._rounds >= len(self._replica.fragments)
         is_late = time.monotonic() - self._loop_ended_s > MAX_DEPARTURE_S
         return self.is_complete or (has_sent_a_cycle and is_late)

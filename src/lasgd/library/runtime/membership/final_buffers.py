@@ -1,4 +1,4 @@
-"""Makes the buffers that are not averaged equal on all ranks at the end of a run, as DistributedDataParallel does.
+"""Makes the buffers that are not averaged equal on all ranks at the end of a run, as DDP does.
 
 These are integer and boolean buffers, buffers that began with infinity or changed their shape, such
 as those of quantization observers, and masks that change every few steps.
@@ -21,20 +21,18 @@ def wait_equal_buffers(
 ) -> None:
     """Overwrites the model's buffers with those of the lowest rank that has trained.
 
-    Collective; raises PeerError.
-
-    Only what differs is sent, which excludes the buffers in the final average.
+    Only what differs is sent, which excludes the buffers in the final average. Collective. Raises
+    PeerError.
     """
     names = {name for name, _ in model.named_buffers()}
-    buffers = [
-        tensor for name, tensor in unique_state(model, layout.local).items() if name in names
-    ]
+    state = unique_state(model, layout.local)
+    buffers = [tensor for name, tensor in state.items() if name in names]
     if not buffers or group.world_size == 1:
         return
 
     def synchronize() -> None:
         source = wait_resized(group, buffers, has_trained, timeout_s)
-        if source is not None:
+        if source is not None:  # otherwise no rank has trained
             wait_broadcast(group, buffers, timeout_s, source, what="the final buffers")
 
     group.wait_retrying(synchronize, timeout_s)

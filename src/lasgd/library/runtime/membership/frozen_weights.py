@@ -1,7 +1,7 @@
-"""Gives a joining rank the tensors that are not averaged, such as frozen parameters, before it asks for admission.
+"""Gives a joining rank the tensors that are not averaged, such as frozen parameters.
 
-The rank forms a group of two with any member. Their messages yield to those of the rounds, and the
-other members keep averaging without knowing of it.
+Before it asks for admission, the rank forms a group of two with any member. Their messages have a
+lower priority than those of the rounds, and the other members keep averaging without knowing of it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ from lasgd.library.runtime.monitoring.stats import RankStatusHistory
 
 CHANNEL = "frozen weights"
 POLL_INTERVAL_S = 0.1
+
 MIN_QUEUEING_S = 0.04
+"""A transfer may always delay other packets on its link by this much, however short rounds are."""
+
 MAX_TRANSFERS = 64
 """A member ignores requests while it serves this many. Their senders then try another member."""
 
@@ -53,9 +56,8 @@ def decode_request(message: Message, own: Contact) -> TransferRequest:
     what = "a request for the frozen weights"
     request = decode(bytes(message), sender, what, schema=TransferRequest)
     names = [contact.name for contact in request.contacts]
-    is_valid = (
-        names == [own.name, message.source] and len(set(names)) == len(set(request.ranks)) == 2
-    )
+    has_two_ranks = len(set(names)) == len(set(request.ranks)) == 2
+    is_valid = has_two_ranks and names == [own.name, message.source]
     require(is_valid, sender, what, "it is not between its sender and this rank")
     return request
 
@@ -70,20 +72,21 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
     assert messenger is not None
     if not tensors:
         return
-    member = _wait_responsive(
-        messenger, {rank: each for rank, each in contacts.items() if rank != group.rank}
-    )
+    others = {rank: contact for rank, contact in contacts.items() if rank != group.rank}
+    member = _wait_responsive(messenger, others)
     request = TransferRequest(
-        (member, group.rank), (contacts[member], messenger.contact), os.urandom(8).hex()
+        ranks=(member, group.rank),
+        contacts=(contacts[member], messenger.contact),
+        channel=os.urandom(8).hex(),
     )
     messenger.send(contacts[member].name, CHANNEL, "", encode(request))
     pair = _connect(messenger, 1, request)
     try:
-        wait_resized(pair, tensors, False, timeout_s / 2)
-        # leaves time for another member
+        # Half of the timeout leaves time to try another member.
+        wait_resized(pair, tensors, may_be_source=False, timeout_s=timeout_s / 2)
         wait_broadcast(pair, tensors, timeout_s / 2, what="frozen weights")
     finally:
-        group.progress_s = max(group.progress_s, pair.progress_s)
+        group.record_progress(pair.progress_s)
         pair.leave()
 
 
@@ -96,18 +99,19 @@ def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> i
     for contact in contacts.values():
         messenger.add(contact)
     while time.monotonic() < deadline_s:
-        if ranks := [
-            rank
-            for rank, contact in contacts.items()
-            if messenger.link(contact.name).route != "none"
-        ]:
-            return random.SystemRandom().choice(ranks)
+        responsive = []
+        for rank, contact in contacts.items():
+            if messenger.link(contact.name).route != "none":
+                responsive.append(rank)
+        if responsive:
+            # The global generator belongs to the script, and may have the same seed on all ranks.
+            return random.SystemRandom().choice(responsive)
         time.sleep(POLL_INTERVAL_S / 10)
     raise PeerError(f"no member of the run has answered within {MAX_EVICTION_S:g} s")
 
 
 class FrozenWeightServer(BackgroundComponent):
-    """Answers `wait_frozen_weights` from this rank's first step on, with one thread per joining rank."""
+    """Answers `wait_frozen_weights` from the first step on, with one thread per joining rank."""
 
     def __init__(
         self,
@@ -126,25 +130,27 @@ class FrozenWeightServer(BackgroundComponent):
         self._transfer_timeout_s = transfer_timeout_s
         self._close_timeout_s = close_timeout_s
         self._tensors = tensors
-        self._buffer_owners = {
-            id(buffer): (module, name)
-            for module in model.modules()
-            for name, buffer in module.named_buffers(recurse=False)
-        }
+        self._buffer_owners: dict[int, tuple[nn.Module, str]] = {}  # by the buffer's `id`
+        for module in model.modules():
+            for name, buffer in module.named_buffers(recurse=False):
+                self._buffer_owners[id(buffer)] = (module, name)
 
     def _current(self, tensor: Tensor) -> Tensor:
-        """Returns the buffer that a module has assigned in place of `tensor`, or else `tensor` itself."""
+        """Returns the buffer that a module has assigned in place of `tensor`, or else `tensor`."""
         if id(tensor) not in self._buffer_owners:
             return tensor
-        current = getattr(*self._buffer_owners[id(tensor)], None)
-        return current if isinstance(current, Tensor) and current.dtype == tensor.dtype else tensor
+        module, name = self._buffer_owners[id(tensor)]
+        current = getattr(module, name, None)
+        if isinstance(current, Tensor) and current.dtype == tensor.dtype:
+            return current
+        return tensor
 
     def _run(self) -> None:
         group = self._group
         messenger = self._group.rendezvous.messenger
-        transfers = {}
+        transfers: dict[RankGroup, threading.Thread] = {}
         assert messenger is not None
-        self._wait_begun()
+        self._wait_begun()  # until then, the script may still load weights
         while self._is_active() and group.is_open:
             message = messenger.wait_receive(CHANNEL, "", POLL_INTERVAL_S)
             transfers = {pair: thread for pair, thread in transfers.items() if thread.is_alive()}
@@ -153,7 +159,7 @@ class FrozenWeightServer(BackgroundComponent):
             try:
                 pair = _connect(messenger, 0, decode_request(message, messenger.contact))
             except MalformedMessageError as error:
-                # the sender is no member yet, so the run does not depend on it
+                # The sender is no member yet, so the run does not depend on it.
                 logging.getLogger("lasgd").warning(f"rank {group.rank}: {error}")
                 continue
             transfers[pair] = threading.Thread(
@@ -161,23 +167,24 @@ class FrozenWeightServer(BackgroundComponent):
             )
             transfers[pair].start()
         for pair, thread in transfers.items():
-            pair.leave()
+            pair.leave()  # makes its pending collective fail
             thread.join(self._close_timeout_s)
 
     def _serve(self, pair: RankGroup, messenger: Messenger, name: str) -> None:
         round_s = float(self._peer_stats.latest[:, RankStatusField.ROUND_S].min())
-        # a round passes the queue twice
+        # A round passes the link's queue twice, so the transfer prolongs it by at most a half.
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))
         with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
             timeout_s = self._transfer_timeout_s
             tensors = [self._current(tensor) for tensor in self._tensors]
-            wait_resized(pair, tensors, True, timeout_s)
+            wait_resized(pair, tensors, may_be_source=True, timeout_s=timeout_s)
             wait_broadcast(pair, tensors, timeout_s, what="frozen weights")
         messenger.limit_queueing(name, math.inf)
         pair.leave()
 
 
 def _connect(messenger: Messenger, index: int, request: TransferRequest) -> RankGroup:
+    """Returns the group of two, in which the member has `index` 0 and the joining rank 1."""
     options = TransportOptions(
         messenger=messenger, contacts=request.contacts, channel=request.channel
     )

@@ -1,4 +1,4 @@
-"""Checks at startup that all ranks have the same settings and model structure, and gives them the same weights.
+"""Checks at startup that all ranks have the same settings and model, and equalizes the weights.
 
 If the ranks agree already, this takes a single exchange of digests. Details and weights travel only
 after a mismatch.
@@ -12,7 +12,7 @@ import logging
 import math
 import zlib
 from collections.abc import Container, Hashable, Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
 from torch import Tensor, nn
@@ -33,10 +33,24 @@ from lasgd.library.runtime.membership.frozen_weights import wait_frozen_weights
 
 # name, shape and dtype
 _Tensors = list[tuple[str, Annotated[tuple[Count, ...], Meta(max_length=64)], Label]]
-# batch size, settings, averaged and other tensors
-_Details = tuple[PositiveCount, dict[str, Any], _Tensors, _Tensors]
-# the batch size, and digests of the rest
-_Summary = tuple[Label, PositiveCount, Label | None, Label | None]
+
+
+class _Details(NamedTuple):
+    """The full description of a rank. All fields but the batch size must be equal on all ranks."""
+
+    batch_size: PositiveCount
+    settings: dict[str, Any]
+    averaged: _Tensors
+    not_averaged: _Tensors
+
+
+class _Summary(NamedTuple):
+    """What every initial member sends first."""
+
+    details: Label  # the digest of its `_Details` without the batch size
+    batch_size: PositiveCount
+    weights: Label | None  # the digest of its weights; None if it has a checkpoint
+    target: Label | None  # the digest of the weights that an earlier attempt has begun to send
 
 
 def wait_initial_sync(
@@ -48,52 +62,72 @@ def wait_initial_sync(
     timeout_s: float,
     has_checkpoint: bool = False,
 ) -> tuple[dict[int, int], bool]:
-    """Compares settings and models, and gives every rank the lowest rank's tensors, or a joining rank the frozen ones.
+    """Compares settings and models, and gives every rank the lowest rank's tensors.
+
+    A joining rank gets only the tensors that are not averaged.
 
     Returns each rank's `batch_size`, and whether any rank `has_checkpoint`. In that case no tensors
     are sent, and the caller must load the checkpoint. Raises the same ConfigurationError on all
     ranks if they disagree, and PeerError if one is missing.
     """
     others = _named_not_averaged(model, layout)
-    shared = [
-        settings,
-        layout.describe(),
-        [describe_tensor(name, tensor) for name, tensor in others.items()],
-    ]
+    not_averaged = [describe_tensor(name, tensor) for name, tensor in others.items()]
+    shared = [settings, layout.describe(), not_averaged]
     details = zlib.compress(_encode([batch_size, *shared]))
     pieces = Pieces(unique_state(model, layout.local).values())
-    target = None  # the digest of the weights that an earlier attempt has begun to send
+    target = None  # outlives a failed attempt
 
     def wait_compared() -> dict[int, int]:
         return compare_details(group, group.wait_exchange("settings", details, timeout_s))
 
     def synchronize() -> tuple[dict[int, int], bool]:
         nonlocal target
+        # Each attempt checks this, because the others may have begun training after a failed one.
         if group.is_joining:
             batch_sizes = wait_compared()
             wait_frozen_weights(group, sent_to_joining_ranks(model, layout), timeout_s)
             return batch_sizes, False
-        group.rendezvous.share_startup_value("settings", details)
-        summary = None if has_checkpoint else pieces.summary if group.world_size > 1 else ""
-        own_row = [digest(_encode(shared)).hex(), batch_size, summary, target]
-        rows = group.wait_gather("start", own_row, timeout_s, schema=_Summary)
-        shared_digests, batch_sizes, summaries, targets = zip(*rows, strict=True)
-        if len(set(shared_digests)) > 1:
-            wait_compared()
-        if None not in summaries:
-            source = next((index for index, each in enumerate(summaries) if each in targets), 0)
-            if any(targets) and summaries[source] not in targets:
-                logging.getLogger("lasgd").warning(
-                    f"rank {group.rank}: the only rank with the initial weights was lost while "
-                    f"sending them. The run starts from the part that rank {group.members[0]} has "
-                    "received, and its own values for the rest"
-                )
-            if len(set(summaries)) > 1:
-                target = summaries[source]
+
+        group.rendezvous.share_startup_value("settings", details)  # for ranks that join later
+        if has_checkpoint:
+            weights = None
+        elif group.world_size > 1:
+            weights = pieces.summary
+        else:
+            weights = ""  # hashing the model takes time, and there is nothing to compare it with
+        own_summary = _Summary(digest(_encode(shared)).hex(), batch_size, weights, target)
+        summaries = group.wait_gather("start", own_summary, timeout_s, schema=_Summary)
+        if len({summary.details for summary in summaries}) > 1:
+            wait_compared()  # raises an error that names the difference
+
+        all_weights = [summary.weights for summary in summaries]
+        resumes = None in all_weights
+        if not resumes:
+            source = _choose_source(group, summaries)
+            if len(set(all_weights)) > 1:
+                target = all_weights[source]
                 wait_copied(group, pieces, group.members[source], "the initial weights", timeout_s)
-        return dict(zip(group.members, batch_sizes, strict=True)), None in summaries
+        batch_sizes = [summary.batch_size for summary in summaries]
+        return dict(zip(group.members, batch_sizes, strict=True)), resumes
 
     return group.wait_retrying(synchronize, timeout_s)
+
+
+def _choose_source(group: RankGroup, summaries: Sequence[_Summary]) -> int:
+    """Returns the index of the member whose weights the run starts from."""
+    # After an interrupted transfer, the lowest rank may hold a mixture of two models. A rank that
+    # has the complete weights of that transfer therefore takes precedence.
+    targets = [summary.target for summary in summaries]
+    for index, summary in enumerate(summaries):
+        if summary.weights in targets:
+            return index
+    if any(targets):
+        logging.getLogger("lasgd").warning(
+            f"rank {group.rank}: the only rank with the initial weights was lost while sending "
+            f"them. The run starts from the part that rank {group.members[0]} has received, and "
+            "its own values for the rest"
+        )
+    return 0
 
 
 def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, int]:
@@ -105,33 +139,27 @@ def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, in
     for rank, payload in zip(group.members, payloads, strict=True):
         content = decompress(payload, f"rank {rank}", "its settings")
         rows.append(decode(content, f"rank {rank}", "its settings", schema=_Details))
-    batch_sizes, all_settings, *models = zip(*rows, strict=True)
-    _check_equal_settings(group, all_settings)
-    _check_equal_models(group, list(zip(*models, strict=True)))
-    return dict(zip(group.members, batch_sizes, strict=True))
+    by_rank = dict(zip(group.members, rows, strict=True))
+    for rank, details in by_rank.items():
+        _check_equal_settings(group.members[0], rows[0].settings, rank, details.settings)
+    for rank, details in by_rank.items():
+        _check_equal_models(group.members[0], rows[0], rank, details)
+    return {rank: details.batch_size for rank, details in by_rank.items()}
 
 
 def sent_to_joining_ranks(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
-    """Returns the frozen parameters and all buffers, because the mean lacks even averaged ones that were resized."""
-    parameters = {
-        memory_key(slot.tensor())
-        for slot in layout.slots
-        if slot.section is not TensorCategory.BUFFER
-    }
-    return [
-        tensor
-        for tensor in unique_state(model, layout.local).values()
-        if memory_key(tensor) not in parameters
-    ]
+    """Returns the frozen parameters and all buffers, which a rank receives before it joins."""
+    # Averaged buffers are included, because the mean lacks those that have been resized.
+    slots = [slot for slot in layout.slots if slot.section is not TensorCategory.BUFFER]
+    averaged_parameters = {memory_key(slot.tensor()) for slot in slots}
+    state = unique_state(model, layout.local)
+    return [tensor for tensor in state.values() if memory_key(tensor) not in averaged_parameters]
 
 
 def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
     averaged = {memory_key(slot.tensor()) for slot in layout.slots}
-    return {
-        name: tensor
-        for name, tensor in unique_state(model, layout.local).items()
-        if memory_key(tensor) not in averaged
-    }
+    state = unique_state(model, layout.local)
+    return {name: tensor for name, tensor in state.items() if memory_key(tensor) not in averaged}
 
 
 def check_writable(model: nn.Module) -> None:
@@ -141,7 +169,7 @@ def check_writable(model: nn.Module) -> None:
 
 
 def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tensor]:
-    """Returns the model's parameters and persistent buffers by name, tied ones once, and without the `local` ones."""
+    """Returns the parameters and persistent buffers that are not `local`, and tied ones once."""
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and name not in local:
@@ -149,51 +177,51 @@ def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tens
     return dict(state.values())
 
 
-def _check_equal_settings(group: RankGroup, all_settings: Sequence[Mapping[str, Any]]) -> None:
-    for rank, actual in zip(group.members, all_settings, strict=True):
-        # Compare algorithm_settings last, because they may be derived from another setting that
-        # differs.
-        for key in sorted(
-            all_settings[0].keys() | actual.keys(),
-            key=lambda key: (key == "algorithm_settings", key),
-        ):
-            first = all_settings[0].get(key)
-            if actual.get(key) != first:
-                hint = (
-                    ", and pass `run` to `attach` on all of them or on none"
-                    if key.startswith("checkpoint")
-                    else ""
-                )
-                raise ConfigurationError(
-                    f"ranks disagree on {key}: rank {group.members[0]} has {first!r}, rank {rank} "
-                    f"has {actual.get(key)!r}. Start all ranks with the same settings{hint}"
-                )
-
-
-def _check_equal_models(group: RankGroup, models: Sequence[Any]) -> None:
-    first, (first_averaged, first_others) = group.members[0], models[0]
-    for rank, (averaged, others) in zip(group.members, models, strict=True):
-        if (averaged, others) == (first_averaged, first_others):
+def _check_equal_settings(
+    first_rank: int, expected: Mapping[str, Any], rank: int, actual: Mapping[str, Any]
+) -> None:
+    # Compare algorithm_settings last, because they may be derived from another setting that
+    # differs.
+    keys = expected.keys() | actual.keys()
+    for key in sorted(keys, key=lambda key: (key == "algorithm_settings", key)):
+        if actual.get(key) == expected.get(key):
             continue
-        if mismatched := sorted({*first_averaged} & {*others} | {*averaged} & {*first_others}):
-            raise ConfigurationError(
-                f"{mismatched[0][0]!r} is averaged on one of the ranks {first} and {rank}, but not "
-                "on the other, where it is frozen or holds infinity. All replicas need the same "
-                "model"
-            )
-        reference = first_averaged + first_others
-        model = averaged + others
-        counts = [
-            sum(math.prod(shape) for _, shape, _ in tensors) for tensors in (reference, model)
-        ]
-        expected, actual = next(
-            pair for pair in itertools.zip_longest(reference, model) if pair[0] != pair[1]
-        )
+        remedy = "Start all ranks with the same settings"
+        if key.startswith("checkpoint"):
+            remedy += ", and pass `run` to `attach` on all of them or on none"
         raise ConfigurationError(
-            f"ranks disagree on the model: rank {first} has {counts[0]:,} elements, rank {rank} "
-            f"has {counts[1]:,}. First difference: {_format_tensor(expected)} on rank {first}, "
-            f"{_format_tensor(actual)} on rank {rank}. All replicas need the same model"
+            f"ranks disagree on {key}: rank {first_rank} has {expected.get(key)!r}, rank {rank} "
+            f"has {actual.get(key)!r}. {remedy}"
         )
+
+
+def _check_equal_models(first_rank: int, first: _Details, rank: int, other: _Details) -> None:
+    if first.averaged == other.averaged and first.not_averaged == other.not_averaged:
+        return
+
+    averaged_on_first = set(first.averaged) & set(other.not_averaged)
+    averaged_on_other = set(other.averaged) & set(first.not_averaged)
+    if averaged_on_first or averaged_on_other:
+        name, _, _ = min(averaged_on_first | averaged_on_other)
+        raise ConfigurationError(
+            f"{name!r} is averaged on one of the ranks {first_rank} and {rank}, but not on the "
+            "other, where it is frozen or holds infinity. All replicas need the same model"
+        )
+
+    first_tensors = first.averaged + first.not_averaged
+    other_tensors = other.averaged + other.not_averaged
+    pairs = itertools.zip_longest(first_tensors, other_tensors)
+    expected, actual = next(pair for pair in pairs if pair[0] != pair[1])
+    raise ConfigurationError(
+        f"ranks disagree on the model: rank {first_rank} has {_elements(first_tensors):,} "
+        f"elements, rank {rank} has {_elements(other_tensors):,}. First difference: "
+        f"{_format_tensor(expected)} on rank {first_rank}, {_format_tensor(actual)} on rank "
+        f"{rank}. All replicas need the same model"
+    )
+
+
+def _elements(tensors: _Tensors) -> int:
+    return sum(math.prod(shape) for _, shape, _ in tensors)
 
 
 def _encode(value: Any) -> bytes:

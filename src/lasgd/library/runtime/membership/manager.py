@@ -1,6 +1,21 @@
-"""Applies membership changes between two rounds, and completes the final average if a rank is lost during it.
+"""Resynchronizes the ranks when one of them joins, leaves or is lost.
 
-After a change, all members exchange their status and apply the result of `plan_transition`.
+Members change only between two rounds. One change goes through these steps on every rank:
+
+1. It becomes due. If a rank is lost, the round fails and its result is ignored. If a rank wants to
+   join or leave, a member sets a flag in the status header, so all see it after the same round.
+2. The ranks connect to the next generation, whose members the lighthouse chooses.
+3. They exchange a `MemberReport`, because they may disagree: a round can succeed on some ranks and
+   fail on others, and a rank may be new or have been disconnected.
+4. Each passes the same reports to `plan_transition`, and so chooses the same source: the rank whose
+   model holds the most training.
+5. Ranks that have missed rounds adopt the source's run state. They take part in the next rounds
+   with weight 0, until they have received the mean of every fragment.
+
+If another rank is lost meanwhile, the others return to step 2. All of this runs on the communicator
+thread, so training continues. In a static run, step 1 raises PeerError instead.
+
+docs/explanation/membership.md describes the behavior that users see.
 """
 
 from __future__ import annotations
@@ -12,19 +27,15 @@ from typing import NamedTuple
 import torch
 
 from lasgd.library.common.errors import PeerError
-from lasgd.library.common.protocol import Amount, Count, decode_all, encode, malformed, require
+from lasgd.library.common.protocol import Amount, Count, decode_all, encode, require
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
-from lasgd.library.core.algorithm_requests import (
-    AllReduceInput,
-    AllReduceMean,
-    AllReduceResult,
-    FailedResponse,
-)
+from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.library.core.communication_controller import FragmentCount
-from lasgd.library.core.flat_layout import FlatLayout, ModelFragment
+from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.membership_transition import (
     MAX_STEPS_ALONE,
+    MembershipTransition,
     MemberSyncState,
     plan_transition,
 )
@@ -32,50 +43,34 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import (
     MAX_DEPARTURE_S,
-    EndReason,
     RunStateDict,
     SharedRunState,
     check_run_state,
 )
 from lasgd.library.runtime.membership.departure import Departure
+from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 
 EXCHANGE_TIMEOUT_S = 10.0
-
-RoundFunction = Callable[[AllReduceMean], AllReduceResult]
-"""Runs one all-reduce with the current members, or raises PeerError."""
+"""The timeout of the small collectives between rounds, in an elastic run."""
 
 
 class MemberReport(NamedTuple):
     """What each member sends to all others after a membership change."""
 
-    status: MemberSyncState
+    status: MemberSyncState  # what `plan_transition` decides on
     position: tuple[FragmentCount, Count]  # its `Replica.cycle_position`
     run_state: RunStateDict
     final_offset: Count  # the number of elements of the final average that it has
     bytes_per_s: Amount  # the rate of its fastest link
-    added: dict[str, bool]  # its `FlatLayout.added`
-    lacks_mean: bool
-
-
-def decode_reports(payloads: Sequence[bytes], members: Sequence[int]) -> list[MemberReport]:
-    """Returns the report of each member. Raises MalformedMessageError."""
-    reports = decode_all(payloads, members, "member status", schema=MemberReport)
-    for rank, report in zip(members, reports, strict=True):
-        require(
-            report.status.rank == rank,
-            f"rank {rank}",
-            "member status",
-            "it is that of another rank",
-        )
-        check_run_state(report.run_state, f"rank {rank}")
-    return reports
+    added: dict[str, bool]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
+    lacks_mean: bool  # whether some of those have not been averaged yet
 
 
 class MembershipManager:
     """Resynchronizes this rank with the others when ranks join, leave or fail.
 
-    Runs on the communicator thread.
+    The communicator thread calls `wait_mean` for every round, and `wait_between_rounds` before it.
     """
 
     def __init__(
@@ -93,221 +88,175 @@ class MembershipManager:
         """Creates the manager of one rank.
 
         Args:
-            mean_transfer: Without one, rounds are not quantized while a rank catches up.
+            group: The connections to the other members.
+            replica: This rank's model.
+            run_state: The progress and schedule that all ranks share.
+            timeout_s: The timeout for agreeing on unfrozen parameters, in a static run.
+            mean_transfer: Keeps rounds compressed while a rank catches up. None in an fp32 run.
             on_members: Called with the new members after each change, before the next round.
             on_layout: Called with the new layout after the averaged parameters have changed.
             find_unfrozen: Returns the parameters that this rank wants to add to the layout, in the
                 form of `FlatLayout.added`.
         """
-        self._on_members = on_members
-        self._on_layout = on_layout
-        self._find_unfrozen = find_unfrozen
-        self._unfrozen: dict[str, bool] = {}
         self._group = group
         self._rendezvous = group.rendezvous
         self._replica = replica
         self._run_state = run_state
-        self._mean_transfer = mean_transfer
         self._timeout_s = timeout_s
-        self._generation = group.rendezvous.generation  # of the latest completed round
+        self._mean_transfer = mean_transfer
+        self._on_members = on_members
+        self._on_layout = on_layout
+        self._find_unfrozen = find_unfrozen
+        self._departure = Departure(replica, run_state)
+        self._final_rounds = FinalRounds(group, replica, self.wait_reconfigured)
+
+        # This rank reports these after a change. They describe its latest completed round.
+        self._generation = group.rendezvous.generation  # empty on a rank that is new to the run
         self._steps_at_round = 0
         self._samples_in_mean = 0
-        self._departure = Departure(replica, run_state)
+
+        self._unfrozen: dict[str, bool] = {}  # what the latest header has asked to add
         self._ended_between_rounds = False
-        # for each member, how many elements of the final average it has
-        self._final_offsets: list[int] = []
-        group.rendezvous.has_model = not group.is_joining
-        group.rendezvous.is_leaving = lambda: replica.counters.is_leaving and run_state.end is None
+
+        if not group.is_joining:  # the initial members have synchronized their models in `attach`
+            self._rendezvous.mark_synchronized()
+        self._rendezvous.stop_waiting_when(self._wants_to_leave)
+
+    # Step 1: a round shows that a change is due
+
+    def wait_mean(
+        self, request: AllReduceMean, run_round: RoundFunction
+    ) -> AllReduceResult | FailedResponse:
+        """Runs one round with `run_round`, and handles the loss of a rank in it.
+
+        A static run then raises PeerError. An elastic run returns FailedResponse, or repeats the
+        round if it belongs to the final average.
+        """
+        if request.exact:
+            return self._final_rounds.wait_mean(request.sent, run_round)
+        if self._ended_between_rounds:
+            # The other ranks are computing the final average, which this round would not match.
+            error = PeerError("training has finished in a round that this rank missed")
+            return FailedResponse(error)
+
+        self._set_header_flags()
+        try:
+            mean = run_round(request)
+        except PeerError as error:
+            self._group.policy.on_lost_rank(error)  # raises in a static run
+            # The round need not be repeated. This rank's progress stays in its model, and enters
+            # the next snapshot of the fragment.
+            return FailedResponse(error)
+        self._record_round(request, mean)
+        return mean
+
+    def _set_header_flags(self) -> None:
+        """Sets the requests that the round's status header carries to all members."""
+        counters = self._replica.counters
+        self._unfrozen = self._find_unfrozen()
+        counters.wants_extension = bool(self._unfrozen)
+        counters.lacks_mean = self._replica.lacks_mean
+        # Ranks hear from the lighthouse at different times. Acting on that directly would make
+        # them leave the generation after different rounds.
+        counters.wants_change = self._rendezvous.is_change_requested or self._departure.is_due
+
+    def _record_round(self, request: AllReduceMean, mean: AllReduceResult) -> None:
+        replica = self._replica
+        self._departure.count_round(request.sent, mean)
+        self._generation = self._rendezvous.generation
+
+        # A returning rank still trains alone until the latest mean has been transferred to it.
+        is_alone = replica.health is Health.RETURNING and mean.values is None
+        if not is_alone:
+            self._steps_at_round = replica.counters.local_steps
+        elif replica.counters.local_steps - self._steps_at_round > MAX_STEPS_ALONE:
+            # Its progress has become too stale to add to the mean, so it gives that up.
+            replica.rejoin(replica.cycle_position, Health.JOINING)
 
     def wait_between_rounds(self) -> None:
-        """Applies a pending membership change, which may be this rank's own departure.
+        """Applies a membership change if one is due, which may be this rank's own departure.
 
-        Raises PeerError.
+        Raises PeerError if this rank cannot continue.
         """
-        if self._group.is_connected and self._run_state.extension_due:
+        run_state = self._run_state
+        if self._group.is_connected and run_state.extension_due:
             self._wait_extended()
-        if self._run_state.change_due and self._departure.is_due:
+
+        if run_state.change_due and self._departure.is_due:
             self._depart(f"the link is too slow to carry it within {MAX_DEPARTURE_S:g} s")
-        elif self._run_state.change_due or not self._group.is_connected:
+        elif run_state.change_due or not self._group.is_connected:
             try:
                 self.wait_reconfigured()
             except PeerError as error:
                 if not self._replica.counters.is_leaving:
                     raise
                 self._depart(str(error))  # a preempted rank leaves without the others
-        self._ended_between_rounds = self._run_state.end is not None
+
+        self._ended_between_rounds = run_state.end is not None
         self._departure.before_snapshot()
 
-    def _depart(self, obstacle: str) -> None:
-        """Leaves the run.
-
-        `obstacle` says why the other ranks lack some of this rank's progress, if they do.
-        """
-        self._departure.warn_if_incomplete(obstacle)
-        self._run_state.end = EndReason.DEPARTED
-        self._group.leave()
-
-    def _wait_extended(self) -> None:
-        """Adds the parameters that any rank has unfrozen to the layout. Collective."""
-        layout = self._replica.layout
-        policy = self._group.policy
-        votes = [
-            [name in self._unfrozen, self._unfrozen.get(name, False)] for name in layout.frozen
-        ]
-        table = torch.tensor(votes, dtype=torch.float64)
-        timeout_s = self._timeout_s
-        try:
-            self._group.wait_all_reduce(
-                table.view(-1),
-                torch.empty(0),
-                policy.round_timeout_s(timeout_s, EXCHANGE_TIMEOUT_S),
-            )
-        except PeerError as error:
-            # the reconfiguration gives all members the same layout
-            return policy.on_lost_rank(error)
-        if self._mean_transfer is not None:
-            self._mean_transfer.begin([], {})
-        rows = zip(layout.frozen, table.tolist(), strict=True)
-        self._extend(
-            layout.added | {name: optimized > 0 for name, (changed, optimized) in rows if changed}
-        )
-        self._run_state.extension_due = False
-        self._run_state.has_joining_ranks = True
-
-    def _extend(self, added: Mapping[str, bool]) -> None:
-        if added != self._replica.layout.added:
-            self._replica.extend(added)
-            self._departure.restart()
-            self._on_layout(self._replica.layout)
-
-    def wait_mean(
-        self, request: AllReduceMean, run_round: RoundFunction
-    ) -> AllReduceResult | FailedResponse:
-        """Runs one round.
-
-        If a rank is lost, raises PeerError or returns FailedResponse, as the policy says.
-
-        A round of the final average is repeated instead of returning a FailedResponse.
-        """
-        if request.exact:
-            return self._wait_final_mean(request.sent, run_round)
-        if self._ended_between_rounds:
-            return FailedResponse(
-                PeerError("training has finished in a round that this rank missed")
-            )
-        counters = self._replica.counters
-        self._unfrozen = self._find_unfrozen()
-        counters.wants_extension, counters.lacks_mean = (
-            bool(self._unfrozen),
-            self._replica.lacks_mean,
-        )
-        counters.wants_change = self._rendezvous.is_change_requested or self._departure.is_due
-        try:
-            mean = run_round(request)
-        except PeerError as error:
-            self._group.policy.on_lost_rank(error)
-            return FailedResponse(error)
-        self._departure.count_round(request.sent, mean)
-        self._generation = self._rendezvous.generation
-        if self._replica.health is not Health.RETURNING or mean.values is not None:
-            self._steps_at_round = counters.local_steps
-        elif counters.local_steps - self._steps_at_round > MAX_STEPS_ALONE:
-            # it still lacks the latest mean
-            self._replica.rejoin(self._replica.cycle_position, Health.JOINING)
-        return mean
-
-    def _wait_final_mean(self, sent: AllReduceInput, run_round: RoundFunction) -> AllReduceResult:
-        self._rendezvous.announce_end()
-        begin = sent.begin
-        while True:
-            try:
-                # which overwrites the buffer of `sent`
-                if self._resend_final_fragments(begin, run_round):
-                    sent = self._replica.snapshot(self._fragment_at(begin))
-                is_known_elsewhere = any(offset > begin for offset in self._final_offsets)
-                return self._run_final_round(sent, not is_known_elsewhere, run_round)
-            except PeerError as error:
-                self._group.policy.on_lost_rank(error)
-                self.wait_reconfigured(begin)
-                sent = self._replica.snapshot(self._fragment_at(begin))
-
-    def wait_final_confirmed(self, run_round: RoundFunction) -> None:
-        """Waits until every member has the complete final average, resending fragments where necessary."""
-        size = self._replica.layout.size
-        while self._group.policy.survives_lost_rank and not self._rendezvous.is_complete:
-            try:
-                self._resend_final_fragments(size, run_round)
-                self._group.wait_exchange("final average", b"", EXCHANGE_TIMEOUT_S)
-                self._rendezvous.is_complete = True
-            except PeerError:
-                self.wait_reconfigured(size)
-        # A rank that has missed this confirmation may repeat it without the others, and be the
-        # lowest member too.
-        if self._group.rank == self._run_state.members[0]:
-            self._rendezvous.claim_leadership()
-
-    def _resend_final_fragments(self, end: int, run_round: RoundFunction) -> bool:
-        """Resends the final average below offset `end` to ranks that missed it.
-
-        Returns whether any rank had.
-
-        Only the lowest rank that has a fragment sends it, because averaging equal values can change
-        the last bit.
-        """
-        has_resent = False
-        while (begin := min(self._final_offsets, default=end)) < end:
-            sender = next(
-                index for index, offset in enumerate(self._final_offsets) if offset > begin
-            )
-            sent = self._replica.adopted_mean(self._fragment_at(begin))
-            self._run_final_round(sent, self._group.members[sender] == self._group.rank, run_round)
-            has_resent = True
-        return has_resent
-
-    def _run_final_round(
-        self, sent: AllReduceInput, contributes: bool, run_round: RoundFunction
-    ) -> AllReduceResult:
-        if not contributes:
-            sent = AllReduceInput(sent.values.zero_(), 0.0, sent.begin)
-        mean = run_round(AllReduceMean(sent, exact=True))
-        self._final_offsets = [
-            self._fragment_at(at).end if at == sent.begin else at for at in self._final_offsets
-        ]
-        return mean
-
-    def _fragment_at(self, begin: int) -> ModelFragment:
-        for fragment in self._replica.fragments:
-            if fragment.begin == begin:
-                return fragment
-        raise malformed(
-            "a member", "member status", f"no fragment of the final average begins at {begin:,}"
-        )
+    # Steps 2 to 5: the change
 
     def wait_reconfigured(self, final_offset: int = 0) -> None:
-        """Connects to the ranks that take part after a membership change and synchronizes with them.
+        """Connects to the members of the next generation, and synchronizes with them.
 
         `final_offset` is the number of elements of the final average that this rank has. Raises
         PeerError if the run has ended without this rank, or if no remaining rank has the model.
         """
         while True:
             self._group.wait_next_generation()
+            if self._rendezvous.is_complete:  # all members have the final average
+                return
             try:
-                if not self._rendezvous.is_complete:
-                    self._synchronize(final_offset)
+                self._wait_synchronized(final_offset)
                 return
             except PeerError:
+                # If the connection has ended, another rank was lost, and the others try again.
+                # Any other error would only recur.
                 if self._group.is_connected:
                     raise
 
-    def _own_status(self) -> MemberSyncState:
+    def _wait_synchronized(self, final_offset: int) -> None:
+        """Agrees with the new members on the state that the run continues from. Collective."""
+        group = self._group
         run_state = self._run_state
-        counters = self._replica.counters
-        health = self._replica.health
-        # otherwise the run state is another rank's, and ahead of this rank's model
+
+        # This is the only communication, so a failure leaves the replica and run state unchanged.
+        own_report = _encode_report(self._own_report(final_offset))
+        payloads = group.wait_exchange("member status", own_report, EXCHANGE_TIMEOUT_S)
+        reports = decode_reports(payloads, group.members)
+
+        transition = plan_transition([report.status for report in reports])
+        if transition is None:
+            raise PeerError(MODEL_LOST_MESSAGE)
+        source = reports[group.members.index(transition.source)]
+        self._follow_source(source, transition)
+
+        # The change may have interrupted the final average, of which members have different parts.
+        final_offsets = []
+        if run_state.end is not None:
+            final_offsets = [report.final_offset for report in reports]
+        self._final_rounds.set_offsets(final_offsets)
+
+        # Ranks that have added parameters may have no common mean of them yet.
+        has_additions = any(report.added for report in reports)
+        has_joining_ranks = transition.has_joining_ranks or has_additions
+        run_state.set_members(group.members, has_joining_ranks, group.is_local)
+        if self._mean_transfer is not None:
+            senders, receivers = _plan_mean_transfer(reports, source, transition)
+            self._mean_transfer.begin(senders, receivers)
+        self._on_members(group.members)
+
+    def _own_report(self, final_offset: int) -> MemberReport:
+        replica = self._replica
+        run_state = self._run_state
+        health = replica.health
+        # A rank that is catching up has another rank's run state, which is ahead of its own model.
         if not health.is_joining:
             self._samples_in_mean = max(0, run_state.samples)
-        steps_alone = counters.local_steps - self._steps_at_round
-        return MemberSyncState(
+
+        steps_alone = replica.counters.local_steps - self._steps_at_round
+        status = MemberSyncState(
             rank=self._group.rank,
             generation=self._generation,
             round=run_state.round,
@@ -315,59 +264,136 @@ class MembershipManager:
             steps_alone=steps_alone,
             has_ended=run_state.end is not None,
             samples=self._samples_in_mean,
-            samples_alone=steps_alone * counters.batch_size,
+            samples_alone=steps_alone * replica.counters.batch_size,
+        )
+        rates = [link.bytes_per_s for link in self._group.links().values()]
+        return MemberReport(
+            status=status,
+            position=replica.cycle_position,
+            run_state=run_state.state_dict(),  # type: ignore[arg-type]
+            final_offset=final_offset,
+            bytes_per_s=max(rates, default=0.0),
+            added=replica.layout.added,
+            lacks_mean=replica.lacks_mean,
         )
 
-    def _synchronize(self, final_offset: int) -> None:
-        group = self._group
-        run_state = self._run_state
-        replica = self._replica
+    def _follow_source(self, source: MemberReport, transition: MembershipTransition) -> None:
+        """Adopts the source's layout, its next fragment and, if necessary, its run state."""
+        rank = self._group.rank
+        # The layout comes first, because the source's position refers to its fragments.
+        self._extend(source.added)
+        if rank in transition.rejoining:
+            self._adopt_run_state(source.run_state)
+
+        if rank in transition.health:
+            # The weights themselves arrive in the following rounds.
+            self._replica.rejoin(source.position, transition.health[rank])
+        elif self._run_state.end is None:
+            # Only some ranks may have begun a failed round, and so be one fragment ahead.
+            self._replica.resume_from(source.position)
+
+        self._generation = source.status.generation
+        self._rendezvous.mark_synchronized()
+
+    def _adopt_run_state(self, state: RunStateDict) -> None:
         counters = self._replica.counters
-        status = self._own_status()
-        rate = max((link.bytes_per_s for link in group.links().values()), default=0.0)
-        state = run_state.state_dict()
-        layout = [replica.layout.added, replica.lacks_mean]
-        payload = encode(
-            [asdict(status), replica.cycle_position, state, final_offset, rate, *layout]
-        )
-        reports = decode_reports(
-            group.wait_exchange("member status", payload, EXCHANGE_TIMEOUT_S), group.members
-        )
-        statuses, positions, states, final_offsets, rates, additions, lack_mean = zip(
-            *reports, strict=True
-        )
-        if (transition := plan_transition(statuses)) is None:
-            raise PeerError(MODEL_LOST_MESSAGE)
-        source = group.members.index(transition.source)
-        self._extend(additions[source])
-        if group.rank in transition.rejoining:
-            run_state.load_state_dict(states[source])
-            self._departure.restart()
-            counters.saved_checkpoint = run_state.checkpoint
-            if not self._generation:
-                counters.earlier_s = run_state.elapsed_s
-        if group.rank in transition.health:
-            replica.rejoin(tuple(positions[source]), transition.health[group.rank])
-        elif run_state.end is None:
-            replica.resume_from(tuple(positions[source]))
-        self._generation = statuses[source].generation
-        self._rendezvous.has_model = True
-        self._final_offsets = list(final_offsets) if run_state.end is not None else []
-        run_state.set_members(
-            group.members, transition.has_joining_ranks or any(additions), group.is_local
-        )
+        self._run_state.load_state_dict(state)
+        self._departure.restart()
+        # The durable checkpoint is the minimum over all ranks, which this rank must not hold back.
+        counters.saved_checkpoint = self._run_state.checkpoint
+        is_new = not self._generation
+        if is_new:  # its clock starts at the time that the run has reached
+            counters.earlier_s = self._run_state.elapsed_s
+
+    # The departure of this rank
+
+    def _wants_to_leave(self) -> bool:
+        return self._replica.counters.is_leaving and self._run_state.end is None
+
+    def _depart(self, obstacle: str) -> None:
+        """Leaves the run. If the others lack some of this rank's progress, `obstacle` says why."""
+        self._departure.warn_if_incomplete(obstacle)
+        self._run_state.depart()
+        self._group.leave()
+
+    # Unfrozen parameters, which all members also add between two rounds
+
+    def _wait_extended(self) -> None:
+        """Adds the parameters that any rank has unfrozen to the layout. Collective."""
+        layout = self._replica.layout
+        policy = self._group.policy
+        own_votes = []
+        for name in layout.frozen:
+            is_unfrozen = name in self._unfrozen
+            is_optimized = self._unfrozen.get(name, False)
+            own_votes.append([is_unfrozen, is_optimized])
+        votes = torch.tensor(own_votes, dtype=torch.float64)
+
+        timeout_s = policy.round_timeout_s(self._timeout_s, EXCHANGE_TIMEOUT_S)
+        try:
+            self._group.wait_all_reduce(votes.view(-1), torch.empty(0), timeout_s)
+        except PeerError as error:
+            policy.on_lost_rank(error)
+            return  # the membership change that follows gives all members the same layout
+
+        added = dict(layout.added)
+        for name, (unfrozen, optimized) in zip(layout.frozen, votes.tolist(), strict=True):
+            if unfrozen:
+                added[name] = optimized > 0
         if self._mean_transfer is not None:
-            receivers = {
-                each.rank: each.round
-                for each in statuses
-                if transition.health.get(each.rank, Health.HEALTHY).is_joining
-            }
-            others = [index for index, rank in enumerate(group.members) if rank not in receivers]
-            have_mean = all(
-                additions[index] == additions[source] and not lack_mean[index] for index in others
-            )
-            senders = [
-                group.members[index] for index in sorted(others, key=lambda index: -rates[index])
-            ]
-            self._mean_transfer.begin(senders if have_mean else [], receivers)
-        self._on_members(group.members)
+            # No rank has a mean of the new parameters to send, so rounds have to use fp32.
+            self._mean_transfer.begin(senders=[], receivers={})
+        self._extend(added)
+        self._run_state.finish_extension()
+
+    def _extend(self, added: Mapping[str, bool]) -> None:
+        if added != self._replica.layout.added:
+            self._replica.extend(added)
+            self._departure.restart()
+            self._on_layout(self._replica.layout)
+
+    # The end of the run
+
+    def wait_final_confirmed(self, run_round: RoundFunction) -> None:
+        """Waits until every member has the complete final average, and resends what some lack."""
+        if self._group.policy.survives_lost_rank:
+            self._final_rounds.wait_confirmed(run_round, EXCHANGE_TIMEOUT_S)
+        # The lowest member is the final leader, but has to claim that. A rank that has missed the
+        # confirmation may repeat it without the others, and be the lowest member too.
+        if self._group.rank == self._run_state.members[0]:
+            self._rendezvous.claim_leadership()
+
+
+def _plan_mean_transfer(
+    reports: Sequence[MemberReport], source: MemberReport, transition: MembershipTransition
+) -> tuple[list[int], dict[int, int]]:
+    """Returns who can send the latest mean and who lacks it, for `MeanTransfer.begin`."""
+    receivers = {}
+    candidates = []
+    for report in reports:
+        rank = report.status.rank
+        if transition.health.get(rank, Health.HEALTHY).is_joining:
+            receivers[rank] = report.status.round
+        else:
+            candidates.append(report)
+
+    # Just after an extension, the candidates have no common mean. Rounds in fp32 then create one.
+    if any(report.lacks_mean or report.added != source.added for report in candidates):
+        return [], receivers
+    candidates.sort(key=lambda report: -report.bytes_per_s)  # the fastest link first
+    return [report.status.rank for report in candidates], receivers
+
+
+def _encode_report(report: MemberReport) -> bytes:
+    status, *other_fields = report
+    return encode([asdict(status), *other_fields])
+
+
+def decode_reports(payloads: Sequence[bytes], members: Sequence[int]) -> list[MemberReport]:
+    """Returns the report of each member. Raises MalformedMessageError."""
+    reports = decode_all(payloads, members, "member status", schema=MemberReport)
+    for rank, report in zip(members, reports, strict=True):
+        sender = f"rank {rank}"
+        require(report.status.rank == rank, sender, "member status", "it is that of another rank")
+        check_run_state(report.run_state, sender)
+    return reports

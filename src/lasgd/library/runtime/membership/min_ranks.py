@@ -10,7 +10,7 @@ POLL_INTERVAL_S = 0.5
 
 
 class MinRanksGuard:
-    """Logs a warning when the run has fewer than `min_ranks` ranks, and optionally pauses training until more join."""
+    """Warns if the run has fewer than `min_ranks` ranks, and can pause it until more join."""
 
     def __init__(self, min_ranks: int, pauses: bool, warn: Callable[[str], None]):
         self._min_ranks = min_ranks
@@ -22,12 +22,17 @@ class MinRanksGuard:
     def set_members(self, members: Sequence[int]) -> None:
         """Compares the number of members with the minimum after a membership change."""
         has_enough = len(members) >= self._min_ranks
-        if has_enough != self._has_enough.is_set():
-            action = "waits for others to join" if self._pauses and not has_enough else "continues"
-            self._warn(
-                f"{len(members)} of at least {self._min_ranks} ranks take part: the run {action}"
-            )
-            (self._has_enough.set if has_enough else self._has_enough.clear)()
+        if has_enough == self._has_enough.is_set():
+            return
+        action = "continues"
+        if self._pauses and not has_enough:
+            action = "waits for others to join"
+        count = f"{len(members)} of at least {self._min_ranks} ranks"
+        self._warn(f"{count} take part: the run {action}")
+        if has_enough:
+            self._has_enough.set()
+        else:
+            self._has_enough.clear()
 
     def stop_pausing(self) -> None:
         """Ends the current pause, and prevents later ones. Signal-safe."""
@@ -41,6 +46,8 @@ class MinRanksGuard:
         if not self._pauses or self._has_enough.is_set():
             return 0.0
         begin_s = time.monotonic()
-        while self._pauses and not (self._has_enough.wait(POLL_INTERVAL_S) or is_over()):
-            pass
+        # This polls, because `stop_pausing` runs in a signal handler and must not take a lock.
+        while self._pauses:
+            if self._has_enough.wait(POLL_INTERVAL_S) or is_over():
+                break
         return time.monotonic() - begin_s

@@ -1,8 +1,13 @@
-"""Detects parameters that begin to change during a run, so that frozen ones need neither memory nor traffic before."""
+"""Detects frozen parameters that begin to change during a run.
+
+Until then they are not averaged, and need neither memory nor traffic. A parameter changes if an
+optimizer trains it, or if the script updates it, as in an exponential moving average. The latter is
+found by comparing a few of its elements now and then (docs/design/0025-unfreezing.md).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
 
 import torch
@@ -21,15 +26,21 @@ MAX_STEPS_BETWEEN_COMPARISONS = 128
 
 
 def sample_elements(tensor: Tensor) -> Tensor:
-    """Returns SAMPLED_ELEMENTS elements from all over a dense `tensor` that is not empty, as float32."""
+    """Returns SAMPLED_ELEMENTS float32 values from all over a dense `tensor` that is not empty."""
     size = tensor.numel()
     stride = sampling_stride(size, SAMPLED_ELEMENTS)
     positions = [index * stride % size for index in range(SAMPLED_ELEMENTS)]
     return tensor.detach().as_strided((size,), (1,))[positions].float()
 
 
+def _can_sample(parameter: Tensor, device: torch.device) -> bool:
+    is_plain = type(parameter.data) is Tensor  # not a subclass, such as a quantized weight
+    has_values = parameter.is_floating_point() and parameter.numel() > 0
+    return is_plain and has_values and parameter.device == device
+
+
 class TrainedParameterMonitor(RuntimeComponent):
-    """Finds parameters that are not averaged although an optimizer trains them, or the script updates them (an EMA)."""
+    """Finds parameters that are not averaged although an optimizer or the script changes them."""
 
     def __init__(
         self,
@@ -44,25 +55,21 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._optimizers = optimizers
         self._replica = replica
         self._lifecycle = lifecycle
+        # `find` examines the optimizers again if they have another number of parameters.
         self._checked = len(optimizer_parameters(optimizers))
         self._initial = {id(parameter): parameter for parameter in model.parameters()}
         self._extends = extends
         self._steps = 0
         layout = replica.layout
-        self._frozen = {
-            name: p
-            for name, p in model.named_parameters()
-            if not (p.requires_grad or name in layout.local)
-        }
-        self._watched = {
-            name: p
-            for name, p in layout.frozen.items()
-            if extends
-            and p.is_floating_point()
-            and p.device == layout.device
-            and type(p.data) is Tensor
-            if p.numel() > 0
-        }
+        self._frozen: dict[str, Tensor] = {}  # those that must stay frozen without `extends`
+        for name, parameter in model.named_parameters():
+            if not parameter.requires_grad and name not in layout.local:
+                self._frozen[name] = parameter
+        self._watched: dict[str, Tensor] = {}  # those whose elements are compared
+        if extends:
+            for name, parameter in layout.frozen.items():
+                if _can_sample(parameter, layout.device):
+                    self._watched[name] = parameter
         self._ignored: frozenset[str] = frozenset()
         self._samples: Tensor | None = None
         self._has_changed: Tensor | None = None  # on the model's device; the communicator reads it
@@ -72,11 +79,12 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._ignored = self._ignored.union(names)
 
     def step_done(self) -> None:
-        """Samples the frozen parameters after the first step, and compares them with that sample now and then."""
+        """Samples the frozen parameters after the first step, and later compares them with that."""
         if not self._watched:
             return
         self._steps += 1
-        is_due = self._steps.bit_count() == 1 or self._steps % MAX_STEPS_BETWEEN_COMPARISONS == 0
+        is_power_of_two = self._steps.bit_count() == 1
+        is_due = is_power_of_two or self._steps % MAX_STEPS_BETWEEN_COMPARISONS == 0
         if self._samples is None:
             self._samples = self._sample()
         elif is_due or self._replica.counters.wants_extension:
@@ -85,25 +93,47 @@ class TrainedParameterMonitor(RuntimeComponent):
     def _compare(self) -> None:
         if self._samples is not None:
             has_changed = (self._sample() != self._samples).any(1)
+            # The fence precedes the assignment, after which the communicator may read the tensor.
             self._replica.fences.after_training()
             self._has_changed = has_changed
 
     def find(self, is_last: bool = False) -> dict[str, bool]:
-        """Returns the names of the parameters to add to the layout, and whether an optimizer trains each.
+        """Returns the parameters to add to the layout, and whether an optimizer trains each.
 
-        The communicator calls it before each round. Raises ConfigurationError for one that cannot
-        be averaged.
+        The communicator calls it before each round. Raises ConfigurationError for a parameter that
+        cannot be averaged. With `is_last`, the training thread asks which ones have changed by the
+        end of the run.
         """
         layout = self._replica.layout
         parameters = optimizer_parameters(self._optimizers)
         if len(parameters) != self._checked:
             self._check_added(parameters)
         frozen = layout.frozen if self._extends else self._frozen
-        trained = (
-            {id(p) for p in parameters if p.requires_grad or p.grad is not None}
-            if frozen and not is_last
-            else ()
-        )
+
+        names = []
+        if is_last:
+            self._compare()
+        elif frozen:
+            names += self._find_trainable(frozen, parameters)
+        names += self._find_changed()
+
+        # A resumed run begins with the initial layout, and adds the checkpoint's parameters again.
+        found = dict(self._replica.resumed_additions)
+        if names:
+            optimized = set(map(id, parameters))
+            for name in names:
+                if name in frozen:
+                    found[name] = id(frozen[name]) in optimized
+        return {name: is_optimized for name, is_optimized in found.items() if name in frozen}
+
+    def _find_trainable(
+        self, frozen: Mapping[str, Tensor], parameters: Sequence[Tensor]
+    ) -> list[str]:
+        """Returns the `frozen` parameters that are among an optimizer's and get gradients."""
+        trained = set()
+        for parameter in parameters:
+            if parameter.requires_grad or parameter.grad is not None:
+                trained.add(id(parameter))
         names = [name for name, parameter in frozen.items() if id(parameter) in trained]
         if names and not self._extends:
             raise ConfigurationError(
@@ -111,38 +141,37 @@ class TrainedParameterMonitor(RuntimeComponent):
                 "and is trainable now. Only the algorithm lasgd without multi-GPU nodes supports "
                 "that. Attach again after unfreezing"
             )
-        if is_last:
-            self._compare()
-        if (has_changed := self._has_changed) is not None:
-            with self._replica.fences.side_stream():
-                self._replica.fences.before_reading()
-                changed = compress(self._watched, has_changed.tolist())
-                names += [name for name in changed if name not in self._ignored]
-        optimized = set(map(id, parameters)) if names else ()
-        found = {
-            **self._replica.resumed_additions,
-            **{name: id(frozen[name]) in optimized for name in names if name in frozen},
-        }
-        return {name: is_optimized for name, is_optimized in found.items() if name in frozen}
+        return names
+
+    def _find_changed(self) -> list[str]:
+        """Returns the parameters that differed from their samples in the latest comparison."""
+        has_changed = self._has_changed  # read once, because the training thread replaces it
+        if has_changed is None:
+            return []
+        with self._replica.fences.side_stream():
+            self._replica.fences.before_reading()
+            changed = compress(self._watched, has_changed.tolist())
+        return [name for name in changed if name not in self._ignored]
 
     def _sample(self) -> Tensor:
         samples = [sample_elements(parameter) for parameter in self._watched.values()]
-        return torch.stack(samples).nan_to_num_()
+        return torch.stack(samples).nan_to_num_()  # NaN would differ from itself
 
     def _check_added(self, parameters: Sequence[Tensor]) -> None:
         # A parameter that replaced an averaged one in its module is averaged instead of it.
         covered = {*self._initial, *(id(slot.tensor()) for slot in self._replica.layout.slots)}
         for parameter in parameters:
             if parameter.requires_grad and id(parameter) not in covered:
-                names = [
-                    repr(name)
-                    for name, other in tuple(self._model.named_parameters())
-                    if other is parameter
-                ]
-                label = names[0] if names else f"of shape {tuple(parameter.shape)}"
+                label = self._describe(parameter)
                 raise ConfigurationError(
                     f"{self._lifecycle.where}: the parameter {label} has been given to an "
                     "optimizer, but was not in the model when lasgd.attach was called, and would "
                     "not be averaged. Add it to the model before attach, frozen if necessary"
                 )
         self._checked = sum(id(parameter) in covered for parameter in parameters)
+
+    def _describe(self, parameter: Tensor) -> str:
+        for name, candidate in tuple(self._model.named_parameters()):
+            if candidate is parameter:
+                return repr(name)
+        return f"of shape {tuple(parameter.shape)}"

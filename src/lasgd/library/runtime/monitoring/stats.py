@@ -177,6 +177,10 @@ class RankStatusHistory:
         all zeros."""
         self.set_members(members)
 
+    def begin_round(self, timeout_s: float) -> None:
+        """Records the timeout of the round that begins."""
+        self.round_limit_s = timeout_s
+
     def set_members(self, members: Sequence[int]) -> None:
         """Sets the ranks that participate from the next round on.
 

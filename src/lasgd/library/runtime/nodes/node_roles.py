@@ -179,8 +179,7 @@ class NodeFollower(WholeModelRank):
     def wait_members(self, group: RankGroup) -> None:
         """Makes `group` show the leader's members, and whether the node is joining."""
         members, is_joining = self.node.wait_first("members", None)
-        group.rendezvous.members = tuple(members)
-        group.rendezvous.is_joining = is_joining
+        group.rendezvous.mirror_leader(members, is_joining)
 
     def create_sync(self, context: RankContext, callbacks: LoopCallbacks) -> LoopSync:
         """Returns the synchronization that receives corrections from the leader."""

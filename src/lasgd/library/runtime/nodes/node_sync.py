@@ -345,6 +345,7 @@ class FollowerSync(WholeModelSync):
         return []
 
     def _wait_applied(self, statuses: Sequence[Status]) -> None:
-        self._context.group.rendezvous.members = tuple(self.loop_state.members)
+        group = self._context.group
+        group.rendezvous.mirror_leader(self.loop_state.members, group.is_joining)
         self._context.scalars.load_state(statuses[0]["scalars"])
         super()._wait_applied(statuses)
