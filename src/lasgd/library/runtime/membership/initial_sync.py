@@ -33,12 +33,15 @@ from lasgd.library.runtime.membership.frozen_weights import wait_frozen_weights
 
 # name, shape and dtype
 _Tensors = list[tuple[str, Annotated[tuple[Count, ...], Meta(max_length=64)], Label]]
+# `_Details` and `_Summary` travel as plain lists, which are validated against these schemas.
+_DetailsRow = tuple[PositiveCount, dict[str, Any], _Tensors, _Tensors]
+_SummaryRow = tuple[Label, PositiveCount, Label | None, Label | None]
 
 
 class _Details(NamedTuple):
     """The full description of a rank. All fields but the batch size must be equal on all ranks."""
 
-    batch_size: PositiveCount
+    batch_size: int
     settings: dict[str, Any]
     averaged: _Tensors
     not_averaged: _Tensors
@@ -47,10 +50,10 @@ class _Details(NamedTuple):
 class _Summary(NamedTuple):
     """What every initial member sends first."""
 
-    details: Label  # the digest of its `_Details` without the batch size
-    batch_size: PositiveCount
-    weights: Label | None  # the digest of its weights; None if it has a checkpoint
-    target: Label | None  # the digest of the weights that an earlier attempt has begun to send
+    details: str  # the digest of its `_Details` without the batch size
+    batch_size: int
+    weights: str | None  # the digest of its weights; None if it has a checkpoint
+    target: str | None  # the digest of the weights that an earlier attempt has begun to send
 
 
 def wait_initial_sync(
@@ -96,7 +99,8 @@ def wait_initial_sync(
         else:
             weights = ""  # hashing the model takes time, and there is nothing to compare it with
         own_summary = _Summary(digest(_encode(shared)).hex(), batch_size, weights, target)
-        summaries = group.wait_gather("start", own_summary, timeout_s, schema=_Summary)
+        rows = group.wait_gather("start", own_summary, timeout_s, schema=_SummaryRow)
+        summaries = [_Summary(*row) for row in rows]
         if len({summary.details for summary in summaries}) > 1:
             wait_compared()  # raises an error that names the difference
 
@@ -138,7 +142,8 @@ def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, in
     rows = []
     for rank, payload in zip(group.members, payloads, strict=True):
         content = decompress(payload, f"rank {rank}", "its settings")
-        rows.append(decode(content, f"rank {rank}", "its settings", schema=_Details))
+        row = decode(content, f"rank {rank}", "its settings", schema=_DetailsRow)
+        rows.append(_Details(*row))
     by_rank = dict(zip(group.members, rows, strict=True))
     for rank, details in by_rank.items():
         _check_equal_settings(group.members[0], rows[0].settings, rank, details.settings)
