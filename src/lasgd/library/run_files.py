@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from lasgd.library.checkpoint.checkpointer import AutomaticCheckpoints, Checkpointer
+from lasgd.library.checkpoint.automatic import AutomaticCheckpoints
+from lasgd.library.checkpoint.checkpointer import Checkpointer
 from lasgd.library.common.errors import PeerError
 from lasgd.library.common.extras import require
 from lasgd.library.recording.trackers import Tracker, TrackerSink, check_trackers

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, values, wait_all
-from lasgd.library.checkpoint import checkpointer, transfer
+from lasgd.library.checkpoint import saving, transfer
 from lasgd.library.checkpoint.storage import list_shards, load_shard
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.config.averaging_config import attach_arguments
@@ -103,7 +103,7 @@ def disks(tmp_path) -> list[Path]:
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("after", ["b", "ab", "cb", *map(slow, ["a", "aa", "ba", "abc"])])
 def test_the_same_script_resumes_on_any_machines(tmp_path, monkeypatch, after, is_large):
-    monkeypatch.setattr(checkpointer, "MAX_COPIED_BYTES", 0 if is_large else 2**30)
+    monkeypatch.setattr(saving, "MAX_COPIED_BYTES", 0 if is_large else 2**30)
     first = raise_any(launch([tmp_path / "a", tmp_path / "b"], stop_at=100, wire="int8"))
     samples = max(
         file.samples for disk in "ab" for file in list_shards(tmp_path / disk / "checkpoints")

@@ -27,7 +27,7 @@ from helpers import (
     wait_all,
 )
 from lasgd.library.checkpoint.stateful import RngState
-from lasgd.library.checkpoint.storage import ShardStorage
+from lasgd.library.checkpoint.storage import ShardStorage, load_shard
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.config.averaging_config import attach_arguments
 from lasgd.recipe.resume import RecipeCheckpointState
@@ -58,7 +58,7 @@ class Rank:
         self.averaging.runtime.run_state.checkpoint = number
         self.checkpointer.save_if_due()
         written = threading.Event()
-        self.checkpointer._writer.submit(written.set)
+        self.checkpointer._saver._writer.submit(written.set)
         assert written.wait(LIMIT_S)
         self.checkpointer.save_if_due()
 
@@ -105,7 +105,7 @@ def resume(ranks: list[Rank]) -> list[int]:
 
 def damage(folder: Path, number: int, index: int, how: str) -> None:
     storage = ShardStorage(folder, index, 2)
-    shard, path = storage.load(number), storage.path(number)
+    shard, path = load_shard(storage.path(number)), storage.path(number)
     shard["averaging"]["is_recovering"] = how == "recovering"
     if how == "nan":
         shard["model"]["0.bias"][0] = torch.nan
@@ -136,7 +136,7 @@ def train(ranks: list[Rank], steps: int) -> list[tuple[bool, torch.Tensor]]:
 
 def test_a_stopped_loop_resumes_with_the_same_and_then_another_number_of_ranks(start, tmp_path):
     assert [resumed for resumed, _ in train(start(), steps=10)] == [False, False]
-    shards = [ShardStorage(tmp_path, index, 2).load(1) for index in range(2)]
+    shards = [load_shard(ShardStorage(tmp_path, index, 2).path(1)) for index in range(2)]
     second = start()
     for rank, shard, (resumed, weights) in zip(
         second, shards, train(second, steps=10), strict=True
@@ -147,7 +147,8 @@ def test_a_stopped_loop_resumes_with_the_same_and_then_another_number_of_ranks(s
         )
         assert rank.scheduler.last_epoch == rank.averaging.runtime.counters.local_steps
     samples = sum(
-        ShardStorage(tmp_path, index, 2).load(2)["averaging"]["samples"] for index in range(2)
+        load_shard(ShardStorage(tmp_path, index, 2).path(2))["averaging"]["samples"]
+        for index in range(2)
     )
     third = start(3)
     assert len({tuple(weights.tolist()) for _, weights in train(third, steps=10)}) == 1
@@ -338,7 +339,7 @@ def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(
 def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_path):
     (rank,) = start(1)
     disk_is_busy, disk_is_free = threading.Event(), threading.Event()
-    rank.checkpointer._writer.submit(lambda: (disk_is_busy.set(), disk_is_free.wait()))
+    rank.checkpointer._saver._writer.submit(lambda: (disk_is_busy.set(), disk_is_free.wait()))
     # or that job could free its place in the queue at any later time
     assert disk_is_busy.wait(LIMIT_S)
     for number in range(1, 7):
@@ -348,7 +349,7 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
     disk_is_free.set()
     rank.checkpointer.close()
     assert rank.warnings[-1].startswith("checkpoint 6 was skipped: the disk is still busy")
-    assert ShardStorage(tmp_path, 0, 1).load(1)["model"]["0.bias"].eq(1).all()
+    assert load_shard(ShardStorage(tmp_path, 0, 1).path(1))["model"]["0.bias"].eq(1).all()
 
 
 @pytest.mark.slow

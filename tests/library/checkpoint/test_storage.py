@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from helpers import complete_checkpoints
-from lasgd.library.checkpoint.storage import ShardStorage, list_shards
+from lasgd.library.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.run_folder.records import has_checkpoint, is_safe_to_overwrite
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
@@ -35,7 +35,7 @@ def files_of_at_most(n_bytes: int):
 def test_what_is_written_is_read_back(tmp_path):
     checkpoints = ShardStorage(tmp_path / "checkpoints", index=1, num_shards=3)
     checkpoints.save(4, STATE)
-    state = checkpoints.load(4)
+    state = load_shard(checkpoints.path(4))
     assert torch.equal(state["model"]["weight"], STATE["model"]["weight"])
     assert available(checkpoints) == [(4, 3)]
     assert available(ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)) == []
@@ -51,7 +51,7 @@ def test_a_full_disk_leaves_the_earlier_checkpoint_and_no_trace_of_the_new_one(t
     )
     assert "earlier checkpoints are kept" in str(caught.value)
     assert [path.name for path in checkpoints.folder.iterdir()] == ["000001"]
-    assert torch.equal(checkpoints.load(1)["model"]["weight"], STATE["model"]["weight"])
+    assert torch.equal(load_shard(checkpoints.path(1))["model"]["weight"], STATE["model"]["weight"])
 
 
 def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_its_shard(
@@ -72,7 +72,7 @@ def test_a_rank_that_removes_the_folder_it_could_not_fill_costs_no_other_rank_it
     monkeypatch.setattr(Path, "mkdir", mkdir_just_before_the_other_gives_up)
     other.save(2, STATE)
     assert len(disturbed) == 2
-    assert torch.equal(other.load(2)["model"]["weight"], STATE["model"]["weight"])
+    assert torch.equal(load_shard(other.path(2))["model"]["weight"], STATE["model"]["weight"])
 
 
 def test_a_folder_that_disappears_during_mkdir_is_created_again(tmp_path, monkeypatch):
@@ -90,7 +90,7 @@ def test_a_folder_that_disappears_during_mkdir_is_created_again(tmp_path, monkey
     monkeypatch.setattr(Path, "is_dir", gone_by_now)
     checkpoints.save(2, STATE)
     assert asked
-    assert torch.equal(checkpoints.load(2)["model"]["weight"], STATE["model"]["weight"])
+    assert torch.equal(load_shard(checkpoints.path(2))["model"]["weight"], STATE["model"]["weight"])
 
 
 def test_a_file_where_the_folder_should_be_is_named_as_that(tmp_path):
@@ -115,7 +115,7 @@ def test_a_disk_that_refuses_at_the_last_moment_leaves_no_half_file(tmp_path, mo
             checkpoints.save(number, STATE)
     monkeypatch.undo()
     assert [path.name for path in checkpoints.folder.rglob("*")] == ["000001", "rank-0-of-3.pt"]
-    assert torch.equal(checkpoints.load(1)["model"]["weight"], STATE["model"]["weight"])
+    assert torch.equal(load_shard(checkpoints.path(1))["model"]["weight"], STATE["model"]["weight"])
 
 
 def test_a_checkpoint_of_another_version_is_named(tmp_path):
@@ -123,7 +123,7 @@ def test_a_checkpoint_of_another_version_is_named(tmp_path):
     checkpoints.path(3).parent.mkdir(parents=True)
     torch.save({"version": 99}, checkpoints.path(3))
     with pytest.raises(ConfigurationError, match="not a checkpoint of this version"):
-        checkpoints.load(3)
+        load_shard(checkpoints.path(3))
 
 
 def flipped(content: bytes, at: int) -> bytes:
@@ -150,7 +150,7 @@ def test_whatever_is_in_a_damaged_checkpoint_the_error_names_the_file(tmp_path, 
     path = checkpoints.path(3)
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(ConfigurationError, match=r"000003/rank-2-of-3\.pt cannot be read: "):
-        checkpoints.load(3)
+        load_shard(checkpoints.path(3))
 
 
 def test_nothing_in_a_checkpoint_is_executed(tmp_path):
@@ -162,7 +162,7 @@ def test_nothing_in_a_checkpoint_is_executed(tmp_path):
     checkpoints.save(1, {})
     torch.save({"trap": Trap()}, checkpoints.path(1))
     with pytest.raises(ConfigurationError, match="cannot be read"):
-        checkpoints.load(1)
+        load_shard(checkpoints.path(1))
     assert not (tmp_path / "sprung").exists()
 
 

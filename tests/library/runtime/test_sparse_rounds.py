@@ -176,7 +176,7 @@ def test_an_invalid_payload_stops_all_ranks_and_its_receiver_names_the_sender(mo
 @pytest.mark.slow
 def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypatch, is_large):
     monkeypatch.setattr(
-        "lasgd.library.checkpoint.checkpointer.MAX_COPIED_BYTES", 0 if is_large else 2**30
+        "lasgd.library.checkpoint.saving.MAX_COPIED_BYTES", 0 if is_large else 2**30
     )
 
     def crash(rank: int, averaging: lasgd.Averaging) -> None:

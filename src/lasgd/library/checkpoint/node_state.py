@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.library.checkpoint.stateful import plain_state
+from lasgd.library.checkpoint.stateful import optimizers_in, plain_state
+from lasgd.library.checkpoint.storage import Shard
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
 from lasgd.library.runtime.data.local_loader import estimate_states
@@ -18,12 +19,12 @@ from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, Who
 from lasgd.library.runtime.nodes.node_weights import sharded_like, unsharded
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
-Shard = dict[str, Any]
-"""The contents of one checkpoint file, or an empty dict if there is none."""
-
 
 class StateExchange:
-    """The exchange of a lone rank, which has all of its state. On a node, it is collective."""
+    """The exchange of a lone rank, which has all of its state.
+
+    In the subclasses for a node, the `wait_` methods are collective over the node's ranks.
+    """
 
     def saved_model(self, model: torch.nn.Module) -> torch.nn.Module:
         """Returns the module whose state is saved for the script's `model`."""
@@ -56,18 +57,18 @@ class _NodeExchange(StateExchange):
         self._node.wait_gathered("a checkpoint", None)
         self._weights.wait_collected()
         entries = {}
-        for name, stateful in objects.items():
-            if isinstance(stateful, Optimizer) and self._weights.is_sharded:
-                entries[name] = self._wait_unsharded(stateful)
+        if self._weights.is_sharded:  # under DDP, the leader's optimizers have the whole state
+            for name, optimizer in optimizers_in(objects).items():
+                entries[name] = self._wait_unsharded(optimizer)
         payloads = self._node.wait_gathered_bytes(_serialize(self._own_state(objects)))
         entries["followers"] = [_deserialize(payload) for payload in payloads[1:]]
         return entries
 
     def wait_distributed(self, read: Callable[[], Shard], objects: Mapping[str, Any]) -> Shard:
         shard = self._wait_shard(read)
-        for name, stateful in objects.items():
-            if isinstance(stateful, Optimizer) and name in shard:
-                _wait_sharded(stateful, shard[name]["state"])
+        for name, optimizer in optimizers_in(objects).items():
+            if name in shard:
+                _wait_sharded(optimizer, shard[name]["state"])
         return shard
 
     def wait_model_distributed(self) -> None:
@@ -76,6 +77,7 @@ class _NodeExchange(StateExchange):
     def _wait_unsharded(self, optimizer: Optimizer) -> dict[str, Any]:
         state = optimizer.state_dict()
         whole = {}
+        # Unsharding is collective, so followers do it too, although they keep nothing.
         for index, values in state["state"].items():
             whole[index] = {key: self._keep(unsharded(value)) for key, value in values.items()}
         return state | {"state": whole}
@@ -102,7 +104,9 @@ class _LeaderExchange(_NodeExchange):
         message = {name: state for name, state in shard.items() if name != "model"}
         if shard:
             entries = shard["averaging"].items()
-            message["averaging"] = {key: v for key, v in entries if not isinstance(v, Tensor)}
+            message["averaging"] = {
+                key: value for key, value in entries if not isinstance(value, Tensor)
+            }
         payload = _serialize(message)
         self._node.wait_gathered("resume", len(payload))
         buffer = torch.frombuffer(bytearray(payload), dtype=torch.uint8)
@@ -139,7 +143,9 @@ class _FollowerExchange(_NodeExchange):
         has_same_size = len(saved) == len(self._node.ranks) - 1
         if has_same_size and saved[self._node.local_rank - 1]:
             states, loaders = saved[self._node.local_rank - 1]
-        else:  # it keeps its random state, and continues where the leader's loader was
+        else:
+            # The leader's random state would give both ranks the same dropout masks, so this rank
+            # keeps its own. It continues where the leader's loader was.
             states = {"rng": {}}
             loaders = estimate_states([shard["averaging"]["loaders"]], 1)
         shard["averaging"]["loaders"] = loaders

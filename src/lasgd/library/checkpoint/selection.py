@@ -1,7 +1,8 @@
-"""Agrees with all ranks on the checkpoint to resume from, whichever files each of their disks holds."""
+"""Agrees with all ranks on the checkpoint to resume from, whichever files their disks hold."""
 
 from __future__ import annotations
 
+import itertools
 import math
 import shutil
 from collections import defaultdict
@@ -12,8 +13,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from lasgd.library.checkpoint.storage import ShardFile, list_shards, load_shard
-from lasgd.library.checkpoint.transfer import wait_newest
+from lasgd.library.checkpoint.storage import Shard, ShardFile, list_shards, load_shard
+from lasgd.library.checkpoint.transfer import RECEIVED_PREFIX, wait_newest
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
@@ -21,6 +22,8 @@ from lasgd.library.runtime.data.local_loader import estimate_states
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
 _ShardFiles = Annotated[list[ShardFile], Meta(max_length=2**16)]
+
+_PROGRESS_KEYS = ("samples", "loaders", "loader_ranks")
 
 
 @dataclass
@@ -34,9 +37,14 @@ class _Candidate:
     holders: dict[int, list[int]] = field(default_factory=lambda: defaultdict(list))
     """For each shard that exists anywhere, the indices of the ranks that can read it."""
 
+    def contains(self, file: ShardFile) -> bool:
+        """Returns whether `file` is a shard of this checkpoint."""
+        is_same_attempt = file.attempt == self.attempt
+        return is_same_attempt and (file.number, file.num_shards) == (self.number, self.num_shards)
+
 
 class CheckpointSelector:
-    """Finds the newest usable checkpoint in the ranks' folders, and returns this rank's shard of it.
+    """Finds the newest usable checkpoint in the ranks' folders, and loads this rank's shard.
 
     If every shard exists and the number of ranks is unchanged, each rank gets its own. Otherwise
     all ranks reshard the shards of the host that has the most. Missing shards cost only the local
@@ -51,10 +59,7 @@ class CheckpointSelector:
         runtime: RankRuntime,
         objects: Mapping[str, Any],
     ):
-        """Received files are stored in `scratch` until they are loaded.
-
-        Nothing in `folder` is changed.
-        """
+        """Changes nothing in `folder`. Received files stay in `scratch` until they are loaded."""
         self._folder = folder
         self._scratch = scratch
         self._group = group
@@ -62,13 +67,15 @@ class CheckpointSelector:
         self._objects = objects
         self._timeout_s = runtime.config.start_timeout_s
         self._averaged = runtime.replica.layout.names(objects["model"])
+        self._files: list[list[ShardFile]] = []  # of every rank, in the order of the members
+        self._index = 0  # of this rank among the members
         self.warnings: list[str] = []
         """What was skipped or converted. The list is equal on all ranks."""
         self.max_number = 0
         """The highest number of any checkpoint on any rank's disk."""
 
     def wait_selected(self) -> tuple[int, dict[str, Any]] | None:
-        """Returns the number of the checkpoint and this rank's shard, or None if no rank has any file.
+        """Returns the checkpoint's number and this rank's shard, or None if no rank has a file.
 
         Collective.
 
@@ -98,35 +105,27 @@ class CheckpointSelector:
         self.warnings = []
         return any(self._files)
 
-    def _wait_usable(self) -> tuple[int, dict[str, Any]]:
+    def _wait_usable(self) -> tuple[int, Shard]:
+        # Every decision depends only on what all ranks have received, so they take the same path
+        # through this loop and its collectives.
         self.max_number = max(file.number for files in self._files for file in files)
         fallback = None
         for candidate in self._candidates():
-            number, (shard, local_problems) = candidate.number, self._wait_loaded(candidate)
-            report = [
-                bool(shard),
-                not local_problems or not self._is_exact(candidate),
-                local_problems,
-            ]
-            reports = self._group.wait_gather(
-                "shards", report, self._timeout_s, schema=tuple[bool, bool, list[str]]
-            )
-            readable, healthy, by_rank = zip(*reports, strict=True)
-            problems = "; ".join(
-                dict.fromkeys(problem for entries in by_rank for problem in entries)
-            )
+            number = candidate.number
+            shard, own_problems = self._wait_loaded(candidate)
+            problems, can_recover = self._wait_problems(candidate, shard, own_problems)
+            conversion = self._describe_conversion(candidate)
             if not problems:
-                self.warnings += self._describe_conversion(candidate)
+                self.warnings += conversion
                 return number, shard
-            if fallback is None and all(readable) and any(healthy):
+            if fallback is None and can_recover:
                 compromise = f"checkpoint {number} was the best to resume from, although {problems}"
-                fallback = (
-                    number,
-                    shard,
-                    [*self.warnings, compromise, *self._describe_conversion(candidate)],
-                )
-            if (warning := f"checkpoint {number} was skipped: {problems}") not in self.warnings:
+                fallback = number, shard, [*self.warnings, compromise, *conversion]
+            warning = f"checkpoint {number} was skipped: {problems}"
+            if warning not in self.warnings:
                 self.warnings.append(warning)
+
+        # Starting anew would silently lose the run, so this is an error.
         if fallback is None:
             raise ConfigurationError(
                 f"no checkpoint in {self._folder} can be used by every rank: "
@@ -136,181 +135,220 @@ class CheckpointSelector:
         number, shard, self.warnings = fallback
         return number, shard
 
-    def _candidates(self) -> list[_Candidate]:
-        """Returns the checkpoints, newest first.
+    def _wait_problems(
+        self, candidate: _Candidate, shard: Shard, own_problems: list[str]
+    ) -> tuple[str, bool]:
+        """Returns the problems of all ranks, and whether the run could recover from them."""
+        # Resharding leaves out the unhealthy shards, so its result is always healthy.
+        is_own_healthy = not own_problems or not self._is_exact(candidate)
+        report = [bool(shard), is_own_healthy, own_problems]
+        reports = self._group.wait_gather(
+            "shards", report, self._timeout_s, schema=tuple[bool, bool, list[str]]
+        )
+        readable, healthy, problems_by_rank = zip(*reports, strict=True)
+        # Ranks that reshard read the same files, and report the same problems.
+        problems = dict.fromkeys(itertools.chain.from_iterable(problems_by_rank))
+        return "; ".join(problems), all(readable) and any(healthy)
 
-        Hosts that trained separately may have reused each other's numbers.
-        """
-        candidates: dict[tuple[str, int, int], _Candidate] = {}
+    def _candidates(self) -> list[_Candidate]:
+        """Returns the checkpoints, newest first."""
+        by_key: dict[tuple[str, int, int], _Candidate] = {}
         for rank, files in enumerate(self._files):
             for file in files:
                 key = file.attempt, file.number, file.num_shards
-                candidate = candidates.setdefault(key, _Candidate(*key))
+                candidate = by_key.setdefault(key, _Candidate(*key))
                 candidate.samples = max(candidate.samples, file.samples)
                 candidate.holders[file.index].append(rank)
-        readable = {each.number: each.samples for each in candidates.values() if each.attempt}
-        # an unreadable file is reported unless a newer checkpoint is usable
-        for each in candidates.values():
-            each.samples = each.samples if each.attempt else readable.get(each.number, math.inf)
-        return sorted(
-            candidates.values(), key=lambda each: (each.samples, each.number), reverse=True
-        )
+        candidates = list(by_key.values())
+
+        # An unreadable file has no attempt and no samples. It is sorted with the readable shards of
+        # its number, or else first, so that it is reported unless a newer checkpoint is usable.
+        samples_by_number = {}
+        for candidate in candidates:
+            if candidate.attempt:
+                samples_by_number[candidate.number] = candidate.samples
+        for candidate in candidates:
+            if not candidate.attempt:
+                candidate.samples = samples_by_number.get(candidate.number, math.inf)
+
+        # Samples come first, because hosts that trained separately have unrelated numbers.
+        candidates.sort(key=lambda candidate: (candidate.samples, candidate.number), reverse=True)
+        return candidates
 
     def _is_exact(self, candidate: _Candidate) -> bool:
+        """Returns whether every rank can resume from its own shard, without resharding."""
         return len(candidate.holders) == candidate.num_shards == self._group.world_size
 
     def _describe_conversion(self, candidate: _Candidate) -> list[str]:
         missing = candidate.num_shards - len(candidate.holders)
-        saved_by = (
-            f"checkpoint {candidate.number} was saved by "
-            f"{format_count(candidate.num_shards, 'rank')}"
-        )
+        ranks = format_count(candidate.num_shards, "rank")
+        saved_by = f"checkpoint {candidate.number} was saved by {ranks}"
         if missing:
             return [
                 f"{saved_by}, and {missing} of their shards are missing; the run resumes from the "
                 "others"
             ]
-        return (
-            [] if self._is_exact(candidate) or self._group.policy.survives_lost_rank else [saved_by]
-        )
+        # An elastic run saves a single shard, so resharding is its normal case.
+        if self._is_exact(candidate) or self._group.policy.survives_lost_rank:
+            return []
+        return [saved_by]
 
-    def _wait_loaded(self, candidate: _Candidate) -> tuple[dict[str, Any], list[str]]:
-        """Returns this rank's shard of a checkpoint, which is empty if it is unusable, and any problems."""
-        runtime = self._runtime
+    def _describe_unreadable(self, candidate: _Candidate) -> list[str]:
+        """Returns the problems of the files that may belong to `candidate`, but cannot be read."""
+        problems = []
+        for rank, files in enumerate(self._files):
+            for file in files:
+                if not file.problem:
+                    continue
+                if (file.number, file.num_shards) == (candidate.number, candidate.num_shards):
+                    # The index of a single shard does not tell which rank has the file.
+                    owner = file.index if file.num_shards > 1 else rank
+                    problems.append(f"rank {owner}: {file.problem}")
+        return problems
+
+    def _wait_loaded(self, candidate: _Candidate) -> tuple[Shard, list[str]]:
+        """Returns this rank's shard of a checkpoint, empty if it is unusable, and any problems."""
+        algorithm = self._runtime.algorithm
         is_exact = self._is_exact(candidate)
-        unreadable = [
-            f"rank {file.index if file.num_shards > 1 else rank}: {file.problem}"
-            for rank, files in enumerate(self._files)
-            for file in files
-            if file.problem
-            and (file.number, file.num_shards) == (candidate.number, candidate.num_shards)
-        ]
-        if unreadable and (candidate.num_shards > len(candidate.holders) or not candidate.attempt):
+        unreadable = self._describe_unreadable(candidate)
+        # An unreadable file does no harm if another rank has an intact copy.
+        is_complete = bool(candidate.attempt) and len(candidate.holders) >= candidate.num_shards
+        if unreadable and not is_complete:
             return {}, unreadable
-        if not is_exact and not runtime.algorithm.shares_run_state:
-            kind = runtime.algorithm.name
-            return {}, [
-                f"checkpoints of {kind} cannot be resharded, so they need all shards and as many "
-                "ranks"
-            ]
-        problems: list[str] = []
+        if not is_exact and not algorithm.shares_run_state:
+            problem = (
+                f"checkpoints of {algorithm.name} cannot be resharded, so they need all shards and "
+                "as many ranks"
+            )
+            return {}, [problem]
+
         paths = self._wait_paths(candidate)
         if not paths:
             return {}, [f"rank {self._index}: no rank has sent the shard that it needs"]
+        problems: list[str] = []
         try:
             if is_exact:
-                return next(self._read(paths, problems)), problems
-            return self._reshard(candidate, paths, problems), problems
+                shard = next(self._read(paths, problems))
+            else:
+                shard = self._reshard(candidate, paths, problems)
+            return shard, problems
         except ConfigurationError as error:
+            # It is not raised, because the other ranks must learn of it and try an older one.
             return {}, [f"rank {self._index}: {error}"]
         finally:
             for path in paths.values():
-                if path.parent.name.startswith(".received-"):
+                if path.parent.name.startswith(RECEIVED_PREFIX):
                     shutil.rmtree(path.parent, ignore_errors=True)
 
     def _wait_paths(self, candidate: _Candidate) -> dict[int, Path]:
-        """Returns a local file for each shard that this rank needs, and receives those that it lacks."""
-        holders = candidate.holders
+        """Returns a local file for each shard that this rank needs. Receives those it lacks."""
         is_exact = self._is_exact(candidate)
-        best = max(
-            range(self._group.world_size),
-            key=lambda rank: sum(rank in ranks for ranks in holders.values()),
-        )
+        models = [self._objects["model"]]
         paths = {}
-        for index in sorted(index for index in holders if is_exact or best in holders[index]):
-            own = self._own_file(candidate, index)
-            offer = own and (own.samples, own.path(self._folder))
+        # `wait_newest` is collective, so all ranks go through all shards that any of them needs.
+        for index in self._shards_to_load(candidate):
+            offer = self._offer(candidate, index)
             is_wanted = index == self._index or not is_exact
-            if is_exact and index in holders[index]:
-                path = offer[1] if offer and is_wanted else None
-            else:
-                models = [self._objects["model"]]
+            path = None
+            if not is_exact or index not in candidate.holders[index]:
                 path = wait_newest(
                     self._group, offer, self._scratch, self._timeout_s, models, is_wanted
                 )
+            elif is_wanted and offer is not None:  # the only rank that needs the shard has it
+                _, path = offer
             if path is not None:
                 paths[index] = path
         return paths
 
-    def _own_file(self, candidate: _Candidate, index: int) -> ShardFile | None:
-        key = candidate.attempt, candidate.number, candidate.num_shards, index
-        return next(
-            (
-                f
-                for f in self._files[self._index]
-                if (f.attempt, f.number, f.num_shards, f.index) == key
-            ),
-            None,
-        )
+    def _shards_to_load(self, candidate: _Candidate) -> list[int]:
+        """Returns the indices of all shards, or for resharding, of those on the fullest disk."""
+        holders = candidate.holders
+        if self._is_exact(candidate):
+            return sorted(holders)
 
-    def _read(self, paths: Mapping[int, Path], problems: list[str]) -> Iterator[dict[str, Any]]:
+        def count_shards(rank: int) -> int:
+            return sum(rank in ranks for ranks in holders.values())
+
+        best = max(range(self._group.world_size), key=count_shards)
+        return sorted(index for index in holders if best in holders[index])
+
+    def _offer(self, candidate: _Candidate, index: int) -> tuple[int, Path] | None:
+        """Returns the samples and the path of shard `index`, if it is on this rank's disk."""
+        for file in self._files[self._index]:
+            if candidate.contains(file) and file.index == index:
+                return file.samples, file.path(self._folder)
+        return None
+
+    def _read(self, paths: Mapping[int, Path], problems: list[str]) -> Iterator[Shard]:
+        """Loads the shards one at a time, and adds the unhealthy ones to `problems`."""
         for index, path in paths.items():
             shard = load_shard(path)
-            if not is_healthy(shard, self._averaged):
-                condition = (
-                    "was recovering"
-                    if shard["averaging"].get("is_recovering")
-                    else "held NaN or Inf"
-                )
-                problems.append(f"rank {index} {condition}")
+            if shard["averaging"].get("is_recovering"):
+                problems.append(f"rank {index} was recovering")
+            elif not is_healthy(shard, self._averaged):
+                problems.append(f"rank {index} held NaN or Inf")
             yield shard
 
     def _reshard(
         self, candidate: _Candidate, paths: Mapping[int, Path], problems: list[str]
-    ) -> dict[str, Any]:
-        custom = {
-            name: []
-            for name, stateful in self._objects.items()
-            if hasattr(stateful, "reshard_state_dict")
-        }
-        states: list[dict[str, Any]] = []
+    ) -> Shard:
+        # All shards together may not fit into memory. They are streamed, and only these small parts
+        # of each are kept.
+        progress: list[dict[str, Any]] = []
+        custom_states: dict[str, list[Any]] = {}
+        for name, stateful in self._objects.items():
+            if hasattr(stateful, "reshard_state_dict"):
+                custom_states[name] = []
 
-        def renumbered() -> Iterator[dict[str, Any]]:
-            for rank, shard in enumerate(self._read(paths, problems)):
-                shard["averaging"] |= {"rank": rank, "world_size": len(paths)}
-                states.append(
-                    {
-                        name: shard["averaging"][name]
-                        for name in ("samples", "loaders", "loader_ranks")
-                    }
-                )
-                for name in custom.keys() & shard.keys():
-                    custom[name].append(shard[name])
-                yield shard
+        def renumbered() -> Iterator[Shard]:
+            for rank, saved in enumerate(self._read(paths, problems)):
+                # Resharding needs a complete set, so the shards that exist are presented as one.
+                averaging = saved["averaging"]
+                averaging["rank"] = rank
+                averaging["world_size"] = len(paths)
+                progress.append({key: averaging[key] for key in _PROGRESS_KEYS})
+                for name in custom_states.keys() & saved.keys():
+                    custom_states[name].append(saved[name])
+                yield saved
 
         shards = renumbered()
         shard = self._runtime.reshard_checkpoint(shards)
         for _ in shards:  # all ranks must see the same states, also if one shard was enough
             pass
-        for name in custom.keys() & shard.keys():
-            shard[name] = self._objects[name].reshard_state_dict(custom[name], self._index)
+
+        for name in custom_states.keys() & shard.keys():
+            shard[name] = self._objects[name].reshard_state_dict(custom_states[name], self._index)
         if len(paths) < candidate.num_shards and self._index == 0:
-            shard["averaging"]["samples"] += max(
-                0, int(candidate.samples) - sum(state["samples"] for state in states)
-            )
-        # the states of one node's ranks must not be copied to another node
+            # The training of the missing ranks is in the mean, so one rank counts their samples.
+            loaded_samples = sum(state["samples"] for state in progress)
+            shard["averaging"]["samples"] += max(0, int(candidate.samples) - loaded_samples)
+        # The states of one node's ranks must not be copied to another node.
         shard.pop("followers", None)
-        shard["averaging"]["loaders"] = self._loader_states(candidate, states)
+        shard["averaging"]["loaders"] = self._loader_states(candidate, progress)
         return shard
 
     def _loader_states(
-        self, candidate: _Candidate, states: Sequence[Mapping[str, Any]]
+        self, candidate: _Candidate, progress: Sequence[Mapping[str, Any]]
     ) -> list[dict[str, Any]]:
-        """Returns the position in this rank's own loaders: the saved one if its disk has it, or else an estimate."""
-        files = self._files[self._index]
-        ranks = self._group.world_size
-        if self._group.policy.shards_checkpoints:
-            own = [file for file in files if (file.index, file.num_shards) == (self._index, ranks)]
-        else:  # the lowest of the ranks that share a folder has written to it
-            own = (
-                [file for file in files if file.num_shards == 1]
-                if self._files.index(files) == self._index
-                else []
-            )
-        own = [file for file in own if not file.problem and file.samples <= candidate.samples]
-        if own and any(state["loaders"] for state in states):
-            newest = max(own, key=lambda file: file.samples)
+        """Returns the position in this rank's own loaders, from its disk or else an estimate."""
+        usable = []
+        for file in self._written_files():
+            # A later position would skip batches that the resumed model has not trained on.
+            if not file.problem and file.samples <= candidate.samples:
+                usable.append(file)
+        saved_loaders = [state["loaders"] for state in progress]
+        if usable and any(saved_loaders):
+            newest = max(usable, key=lambda file: file.samples)
             return load_shard(newest.path(self._folder))["averaging"]["loaders"]
-        return estimate_states(
-            [state["loaders"] for state in states], states[0]["loader_ranks"] / ranks
-        )
+        return estimate_states(saved_loaders, progress[0]["loader_ranks"] / self._group.world_size)
+
+    def _written_files(self) -> list[ShardFile]:
+        """Returns the files on this rank's disk that a rank in its place has written."""
+        files = self._files[self._index]
+        if self._group.policy.shards_checkpoints:
+            place = self._index, self._group.world_size
+            return [file for file in files if (file.index, file.num_shards) == place]
+        # Ranks that list the same files share a folder, and the lowest of them has written to it.
+        if self._files.index(files) != self._index:
+            return []
+        return [file for file in files if file.num_shards == 1]

@@ -1,4 +1,4 @@
-"""The objects in a checkpoint, and the conversion of their state dicts to what can be saved safely."""
+"""The objects in a checkpoint, and the conversion of their state dicts to plain values."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lasgd.library.common.errors import ConfigurationError
@@ -18,18 +19,16 @@ from lasgd.library.runtime.rank_runtime import RankRuntime
 
 
 class RngState:
-    """Saves and restores the global random number generators, which determine dropout masks, for example."""
+    """Saves and restores the global random number generators, which draw dropout masks."""
 
     def __init__(self, device: torch.device, runtime: RankRuntime):
         self._device = device
         self._runtime = runtime
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the generator states.
-
-        Returns none after the end of the run, when all ranks share one seed again.
-        """
+        """Returns the generator states, or an empty dict outside of training."""
         if not self._runtime.is_running:
+            # After the end of the run, all ranks share one seed again.
             return {}
         state: dict[str, Any] = {"cpu": get_random_state()}
         if self._device.type == "cuda":
@@ -82,46 +81,56 @@ def as_stateful(name: str, value: Any) -> Any:
     )
 
 
+def optimizers_in(objects: Mapping[str, Any]) -> dict[str, Optimizer]:
+    """Returns the optimizers among the objects of a checkpoint, by name."""
+    return {name: value for name, value in objects.items() if isinstance(value, Optimizer)}
+
+
 def follows_steps(value: Any) -> bool:
-    """Returns whether `value` is a scheduler whose learning rates depend only on its arguments and its steps."""
+    """Returns whether `value` is a scheduler that depends only on its arguments and its steps."""
     return isinstance(value, LRScheduler) and not isinstance(value, ReduceLROnPlateau)
 
 
 def replay_scheduler(scheduler: Any, state: Mapping[str, Any]) -> None:
-    """Steps a new scheduler as often as the one that saved `state`, so that it keeps its own length."""
+    """Steps a new scheduler as often as the one that saved `state`. It keeps its own length."""
     while "last_epoch" not in state:  # a ChainedScheduler has only the counts of its parts
         state = state["_schedulers"][0]
     for group, lr in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
         group["lr"] = lr  # most schedulers derive the next value from this one
-    # that the optimizer has not stepped
+    # PyTorch would warn that the scheduler steps before its optimizer.
     with warnings.catch_warnings(action="ignore", category=UserWarning):
         for _ in range(state["last_epoch"]):
             scheduler.step()
 
 
 def cpu_bytes(state: Any) -> int:
-    """Returns the size of the CPU tensors in a nested state dict."""
-    if isinstance(state, torch.Tensor):
-        return state.nbytes if state.device.type == "cpu" and not state.is_sparse else 0
-    if isinstance(state, Mapping | list | tuple):
-        return sum(map(cpu_bytes, state.values() if isinstance(state, Mapping) else state))
+    """Returns the size of the dense CPU tensors in a nested state dict."""
+    if isinstance(state, torch.Tensor) and state.device.type == "cpu" and not state.is_sparse:
+        return state.nbytes
+    if isinstance(state, Mapping):
+        return sum(map(cpu_bytes, state.values()))
+    if isinstance(state, list | tuple):
+        return sum(map(cpu_bytes, state))
     return 0
 
 
 def plain_state(state: Any, copies: bool) -> Any:
-    """Returns a nested state dict in plain containers.
+    """Returns a nested state dict in containers that `torch.load(weights_only=True)` accepts.
 
-    With `copies`, it shares no memory and is on the CPU.
+    With `copies`, it shares no memory with `state` and is on the CPU.
     """
     if isinstance(state, torch.Tensor):
-        return state.detach().to("cpu", copy=True) if copies else state.detach()
+        if copies:
+            return state.detach().to("cpu", copy=True)
+        return state.detach()
     if isinstance(state, Counter):  # MultiStepLR keeps its milestones in one
         return state.copy()
     if isinstance(state, Mapping):
         return {key: plain_state(value, copies) for key, value in state.items()}
-    if isinstance(state, list | tuple):
-        return (list if isinstance(state, list) else tuple)(
-            plain_state(value, copies) for value in state
-        )
-    # weights_only rejects NumPy types
-    return state.item() if isinstance(state, np.generic) else copy.deepcopy(state)
+    if isinstance(state, list):
+        return [plain_state(value, copies) for value in state]
+    if isinstance(state, tuple):
+        return tuple(plain_state(value, copies) for value in state)
+    if isinstance(state, np.generic):  # weights_only rejects NumPy types
+        return state.item()
+    return copy.deepcopy(state)

@@ -19,7 +19,15 @@ from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.run_folder.file_utils import atomic_write, find_paths
 
 FORMAT_VERSION = 5
-MAX_CREATE_ATTEMPTS = 100
+MAX_CREATE_RETRIES = 100
+MAX_CAUSE_LENGTH = 200
+
+SHARD_PATTERN = "*/rank-*-of-*.pt"
+_PARTIAL_SHARD_PATTERN = "*/.rank-*-of-*.pt.*.tmp"  # the temporary files of `atomic_write`
+_SHARD_NAME = re.compile(r"(?P<number>\d{6,})/rank-(?P<index>\d+)-of-(?P<num_shards>\d+)\.pt")
+
+Shard = dict[str, Any]
+"""The contents of one checkpoint file, or an empty dict if there is none."""
 
 
 @dataclass(frozen=True)
@@ -44,11 +52,10 @@ class ShardStorage:
     def start_save(self, number: int, shard: Mapping[str, Any]) -> Callable[[], None]:
         """Hands `shard` to the operating system, after which its tensors may change.
 
-        Raises LasgdError.
-
         Returns the function that waits for the disk and completes the file. Another thread may call
-        it.
+        it. Both raise LasgdError.
         """
+        # The generator keeps the file open, and the cleanup pending, between the two steps.
         steps = self._save_in_steps(self.path(number), shard)
         next(steps)
         return lambda: next(steps, None)
@@ -61,7 +68,9 @@ class ShardStorage:
                 torch.save({"version": FORMAT_VERSION, **shard}, file)
                 file.flush()
                 yield
-                if unsafe := torch.serialization.get_unsafe_globals_in_checkpoint(temporary):
+                # Otherwise the problem would show only when the run has to resume.
+                unsafe = torch.serialization.get_unsafe_globals_in_checkpoint(temporary)
+                if unsafe:
                     raise LasgdError(
                         f"{path} was not written, because {', '.join(unsafe)} cannot be loaded "
                         "safely. Keep only tensors and plain Python values in state dicts, or call "
@@ -69,32 +78,27 @@ class ShardStorage:
                     )
         except (LasgdError, OSError, RuntimeError) as error:
             with suppress(OSError):
-                path.parent.rmdir()
+                path.parent.rmdir()  # fails if other ranks have written their shards
             if isinstance(error, LasgdError):
                 raise
             raise LasgdError(
                 f"{path} could not be written: {_cause(error)}; earlier checkpoints are kept."
             ) from error
 
-    def load(self, number: int) -> dict[str, Any]:
-        """Loads this shard of checkpoint `number`. See `load_shard`."""
-        return load_shard(self.path(number))
-
     def prune(self, keep: range) -> None:
-        """Deletes this shard's files, including partially written ones, of checkpoints whose number is not in `keep`.
+        """Deletes this shard's files of the checkpoints whose number is not in `keep`.
 
-        Files from a run with more ranks are assigned to the current shards modulo `num_shards`.
-        Folders whose name is not a number, such as a user's backup copy, are ignored.
+        That includes partially written files. Files from a run with more ranks are assigned to the
+        current shards modulo `num_shards`.
         """
-        for path in find_paths(self.folder, "*/rank-*-of-*.pt") + find_paths(
-            self.folder, "*/.rank-*-of-*.pt.*.tmp"
-        ):
+        paths = find_paths(self.folder, SHARD_PATTERN)
+        paths += find_paths(self.folder, _PARTIAL_SHARD_PATTERN)
+        for path in paths:
             number = path.parent.name
             index = path.name.split("-")[1]
-            is_assigned = (
-                number.isdigit() and index.isdigit() and int(index) % self.num_shards == self.index
-            )
-            if is_assigned and int(number) not in keep:
+            if not (number.isdigit() and index.isdigit()):
+                continue  # a user's backup copy, for example
+            if int(index) % self.num_shards == self.index and int(number) not in keep:
                 with suppress(OSError):
                     path.unlink()
                     path.parent.rmdir()  # succeeds for the last shard only
@@ -106,10 +110,12 @@ class ShardFile(NamedTuple):
     number: int
     num_shards: int
     index: int  # pyright: ignore[reportIncompatibleMethodOverride]
-    # identifies the ranks that were started together; empty if the file cannot be read
     attempt: str = ""
-    samples: int = 0  # of all ranks together
-    problem: str = ""  # why the file cannot be read
+    """Identifies the ranks that were started together. It is empty if the file cannot be read."""
+    samples: int = 0
+    """The samples of all ranks together."""
+    problem: str = ""
+    """Why the file cannot be read."""
 
     def path(self, folder: Path) -> Path:
         """Returns the path of the file in `folder`."""
@@ -119,77 +125,82 @@ class ShardFile(NamedTuple):
 def list_shards(folder: Path) -> list[ShardFile]:
     """Describes all shards in `folder`, without reading their tensors."""
     files = []
-    for path in find_paths(folder, "*/rank-*-of-*.pt"):
-        if match := re.fullmatch(
-            r"(\d{6,})/rank-(\d+)-of-(\d+)\.pt", f"{path.parent.name}/{path.name}"
-        ):
-            file = ShardFile(int(match[1]), int(match[3]), int(match[2]))
-            try:
-                shard = load_shard(path, lazily=True)
-                files.append(
-                    file._replace(
-                        attempt=shard["attempt"], samples=shard["averaging"]["agreed_samples"]
-                    )
-                )
-            except (ConfigurationError, KeyError) as error:
-                problem = (
-                    str(error)
-                    if isinstance(error, ConfigurationError)
-                    else f"{path} is not a checkpoint"
-                )
-                # a running rank may delete it
-                files += [file._replace(problem=problem)] if path.exists() else []
+    for path in find_paths(folder, SHARD_PATTERN):
+        match = _SHARD_NAME.fullmatch(f"{path.parent.name}/{path.name}")
+        if match is None:
+            continue
+        file = ShardFile(int(match["number"]), int(match["num_shards"]), int(match["index"]))
+        file = _add_contents(file, path)
+        # A running rank may have deleted the file since it was listed.
+        if not file.problem or path.exists():
+            files.append(file)
     return files
 
 
-def load_shard(path: Path, lazily: bool = False) -> dict[str, Any]:
+def _add_contents(file: ShardFile, path: Path) -> ShardFile:
+    """Returns `file` with its attempt and its samples, or else with its problem."""
+    try:
+        shard = load_shard(path, lazily=True)
+        return file._replace(attempt=shard["attempt"], samples=shard["averaging"]["agreed_samples"])
+    except ConfigurationError as error:
+        return file._replace(problem=str(error))
+    except KeyError:
+        return file._replace(problem=f"{path} is not a checkpoint")
+
+
+def load_shard(path: Path, lazily: bool = False) -> Shard:
     """Loads a shard to the CPU, without executing code from the file.
 
-    `lazily` maps it and skips the checksums.
-
-    Raises ConfigurationError if the file is damaged or has another format version.
+    With `lazily`, the file is memory-mapped and its checksums are not verified. Raises
+    ConfigurationError if the file is damaged or has another format version.
     """
     try:
-        # torch.save stores a CRC-32 per record, which torch.load ignores
-        with zipfile.ZipFile(path) as archive:
-            if any(record.compress_type != zipfile.ZIP_STORED for record in archive.infolist()):
-                # torch.save never compresses
-                raise ValueError("it is compressed, and could expand to any size")
-            if not lazily and (record := archive.testzip()):
-                raise ValueError(f"damaged: the checksum of record {record} does not match")
+        _check_archive(path, verifies_checksums=not lazily)
         shard = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
+    except zipfile.BadZipFile as error:
+        raise ConfigurationError(f"{path} cannot be read: truncated or not a checkpoint") from error
     except Exception as error:  # a damaged file can raise any exception type
-        cause = (
-            "truncated or not a checkpoint"
-            if isinstance(error, zipfile.BadZipFile)
-            else _cause(error)
-        )
-        raise ConfigurationError(f"{path} cannot be read: {cause}") from error
+        raise ConfigurationError(f"{path} cannot be read: {_cause(error)}") from error
     if not isinstance(shard, dict) or shard.get("version") != FORMAT_VERSION:
         raise ConfigurationError(f"{path} is not a checkpoint of this version of lasgd")
     return shard
 
 
-def _create_file(path: Path, attempts: int = MAX_CREATE_ATTEMPTS) -> BinaryIO:
-    """Creates the parent folder of `path` and opens the file for writing, retrying if the folder disappears.
+def _check_archive(path: Path, verifies_checksums: bool) -> None:
+    with zipfile.ZipFile(path) as archive:
+        # The file may come from another machine, and torch.save never compresses.
+        if any(record.compress_type != zipfile.ZIP_STORED for record in archive.infolist()):
+            raise ValueError("it is compressed, and could expand to any size")
+        if not verifies_checksums:
+            return
+        # torch.save stores a CRC-32 per record, which torch.load ignores.
+        damaged = archive.testzip()
+        if damaged:
+            raise ValueError(f"damaged: the checksum of record {damaged} does not match")
 
-    A rank that fails to write its shard removes the empty checkpoint folder, possibly right after
-    this rank created it.
-    """
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        return open(path, "wb")
-    except (FileExistsError, FileNotFoundError):
-        if not attempts:
-            raise
-    return _create_file(path, attempts - 1)
+
+def _create_file(path: Path) -> BinaryIO:
+    """Creates the parent folder of `path`, and opens the file for writing."""
+    retries = 0
+    while True:
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            return open(path, "wb")
+        except (FileExistsError, FileNotFoundError):
+            # A rank that fails to write its shard removes the empty checkpoint folder, possibly
+            # during or right after this rank's mkdir.
+            if retries == MAX_CREATE_RETRIES:
+                raise
+            retries += 1
 
 
 def _cause(error: BaseException) -> str:
-    """Returns the operating system's message from the exception chain of `error`, or else the error's first line."""
+    """Returns the operating system's message in the chain of `error`, or else its first line."""
     inner: BaseException | None = error
     while inner is not None:
         if isinstance(inner, OSError) and inner.strerror:
             return inner.strerror
         inner = inner.__cause__ or inner.__context__
-    return str(error).splitlines()[0][:200] if str(error) else type(error).__name__
+    if not str(error):
+        return type(error).__name__
+    return str(error).splitlines()[0][:MAX_CAUSE_LENGTH]

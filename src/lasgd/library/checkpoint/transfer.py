@@ -13,6 +13,7 @@ import shutil
 import struct
 import zipfile
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -33,6 +34,14 @@ MAX_PARTS = 2**20
 MAX_SHARE_OF_DISK = 0.9
 """A received checkpoint may take this share of the free space."""
 
+RECEIVED_PREFIX = ".received-"
+"""The name of a folder with a received file begins with this."""
+
+# The local header of a ZIP record has 30 bytes. Its last four are the lengths of the name and of
+# the extra field, which lie between the header and the data.
+_ZIP_HEADER_BYTES = 30
+_ZIP_LENGTHS = struct.Struct("<HH")
+
 PartSizes = Annotated[list[PositiveCount], Meta(max_length=MAX_PARTS)]
 """The sizes in bytes of the consecutive parts of a file."""
 
@@ -45,9 +54,7 @@ def wait_newest(
     models: Sequence[nn.Module] = (),
     is_wanted: bool = True,
 ) -> Path | None:
-    """Returns a local path to the newest checkpoint that any rank offers, or None if there is none.
-
-    Collective.
+    """Returns a local path to the newest checkpoint that any rank offers, if any. Collective.
 
     Args:
         group: The ranks. None of them may be joining a run in progress.
@@ -62,56 +69,91 @@ def wait_newest(
         ConfigurationError: If the file cannot be read or stored.
         PeerError: If another rank fails.
     """
-    all_samples = group.wait_gather("checkpoint", offer[0] if offer else -1, timeout_s, schema=int)
-    if (newest := max(all_samples)) < 0:
+    own_samples, own_path = offer or (-1, None)
+    all_samples = group.wait_gather("checkpoint", own_samples, timeout_s, schema=int)
+    newest = max(all_samples)
+    if newest < 0:
         return None
-    path = offer and Path(offer[1])
-    source = group.members[all_samples.index(newest)]
-    if group.world_size == 1:
-        return path if is_wanted else None
-    try:
-        own_sizes = _part_sizes(path) if path else []
-        own = list(_map(path, own_sizes, "c")) if path else []
-        pieces = Pieces(own)
-        summary = ""
-        if offer and offer[0] == newest:
-            summary = digest(json.dumps([own_sizes, pieces.summary]).encode()).hex()
-        replies = group.wait_gather(
-            "checkpoint", [summary, is_wanted], timeout_s, schema=tuple[Label, bool]
-        )
-        wanted = replies[group.members.index(source)][0]
-        if any(wants and each != wanted for each, wants in replies):
-            offered = own_sizes if group.rank == source else []
-            sizes = group.wait_gather("checkpoint", offered, timeout_s, schema=PartSizes)[
-                all_samples.index(newest)
-            ]
-            require(sizes, f"rank {source}", "a checkpoint", "it is empty")
-            if is_wanted and summary != wanted:
-                # The name is computed here, so no character of it comes from another rank.
-                key = digest(json.dumps([sizes, wanted]).encode())[4:12].hex()
-                path = Path(scratch) / f".received-{group.rank}-{key}" / "shard.pt"
-                pieces = Pieces(list(create_file(path, sizes, f"rank {source}")))
-            elif group.rank != source:
-                pieces = Pieces([])
-            state = [value for model in models for value in model.state_dict().values()]
-            known = [
-                local_tensor(value)
-                for value in state
-                if isinstance(value, Tensor) and not value.is_meta
-            ]
-            wait_copied(group, pieces, source, "a checkpoint", timeout_s, known + own)
-    except OSError as error:
-        raise ConfigurationError(
-            f"rank {group.rank}: the checkpoint could not be transferred: {error}"
-        ) from error
+    path = own_path
+    if group.world_size > 1:
+        source = group.members[all_samples.index(newest)]
+        transfer = _FileTransfer(group, source, Path(scratch), timeout_s, models, is_wanted)
+        try:
+            path = transfer.wait_file(own_path, is_newest=own_samples == newest)
+        except OSError as error:
+            raise ConfigurationError(
+                f"rank {group.rank}: the checkpoint could not be transferred: {error}"
+            ) from error
     return path if is_wanted else None
 
 
-def create_file(path: Path, sizes: list[int], sender: str) -> Sequence[Tensor]:
-    """Creates the folder and the file for the checkpoint of `sender`, and returns the file's parts, mapped for writing.
+@dataclass
+class _FileTransfer:
+    """One rank's part in copying the file of rank `source` to the ranks that want it."""
 
-    Raises OSError before creating either if one of them is a symbolic link, or if the file does not
-    fit on the disk.
+    group: RankGroup
+    source: int
+    scratch: Path
+    timeout_s: float
+    models: Sequence[nn.Module]
+    is_wanted: bool
+
+    def wait_file(self, path: Path | None, is_newest: bool) -> Path | None:
+        """Returns the received file, or this rank's own `path` if it needs none. Collective."""
+        group = self.group
+        source_index = group.members.index(self.source)
+        own_sizes = []
+        own_parts = []
+        if path is not None:
+            own_sizes = _part_sizes(path)
+            own_parts = list(_map(path, own_sizes, "c"))  # copy-on-write, so the file is safe
+        pieces = Pieces(own_parts)
+
+        # Files with equally many samples may still differ, so the ranks compare their contents.
+        summary = ""
+        if is_newest:
+            summary = digest(json.dumps([own_sizes, pieces.summary]).encode()).hex()
+        replies = group.wait_gather(
+            "checkpoint", [summary, self.is_wanted], self.timeout_s, schema=tuple[Label, bool]
+        )
+        source_summary, _ = replies[source_index]
+        # All ranks have the same replies, so they return here together, as with a shared disk.
+        if not any(wants and other != source_summary for other, wants in replies):
+            return path
+
+        offered = own_sizes if group.rank == self.source else []
+        all_sizes = group.wait_gather("checkpoint", offered, self.timeout_s, schema=PartSizes)
+        sizes = all_sizes[source_index]
+        require(sizes, f"rank {self.source}", "a checkpoint", "it is empty")
+        if self.is_wanted and summary != source_summary:
+            path = self._received_path(sizes, source_summary)
+            pieces = Pieces(list(create_file(path, sizes, f"rank {self.source}")))
+        elif group.rank != self.source:
+            pieces = Pieces([])  # it needs nothing, but must take part in the collectives
+        known = self._model_tensors() + own_parts
+        wait_copied(group, pieces, self.source, "a checkpoint", self.timeout_s, known)
+        return path
+
+    def _received_path(self, sizes: list[int], summary: str) -> Path:
+        # The name is computed here, so no character of it comes from another rank. It depends on
+        # the contents, so that a repeated transfer continues to fill the same file.
+        key = digest(json.dumps([sizes, summary]).encode())[4:12].hex()
+        return self.scratch / f"{RECEIVED_PREFIX}{self.group.rank}-{key}" / "shard.pt"
+
+    def _model_tensors(self) -> list[Tensor]:
+        tensors = []
+        for model in self.models:
+            for value in model.state_dict().values():
+                if isinstance(value, Tensor) and not value.is_meta:
+                    tensors.append(local_tensor(value))
+        return tensors
+
+
+def create_file(path: Path, sizes: list[int], sender: str) -> Sequence[Tensor]:
+    """Creates the file for the checkpoint of `sender`, and returns its parts, mapped for writing.
+
+    Raises OSError before creating the file or its folder if one of them is a symbolic link, or if
+    the file does not fit on the disk.
     """
     if path.is_symlink() or path.parent.is_symlink():
         raise OSError(f"{path} is or lies below a symbolic link")
@@ -145,19 +187,20 @@ def _part_sizes(path: Path) -> list[int]:
         contextlib.suppress(zipfile.BadZipFile, struct.error, ValueError),
     ):
         for record in zipfile.ZipFile(file).infolist():
-            # the lengths of the two fields between the header and the data
-            file.seek(record.header_offset + 26)
-            begin = record.header_offset + 30 + sum(struct.unpack("<HH", file.read(4)))
-            spans.append([begin, begin + record.compress_size])
-    cuts = {
-        at
-        for span in spans
-        if span[1] - span[0] >= MIN_TENSOR_BYTES
-        for at in span
-        if 0 < at < size
-    }
-    return [end - begin for begin, end in itertools.pairwise(sorted({0, size, *cuts}))]
+            header_end = record.header_offset + _ZIP_HEADER_BYTES
+            file.seek(header_end - _ZIP_LENGTHS.size)
+            begin = header_end + sum(_ZIP_LENGTHS.unpack(file.read(_ZIP_LENGTHS.size)))
+            spans.append((begin, begin + record.compress_size))
+
+    cuts = {0, size}
+    for begin, end in spans:
+        if end - begin >= MIN_TENSOR_BYTES:
+            # The records of a damaged file may lie outside of it.
+            cuts.update(offset for offset in (begin, end) if 0 < offset < size)
+    return [end - begin for begin, end in itertools.pairwise(sorted(cuts))]
 
 
 def _map(path: Path, sizes: list[int], mode: Any) -> Sequence[Tensor]:
-    return torch.from_numpy(np.memmap(path, mode=mode)).split(sizes) if sizes else ()
+    if not sizes:  # an empty file cannot be mapped
+        return ()
+    return torch.from_numpy(np.memmap(path, mode=mode)).split(sizes)
