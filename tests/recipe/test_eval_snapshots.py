@@ -15,10 +15,12 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotSaver, EvalSna
 
 
 def make_saver(out: Path, rank: int = 0, world_size: int = 1) -> EvalSnapshotSaver:
-    state = SimpleNamespace(samples=100, evaluation=1)
-    averaging: Any = SimpleNamespace(
-        rank=rank, world_size=world_size, uses_p2p=True, first_step_s=1.0, run_state=state
+    runtime = SimpleNamespace(
+        run_state=SimpleNamespace(samples=100, evaluation=1),
+        algorithm=SimpleNamespace(uses_p2p=True),
+        counters=SimpleNamespace(started_s=1.0),
     )
+    averaging: Any = SimpleNamespace(rank=rank, world_size=world_size, runtime=runtime)
     return EvalSnapshotSaver(averaging, Recorder(out), earlier_wall_s=1.0)
 
 

@@ -1,4 +1,4 @@
-"""Saves model snapshots during training, so that they can be evaluated afterwards without costing training time.
+"""Saves model snapshots during training, so that evaluating them costs no training time.
 
 At each evaluation point the leader saves the mean of the replicas in means/, and every rank saves
 its own replica in replicas/. The replicas give the consensus distance, and also the mean for
@@ -28,7 +28,7 @@ from lasgd.library.runtime.averaging import Averaging
 
 @dataclass(frozen=True)
 class EvalSnapshot:
-    """The flattened parameters of a model to evaluate, and the point of the run at which they were copied."""
+    """The flattened parameters of a model to evaluate, and when in the run they were copied."""
 
     vector: Tensor  # (D,)
     samples: int  # of all ranks
@@ -47,7 +47,7 @@ class EvalSnapshot:
 
 
 class EvalSnapshotStore:
-    """A subfolder of the run folder `out` that contains one safetensors file per model snapshot."""
+    """A subfolder of the run folder `out`, with one safetensors file per model snapshot."""
 
     def __init__(self, out: Path, name: str = "means"):
         self.folder = out / name
@@ -59,9 +59,10 @@ class EvalSnapshotStore:
         """
         self.folder.mkdir(parents=True, exist_ok=True)
         metadata = {name: json.dumps(value) for name, value in snapshot.metadata.items()}
-        with atomic_write(
-            self.folder / f"{snapshot.samples if index is None else index:012d}.safetensors"
-        ) as path:
+        if index is None:
+            index = snapshot.samples
+        # With leading zeros, the names sort like the indices.
+        with atomic_write(self.folder / f"{index:012d}.safetensors") as path:
             path.write_bytes(safetensors.torch.save({"vector": snapshot.vector}, metadata=metadata))
 
     def __len__(self) -> int:
@@ -75,7 +76,7 @@ class EvalSnapshotStore:
                 yield EvalSnapshot(file.get_tensor("vector"), **metadata)
 
     def remove(self, above: int = -1) -> None:
-        """Deletes the model snapshots with an index greater than `above`, and the folder if it becomes empty."""
+        """Deletes the snapshots with an index greater than `above`, and the folder if empty."""
         for path in self.folder.glob("*.safetensors"):
             if int(path.stem) > above:
                 path.unlink()
@@ -84,7 +85,7 @@ class EvalSnapshotStore:
 
 
 class EvalSnapshotSaver:
-    """Saves one rank's evaluation snapshots on a background thread, and skips a snapshot if the disk is busy.
+    """Saves one rank's snapshots on a background thread, and skips one if the disk is busy.
 
     `earlier_wall_s` is the duration of the run before this rank resumed or joined it.
     """
@@ -99,10 +100,11 @@ class EvalSnapshotSaver:
         self.writer = BackgroundWriter(recorder.warnings.add)
 
     def discard_stale(self) -> None:
-        """Deletes the snapshots that an earlier attempt saved after the checkpoint from which the run resumes."""
-        self._means.remove(above=self._averaging.runtime.run_state.samples)
+        """Deletes the snapshots that an earlier attempt saved after the resumed checkpoint."""
+        run_state = self._averaging.runtime.run_state
+        self._means.remove(above=run_state.samples)
         for evaluation, _, store in self._replica_stores():
-            if evaluation > self._averaging.runtime.run_state.evaluation:
+            if evaluation > run_state.evaluation:
                 store.remove()
 
     def save_mean(self, mean: MeanSnapshot) -> None:
@@ -113,34 +115,37 @@ class EvalSnapshotSaver:
 
     def save_replica(self, replica: MeanSnapshot) -> None:
         """Saves this rank's replica in replicas/EVALUATION-WORLD_SIZE/."""
-        store = EvalSnapshotStore(
-            self._replicas, f"{replica.evaluation}-{self._averaging.world_size}"
-        )
+        # The world size tells later whether the set is complete, because it may change in a run.
+        name = f"{replica.evaluation}-{self._averaging.world_size}"
+        store = EvalSnapshotStore(self._replicas, name)
         self._submit(store, replica, self._averaging.rank)
 
     def reduce_replicas(self) -> None:
-        """Reduces each complete set of saved replicas to their mean and RMS distance from it, then deletes them."""
-        distances: dict[int | None, float] = {}
+        """Replaces the saved replicas by their RMS distance from their mean.
+
+        For point-to-point algorithms, it also saves that mean.
+        """
+        distances: dict[int, float] = {}
         for evaluation, world_size, store in self._replica_stores():
-            if len(store) == world_size:
-                replicas = list(store)
-                distances[evaluation] = distance = consensus_distance(replicas)
-                if self._averaging.runtime.algorithm.uses_p2p:
-                    self._means.save(
-                        replace(replicas[0], vector=mean_replica(replicas), consensus=distance)
-                    )
+            if len(store) != world_size:  # a rank has skipped it, or has another disk
+                continue
+            replicas = list(store)
+            distance = consensus_distance(replicas)
+            distances[evaluation] = distance
+            if self._averaging.runtime.algorithm.uses_p2p:
+                vector = mean_replica(replicas)
+                self._means.save(replace(replicas[0], vector=vector, consensus=distance))
+
         for mean in self._means:
-            if (evaluation := self._evaluation_by_samples.get(mean.samples)) in distances:
+            evaluation = self._evaluation_by_samples.get(mean.samples)
+            if evaluation in distances:
                 self._means.save(replace(mean, consensus=distances[evaluation]))
         shutil.rmtree(self._replicas, ignore_errors=True)
 
     def wall_s(self, monotonic_s: float) -> float:
         """Converts a `time.monotonic()` value to seconds since the start of the run."""
-        return (
-            self._earlier_wall_s
-            + monotonic_s
-            - (self._averaging.runtime.counters.started_s or monotonic_s)
-        )
+        started_s = self._averaging.runtime.counters.started_s or monotonic_s
+        return self._earlier_wall_s + monotonic_s - started_s
 
     def _submit(self, store: EvalSnapshotStore, source: MeanSnapshot, index: int) -> None:
         snapshot = EvalSnapshot(source.vector, source.samples, self.wall_s(source.at_s))

@@ -72,7 +72,6 @@ def launch(
     settings.json and logs/ to the run folder `out`, and run.json if no rank could. Raises a
     LasgdError for the first rank that failed.
     """
-    shows_progress = settings.policy.display_rank is None
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     clear_fault_logs(out)
@@ -83,16 +82,7 @@ def launch(
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join is not None, stack)
         argv = _rank_argv(command, out, resume, emulation, trackers)
-        node_size = settings.elastic_node_size
-        environment = {}
-        if node_size == 1:  # otherwise each node has a process group of its own
-            environment = torchrun_environment(settings.world_size)
-        if isinstance(join, LighthouseOptions):
-            lighthouse = stack.enter_context(
-                Lighthouse(join, "lasgd train --join {}    # with the same settings")
-            )
-        else:
-            lighthouse = join or _host_store(settings, network, environment, stack)
+        lighthouse, environment = _open_rendezvous(settings, join, network, stack)
         rank_command = functools.partial(_rank_command, settings, out, argv, environment, network)
         ranks = RankLauncher(
             lighthouse,
@@ -101,21 +91,12 @@ def launch(
             stack,
             settings.max_restarts,
             grace_s,
-            node_size,
+            settings.elastic_node_size,
             on_lost=lambda _, message: notes.append(message),
             forwards_sigterm=join is not None,
             survives_lost_rank=settings.policy.survives_lost_rank,
         )
-        with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
-            if shows_progress:
-                display = displays.enter_context(ProgressDisplay(str(out)))
-                supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)
-            if settings.faults:
-                injector = FaultInjector(
-                    settings.faults, out, supervisor, network, ranks.start_rank
-                )
-                supervisor.poll_callbacks.append(injector.poll)
-            outcome = supervisor.wait_ended()
+        outcome = _wait_exited(ranks, settings, out, network, notes)
         # Say this at once, because the full report waits until the other machines are done.
         if outcome.cause and isinstance(lighthouse, Lighthouse):
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
@@ -126,33 +107,91 @@ def launch(
 
     for status in outcome.ended.values():
         _clean_up_after(status, out)
-    faults = read_fault_records(settings.faults, out)
-    exit_codes = [status.code for status in outcome.ended.values()]
-    interrupted = outcome.interrupted or INTERRUPTED in exit_codes
-    error = _find_error(outcome, result, settings.world_size, faults, interrupted)
-    try:
-        if file_version(out / "run.json") not in (None, previous_version):
-            _amend_record(out / "run.json", error, faults, notes)
-        elif error or faults or interrupted or shows_progress:
-            _write_missing_record(settings, out, emulation, error, faults, interrupted)
-    except LasgdError as write_error:
-        # It is only printed, so that it does not hide the run's own error.
-        print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)
-
+    error = _complete_record(settings, out, emulation, outcome, result, notes, previous_version)
     if error is not None:
         if outcome.cause is not None:
             error = _add_hints(error, settings, out, outcome.cause.rank, resume)
         raise error
     if run_failure:
         raise LasgdError(run_failure)
-    if shows_progress:
+    if _shows_progress(settings):
         _print_result(out)
     # This is raised last and is not in run.json, because the other ranks have continued and the
     # record is theirs.
     failure = ranks.script_failure
     if failure is not None:
         raise LasgdError(f"{describe_script_failure(failure)}\nSee {log_path(out, failure.rank)}")
-    return INTERRUPTED if interrupted else 0
+    return INTERRUPTED if _was_interrupted(outcome) else 0
+
+
+def _shows_progress(settings: TrainSettings) -> bool:
+    """Returns whether the launcher draws the progress display, because any rank may be lost."""
+    return settings.policy.display_rank is None
+
+
+def _was_interrupted(outcome: SupervisorResult) -> bool:
+    exit_codes = [status.code for status in outcome.ended.values()]
+    return outcome.interrupted or INTERRUPTED in exit_codes
+
+
+def _open_rendezvous(
+    settings: TrainSettings,
+    join: Invitation | LighthouseOptions | None,
+    network: ShapedNetwork | None,
+    stack: contextlib.ExitStack,
+) -> tuple[Invitation | Lighthouse, dict[str, str]]:
+    """Returns where the ranks rendezvous, and the environment variables that all of them get."""
+    environment = {}
+    if settings.elastic_node_size == 1:  # otherwise each node has a process group of its own
+        environment = torchrun_environment(settings.world_size)
+    if join is None:
+        return _host_store(settings, network, environment, stack), environment
+    if isinstance(join, LighthouseOptions):
+        lighthouse = Lighthouse(join, "lasgd train --join {}    # with the same settings")
+        return stack.enter_context(lighthouse), environment
+    return join, environment
+
+
+def _wait_exited(
+    ranks: RankLauncher,
+    settings: TrainSettings,
+    out: Path,
+    network: ShapedNetwork | None,
+    notes: list[str],
+) -> SupervisorResult:
+    """Supervises the ranks until all have exited, while showing progress and injecting faults."""
+    with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
+        if _shows_progress(settings):
+            display = displays.enter_context(ProgressDisplay(str(out)))
+            supervisor.poll_callbacks.append(RunWatcher(out, display, notes).poll)
+        if settings.faults:
+            injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
+            supervisor.poll_callbacks.append(injector.poll)
+        return supervisor.wait_ended()
+
+
+def _complete_record(
+    settings: TrainSettings,
+    out: Path,
+    emulation: LinkEmulation,
+    outcome: SupervisorResult,
+    result: MachineResult,
+    notes: Sequence[str],
+    previous_version: object,
+) -> LasgdError | None:
+    """Makes run.json say how the run has ended on this machine, and returns its error, if any."""
+    faults = read_fault_records(settings.faults, out)
+    interrupted = _was_interrupted(outcome)
+    error = _find_error(outcome, result, settings.world_size, faults, interrupted)
+    try:
+        if file_version(out / "run.json") not in (None, previous_version):
+            _amend_record(out / "run.json", error, faults, notes)
+        elif error or faults or interrupted or _shows_progress(settings):
+            _write_missing_record(settings, out, emulation, error, faults, interrupted)
+    except LasgdError as write_error:
+        # It is only printed, so that it does not hide the run's own error.
+        print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)
+    return error
 
 
 def _rank_argv(

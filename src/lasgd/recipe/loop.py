@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from lasgd.emulation.fault_injection import RankFaultInjector
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.library.checkpoint.checkpointer import Checkpointer
 from lasgd.library.recording.rank_reports import WarningLog
@@ -32,10 +33,9 @@ class TrainingLoop:
         padding: SlowStepEmulator,
         checkpointer: Checkpointer,
         notes: WarningLog,
-        moving_average: MovingAverage | None = None,
-        at_boundary: Sequence[Callable[[], None]] = (),
+        moving_average: MovingAverage | None,
+        injector: RankFaultInjector | None,
     ):
-        """Prepares the training loop. The callbacks in `at_boundary` run after every local step."""
         self._settings = settings
         self._model = model
         self._optimizer = optimizer
@@ -44,23 +44,30 @@ class TrainingLoop:
         self._padding = padding
         self._checkpointer = checkpointer
         self._notes = notes
-        self._at_boundary = at_boundary
+        self._injector = injector
         self._moving_average = moving_average
-        self._forward: Any = torch.compile(averaging.model) if settings.compile else averaging.model
+        self._forward: Any = averaging.model  # it has the DDP wrapper, if there is one
+        if settings.compile:
+            self._forward = torch.compile(averaging.model)
         self._device = next(model.parameters()).device
-        if (ddp := averaging.runtime.workers.ddp) is not None:
+        ddp = averaging.runtime.workers.ddp
+        if ddp is not None:
+            # DDP sends gradients during the backward pass, which must be slowed down as well.
             ddp.on_bucket(self._wait_bucket)
         if moving_average is not None:
+            # It has averaged the unhealthy weights that a recovery discards.
             averaging.runtime.on_recovery(moving_average.reset_to_model)
 
     def run(self) -> None:
-        """Trains until the final average is in the model, and saves the checkpoints that become due."""
+        """Trains until the final average is in the model, and saves checkpoints when due."""
         for batch in self._averaging.batches(self._batches):
-            self._averaging.log(loss=self._local_step(batch))
+            loss = self._local_step(batch)
+            self._averaging.log(loss=loss)
             if self._moving_average is not None:
                 self._moving_average.update()
-            for callback in self._at_boundary:
-                callback()
+            if self._injector is not None:
+                runtime = self._averaging.runtime
+                self._injector.at_boundary(self._model, runtime.run_state.round, runtime.counters)
             self._checkpointer.save_if_due()
 
     def _local_step(self, batch: Batch) -> Tensor:
@@ -78,6 +85,6 @@ class TrainingLoop:
         self._padding.wait_gradient_ready()
 
     def _wait_device(self) -> None:
+        # Step padding measures time on the host. Without padding, nothing needs to synchronize.
         if self._device.type == "cuda" and not self._padding.is_idle:
-            # step padding measures time on the host
             torch.cuda.current_stream(self._device).synchronize()

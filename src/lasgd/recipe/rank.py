@@ -1,9 +1,10 @@
-"""The process of one rank of `lasgd train`, built on `lasgd.attach`, `lasgd.Recorder` and `lasgd.Checkpointer`.
+"""The process of one rank of `lasgd train`.
 
     python -m lasgd.recipe.rank OUT [--resume DIR] [--link-emulation X] [--trackers X Y]
 
-The settings are read from OUT/settings.json. setup.py builds the model, loop.py trains it, and
-evaluation.py evaluates it and writes the results.
+It uses `lasgd.attach`, `lasgd.Recorder` and `lasgd.Checkpointer` like any other script. The
+settings are read from OUT/settings.json. setup.py builds the model, connection.py connects to the
+other ranks, loop.py trains, and evaluation.py evaluates the model and writes the results.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -25,23 +26,24 @@ from lasgd.emulation.fault_injection import RankFaultInjector
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
-from lasgd.library.api import connect
 from lasgd.library.checkpoint.checkpointer import Checkpointer
 from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.common.signals import STOP_SIGNALS, graceful_stop
-from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport, health_events
 from lasgd.library.recording.recorder import Recorder
 from lasgd.library.run_folder.disk_space import DiskSpaceMonitor
 from lasgd.library.run_folder.records import (
     LinkEmulation,
+    RunRecord,
     is_finished,
     read_json,
     write_json_atomically,
 )
+from lasgd.library.run_folder.timeline import Timeline
 from lasgd.recipe import intra_node_ddp, setup
+from lasgd.recipe.connection import on_exit, wait_connection
 from lasgd.recipe.data.batches import TrainingLoader
 from lasgd.recipe.display.live import ProgressDisplay, format_health_event, print_summary
 from lasgd.recipe.eval_snapshots import EvalSnapshotSaver
@@ -52,6 +54,13 @@ from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
 
 WRITE_TIMEOUT_S = 600.0
+"""How long a rank waits for its evaluation snapshots to reach the disk."""
+
+KEPT_CHECKPOINTS = 2
+"""A checkpoint is deleted only after the next one has been written."""
+
+MODELS_PER_SHARD = 4
+"""A shard contains the model, the momentum, the residual and the latest mean."""
 
 
 def run_rank(
@@ -65,16 +74,14 @@ def run_rank(
 
     Returns 0, or 130 if interrupted. Raises LasgdError.
     """
-    is_supervised = SUPERVISOR_PID_VARIABLE in os.environ
+    stop_signals = [signal.SIGINT] if _is_supervised() else STOP_SIGNALS
     with ExitStack() as stack:
         run = RankTrainingRun(settings, out, resume, link_emulation, trackers, stack)
-        stack.enter_context(
-            graceful_stop(run.stop, [signal.SIGINT] if is_supervised else STOP_SIGNALS)
-        )
+        stack.enter_context(graceful_stop(run.stop, stop_signals))
         run.train()
         code = run.finish()
-        # if Ctrl-C killed this finished rank, the supervisor would terminate the leader too
-        if is_supervised:
+        # If Ctrl-C killed this finished rank, the supervisor would terminate the leader too.
+        if _is_supervised():
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         return code
 
@@ -98,66 +105,29 @@ class RankTrainingRun:
         self.begin_s = time.monotonic()
         self.stop_requested = False
         self.link_emulation: LinkEmulation = link_emulation
+        self.padding: SlowStepEmulator | None = None
         self.stdout = stack.enter_context(fail_safe_output())
-        title = (
+        self.title = (
             f"{settings.algorithm}: {settings.model} on {Path(settings.data).name}, condition "
             f"{settings.condition}"
         )
-        self.display = ProgressDisplay(title)  # prints nothing unless it is entered
+        self.display = ProgressDisplay(self.title)  # prints nothing unless it is entered
         if int(os.environ.get("RANK", "0")) == settings.policy.display_rank:
             stack.enter_context(self.display)
 
         self.display.status("opening data and model")
-        self.device = setup.pick_device(settings.device)
-        self.data = setup.open_dataset(settings)
-        # else the launcher has
-        if os.environ.get("RANK") == "0" and SUPERVISOR_PID_VARIABLE not in os.environ:
-            print_line(self.data.describe())
-        self.model = setup.make_model(settings, self.data).to(self.device)
-        self.optimizer, samples = (
-            setup.make_optimizer(settings, self.model),
-            setup.budget(settings, self.data),
-        )
+        self._build_model(settings)
+        samples = setup.budget(settings, self.data)
 
         self.display.status("waiting for the other ranks")
         for topic in ("transport", "hyperparameters"):
             logging.getLogger(f"lasgd.{topic}").filters = [_print_choice]
         transport = setup.transport_factory(settings, link_emulation, self.model)
-        node_group = None
-        if settings.elastic_node_size > 1:  # only its first rank connects to the lighthouse
-            node_group = connect(
-                AveragingConfig(lighthouse="", start_timeout_s=settings.start_timeout_s)
-            )
-            stack.push(lambda _, error, __: node_group.leave(_describe(error)))
-        if node_group is None or node_group.rank == 0:
-            self.group, self.settings = setup.wait_connected(
-                settings, self.data, transport, resumes=resume is not None
-            )
-        else:
-            self.group = node_group
-            self.settings = settings
-        stack.push(lambda _, error, __: self.group.leave(_describe(error)))
-        recorded = recorded_settings(self.settings, samples)
-        report_group = None if node_group else self.group
-        self.recorder = Recorder(
-            out, title=title, settings=recorded, group=report_group, managed=True
-        )
-        self.warn, self.recorder.progress_hook = self.recorder.warnings.add, self._show_progress
-        self.recorder.warnings.emit = self._print_warning
-        self.averaging = setup.wait_attached(
-            self.settings,
-            samples,
-            self.group,
-            self.model,
-            self.optimizer,
-            self.recorder,
-            trackers,
-            node_group,
-        )
-        self.group = report_group or self.averaging.runtime.group
-        stack.callback(self.recorder.release)
-        stack.push(lambda _, error, __: self.averaging.close(_describe(error)))
-        if self.settings.nodes != settings.nodes and self.group.rank == 0:
+        self.connection = wait_connection(settings, self.data, transport, resume is not None, stack)
+        self.settings = self.connection.settings
+        self._wait_attached(samples, trackers, stack)
+        group = self.connection.group
+        if self.settings.nodes != settings.nodes and group.rank == 0:
             self.warn(
                 "the machines have different numbers of ranks or GPUs, so every rank trains by "
                 "itself"
@@ -166,59 +136,92 @@ class RankTrainingRun:
             raise ConfigurationError(
                 f"--out: {out} on this host holds a finished run. Choose another folder."
             )
-        self._wait_restore(resume)
+
+        self._wait_restored(resume)
         if self.recorder.is_leader():
             self._prepare_folder()
-        if self.group.policy.survives_lost_rank:
+        if group.policy.survives_lost_rank:
             stack.enter_context(graceful_stop(self.leave, [signal.SIGTERM]))
 
-    def _wait_restore(self, resume: Path | None) -> None:
+    # Setting up
+
+    def _build_model(self, settings: TrainSettings) -> None:
+        self.device = setup.pick_device(settings.device)
+        self.data = setup.open_dataset(settings)
+        # The launcher of supervised ranks has printed this line already.
+        if os.environ.get("RANK") == "0" and not _is_supervised():
+            print_line(self.data.describe())
+        self.model = setup.make_model(settings, self.data).to(self.device)
+        self.optimizer = setup.make_optimizer(settings, self.model)
+
+    def _wait_attached(
+        self, samples: int | None, trackers: Sequence[str], stack: ExitStack
+    ) -> None:
+        # The recorder is managed, because run.json is written only after the evaluation.
+        self.recorder = Recorder(
+            self.out,
+            title=self.title,
+            settings=recorded_settings(self.settings, samples),
+            group=self.connection.report_group,
+            managed=True,
+            on_warning=self._print_warning,
+            on_progress=self._show_progress,
+            extend_report=self._extend_report,
+        )
+        self.warn = self.recorder.warnings.add
+        self.averaging = setup.wait_attached(
+            self.connection, self.model, self.optimizer, samples, self.recorder, trackers
+        )
+        self.connection.adopt_group(self.averaging)
+        stack.callback(self.recorder.release)
+        on_exit(stack, self.averaging.close)
+
+    def _wait_restored(self, resume: Path | None) -> None:
         settings = self.settings
         averaging = self.averaging
+        # Seeding comes first, so that a checkpoint's random state replaces it.
         torch.manual_seed(setup.rank_seed(settings, averaging.rank))
-        self.state = RecipeCheckpointState(settings, averaging)
-        objects = {"recipe": self.state, "model": self.model, "optimizer": self.optimizer}
-        self.moving_average = (
-            None if settings.ema is None else MovingAverage(self.model, settings.ema)
-        )
-        if self.moving_average is not None:
+        state = RecipeCheckpointState(settings, averaging)
+        objects = {"recipe": state, "model": self.model, "optimizer": self.optimizer}
+        self.moving_average = None
+        if settings.ema is not None:
+            self.moving_average = MovingAverage(self.model, settings.ema)
             objects["moving_average"] = self.moving_average
         folder = self.out / "checkpoints"
-        is_leader = self.recorder.is_leader
         self.checkpointer = Checkpointer(
-            folder, averaging, objects, is_leader=is_leader, warn=self.warn
+            folder, averaging, objects, is_leader=self.recorder.is_leader, warn=self.warn
         )
-        self.start = self.state.wait_restore(self.checkpointer, resume)
-        self.snapshots = EvalSnapshotSaver(averaging, self.recorder, self.start.wall_s)
+        if resume is not None and not averaging.has_joined:
+            state.wait_restored(self.checkpointer, resume)
+        self.snapshots = EvalSnapshotSaver(averaging, self.recorder, state.earlier_wall_s)
 
     def _prepare_folder(self) -> None:
-        """Saves the settings, so that a host with its own disk can resume, and starts monitoring the disk space."""
-        settings = self.settings
-        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         self.snapshots.discard_stale()
+        # A host with its own disk needs its own copy of the settings to resume.
         try:
-            write_json_atomically(self.out / "settings.json", settings.model_dump(mode="json"))
+            write_json_atomically(self.out / "settings.json", self.settings.model_dump(mode="json"))
         except LasgdError as error:
             self.warn(f"this host cannot resume by itself: {error}")
-        size = sum(
-            tensor.nbytes
-            for tensor in self.model.state_dict().values()
-            if isinstance(tensor, torch.Tensor)
-        )
-        planned = {
-            "the model": size,
-            # Two checkpoints exist at a time, and a shard has the model, momentum, residual and
-            # latest mean.
-            "checkpoints": 2
-            * 4
-            * size
-            * ranks
-            * (settings.checkpoints > 0 or settings.checkpoint_every_s > 0),
-            "evaluations": size * settings.evaluations * (ranks + 1),
+        monitor = DiskSpaceMonitor(self.out, self._planned_bytes(), self.warn)
+        self.averaging.runtime.metrics_logger.add_sink(monitor)
+
+    def _planned_bytes(self) -> dict[str, int]:
+        """Returns how much disk space the ranks of this host will need, by purpose."""
+        settings = self.settings
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        values = self.model.state_dict().values()
+        model_bytes = sum(value.nbytes for value in values if isinstance(value, torch.Tensor))
+        checkpoint_bytes = 0
+        if settings.checkpoints > 0 or settings.checkpoint_every_s > 0:
+            checkpoint_bytes = KEPT_CHECKPOINTS * MODELS_PER_SHARD * model_bytes * ranks
+        return {
+            "the model": model_bytes,
+            "checkpoints": checkpoint_bytes,
+            # Each evaluation saves every replica and their mean.
+            "evaluations": model_bytes * settings.evaluations * (ranks + 1),
         }
-        self.averaging.runtime.metrics_logger.add_sink(
-            DiskSpaceMonitor(self.out, planned, self.warn)
-        )
+
+    # Signal handlers
 
     def stop(self) -> None:
         """Requests that all ranks stop training early.
@@ -238,135 +241,140 @@ class RankTrainingRun:
         else:
             self.averaging.leave()
 
+    # Training
+
     def train(self) -> None:
-        """Trains until the end of the run, then waits for the final average and for pending disk writes."""
+        """Trains until the end of the run, and waits for the final average and for the disk."""
         settings = self.settings
-        averaging = self.averaging
-        self.padding = SlowStepEmulator(
-            settings.condition,
-            # A restarted rank has a new number, but emulates the same machine as the rank that it
-            # replaces.
-            int(os.environ["LOCAL_RANK"])
-            if SUPERVISOR_PID_VARIABLE in os.environ
-            else averaging.rank,
-            settings.world_size,
-            settings.seed,
-            local_step=averaging.runtime.counters.local_steps,
-            waited_s=self._ddp_waited_s,
-        )
-        self.recorder.report_hook = self._extend_report
+        self.padding = self._create_padding()
         pins = self.device.type == "cuda"
         batches = TrainingLoader(
             self.data, settings.seed, settings.batch_size, settings.workers, pins, self.warn
         )
         with closing(batches):
-            trainer = TrainingLoop(
+            self._subscribe_to_evaluations()
+            loop = TrainingLoop(
                 settings,
                 self.model,
                 self.optimizer,
                 batches,
-                averaging,
+                self.averaging,
                 padding=self.padding,
                 checkpointer=self.checkpointer,
                 notes=self.recorder.warnings,
                 moving_average=self.moving_average,
-                at_boundary=self._register_callbacks(),
+                injector=self._create_injector(),
             )
             batches.wait_ready()
-            if not averaging.has_joined:
-                # Start the clock when every rank can load, so that a slow data loader start is not
-                # a straggler.
-                try:
-                    self.group.wait_exchange("ready", b"", settings.start_timeout_s)
-                except PeerError as error:
-                    self.group.policy.on_lost_rank(error)
-                averaging.start()
+            if not self.averaging.has_joined:
+                self._wait_started()
             self.display.status("")
-            trainer.run()
+            loop.run()
+
         if settings.checkpoints:
             self.checkpointer.save_final()
         self.checkpointer.close()
         if not self.snapshots.writer.wait_written(WRITE_TIMEOUT_S):
             self.warn(f"an evaluation snapshot was not written within {WRITE_TIMEOUT_S:g} s")
 
+    def _create_padding(self) -> SlowStepEmulator:
+        # A restarted rank has a new number, but emulates the same machine as the one it replaces.
+        machine = int(os.environ["LOCAL_RANK"]) if _is_supervised() else self.averaging.rank
+        return SlowStepEmulator(
+            self.settings.condition,
+            machine,
+            self.settings.world_size,
+            self.settings.seed,
+            local_step=self.averaging.runtime.counters.local_steps,
+            waited_s=self._ddp_waited_s,
+        )
+
     def _ddp_waited_s(self) -> float:
         ddp = self.averaging.runtime.workers.ddp
-        return 0.0 if ddp is None else ddp.waited_s
+        if ddp is None:
+            return 0.0
+        return ddp.waited_s
 
-    def _register_callbacks(self) -> list[Callable[[], None]]:
-        """Subscribes to the evaluation snapshots, and returns the callbacks to run after each local step."""
-        settings = self.settings
-        averaging = self.averaging
-        callbacks = []
-        if settings.nodes is None:
-            averaging.runtime.on_replica(self.snapshots.save_replica)
-        if self.recorder.can_lead() and not averaging.runtime.algorithm.uses_p2p:
-            averaging.runtime.on_evaluation(self.snapshots.save_mean)
-        if settings.faults:
-            injector = RankFaultInjector(settings.faults, averaging.rank, self.out)
-            callbacks.append(
-                lambda: injector.at_boundary(
-                    self.model, averaging.runtime.run_state.round, averaging.runtime.counters
-                )
-            )
-        return callbacks
+    def _create_injector(self) -> RankFaultInjector | None:
+        if not self.settings.faults:
+            return None
+        return RankFaultInjector(self.settings.faults, self.averaging.rank, self.out)
+
+    def _subscribe_to_evaluations(self) -> None:
+        runtime = self.averaging.runtime
+        if self.settings.nodes is None:
+            runtime.on_replica(self.snapshots.save_replica)
+        # Point-to-point algorithms never compute the mean. It is derived from the saved replicas.
+        if self.recorder.can_lead() and not runtime.algorithm.uses_p2p:
+            runtime.on_evaluation(self.snapshots.save_mean)
+
+    def _wait_started(self) -> None:
+        # The clock starts when every rank can load, so that a slowly starting data loader does not
+        # count as a straggler.
+        group = self.connection.group
+        try:
+            group.wait_exchange("ready", b"", self.settings.start_timeout_s)
+        except PeerError as error:
+            group.policy.on_lost_rank(error)
+        self.averaging.start()
+
+    # Finishing
 
     def finish(self) -> int:
-        """Disconnects from the other ranks, writes the results if this is the leader, and returns the exit code."""
-        averaging = self.averaging
-        if averaging.runtime.run_state.end is EndReason.DEPARTED:
+        """Disconnects, writes the results if this rank is the leader, and returns the exit code."""
+        if self.averaging.runtime.run_state.end is EndReason.DEPARTED:
             return 0
         record, timelines = self.recorder.wait_results()
-        averaging.close()
-        self.group.leave()
+        # The evaluation needs no other rank, so they may exit and free their GPUs meanwhile.
+        self.averaging.close()
+        self.connection.group.leave()
         intra_node_ddp.destroy_process_groups()
         if self.recorder.wait_leadership():
-            record.condition, record.link_emulation = (
-                self.settings.condition.canonical,
-                self.link_emulation,
-            )
-            record.start_s = (averaging.runtime.counters.started_s or self.begin_s) - self.begin_s
-            if record.status == "finished":
-                try:
-                    self.snapshots.reduce_replicas()
-                except LasgdError as error:  # the disk is full, and the model is more important
-                    record.notes.append(str(error))
-            models = (
-                [self.model]
-                if self.moving_average is None
-                else [self.model, self.moving_average.model]
-            )
-            writer = ResultWriter(
-                self.out,
-                self.settings,
-                self.data,
-                models,
-                self.display,
-                lambda: self.stop_requested,
-            )
-            averaged_s = max(
-                averaging.runtime.workers.rounds.arrived_s or 0.0,
-                averaging.runtime.end_agreed_s or time.monotonic(),
-            )
-            writer.write(record, timelines, wall_s=self.snapshots.wall_s(averaged_s))
-            print_summary(record.model_dump(mode="json"), out=str(self.out))
+            self._write_results(record, timelines)
         return INTERRUPTED if record.status == "interrupted" else 0
 
+    def _write_results(self, record: RunRecord, timelines: list[Timeline]) -> None:
+        runtime = self.averaging.runtime
+        record.condition = self.settings.condition.canonical
+        record.link_emulation = self.link_emulation
+        # Unlike the recorder's value, this includes opening the data and building the model.
+        record.start_s = (runtime.counters.started_s or self.begin_s) - self.begin_s
+        if record.status == "finished":
+            try:
+                self.snapshots.reduce_replicas()
+            except LasgdError as error:  # the disk is full, and the model is more important
+                record.notes.append(str(error))
+
+        models = [self.model]
+        if self.moving_average is not None:
+            models.append(self.moving_average.model)
+        writer = ResultWriter(
+            self.out, self.settings, self.data, models, self.display, lambda: self.stop_requested
+        )
+        last_round_s = runtime.workers.rounds.arrived_s or 0.0
+        end_agreed_s = runtime.end_agreed_s or time.monotonic()
+        wall_s = self.snapshots.wall_s(max(last_round_s, end_agreed_s))
+        writer.write(record, timelines, wall_s=wall_s)
+        print_summary(record.model_dump(mode="json"), out=str(self.out))
+
+    # Called by the recorder, on any thread
+
     def _show_progress(self, lines: Sequence[Mapping[str, Any]]) -> None:
-        health = [
-            format_health_event(event.model_dump())
-            for event in health_events(self.averaging.runtime.run_state)
-        ]
+        events = health_events(self.averaging.runtime.run_state)
+        health = [format_health_event(event.model_dump()) for event in events]
         self.display.show_lines(lines, [*health, *self.recorder.warnings.lines])
 
     def _print_warning(self, message: str) -> None:
-        # which shows its warnings in the display
-        if self.group.rank != self.settings.policy.display_rank:
-            print(f"rank {self.group.rank}: {message}", flush=True)
+        rank = self.connection.group.rank
+        if rank != self.settings.policy.display_rank:  # which shows its warnings in the display
+            print(f"rank {rank}: {message}", flush=True)
 
     def _extend_report(self, report: RankReport) -> None:
-        report.padded_steps, report.overruns = self.padding.steps, self.padding.overruns
-        # all ranks of a node report, and each has counted the samples of all
+        if self.padding is None:  # a joining rank already saves reports within `attach`
+            return
+        report.padded_steps = self.padding.steps
+        report.overruns = self.padding.overruns
+        # All ranks of a static node report, and each has counted the samples of the whole node.
         if not self.settings.elastic:
             report.record.samples //= self.settings.world_size // self.settings.replicas
         if self.stdout is not None and self.stdout.lost:
@@ -375,14 +383,15 @@ class RankTrainingRun:
             )
 
 
+def _is_supervised() -> bool:
+    """Returns whether `lasgd train` has started this rank, and not torchrun."""
+    return SUPERVISOR_PID_VARIABLE in os.environ
+
+
 def _print_choice(record: logging.LogRecord) -> bool:
-    """Prints the transport or the local hyperparameters as ordinary output, without the advice for scripts."""
+    """Prints a logged choice as ordinary output, without the advice for scripts, and drops it."""
     print(record.getMessage().partition(". Pass ")[0], flush=True)
     return False
-
-
-def _describe(error: BaseException | None) -> str | None:
-    return None if error is None else f"{type(error).__name__}: {error}"
 
 
 def main(argv: list[str]) -> int:
@@ -393,9 +402,8 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--link-emulation", default="none")
     parser.add_argument("--trackers", nargs="+", default=())
     arguments = parser.parse_args(argv)
-    return run_rank(
-        TrainSettings.model_validate(read_json(arguments.out / "settings.json")), **vars(arguments)
-    )
+    settings = TrainSettings.model_validate(read_json(arguments.out / "settings.json"))
+    return run_rank(settings, **vars(arguments))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,45 +13,31 @@ from lasgd.recipe.local_step import lr_factor
 from lasgd.recipe.settings import BUDGETS, MAY_DIFFER, TrainSettings
 
 
-@dataclass(frozen=True)
-class ResumePoint:
-    """How far the run had progressed when this rank started training."""
-
-    wall_s: float = 0.0
-    # of all ranks together; None unless the rank resumed from a checkpoint
-    samples: int | None = None
-
-
 def describe_extension(stored: TrainSettings, settings: TrainSettings, is_finished: bool) -> str:
-    """Returns the line that tells the user how a resumed run with the `stored` settings trains for its new budget."""
-    (unit, old), (_, new) = stored.budget, settings.budget
+    """Returns the line that says how a run with the `stored` settings trains for its new budget."""
+    unit, old = stored.budget
+    _, new = settings.budget
     text = (
         f"extending the run from {old:,.12g} to {new:,.12g} {unit}. The learning rate follows the "
         "schedule of the longer run"
     )
     if not is_finished:
         return text
-    return (
-        f"{text}: it continues at {settings.lr * lr_factor(old / new, settings.warmup):.2g} and "
-        "decays to zero"
-    )
+    lr = settings.lr * lr_factor(old / new, settings.warmup)
+    return f"{text}: it continues at {lr:.2g} and decays to zero"
 
 
 class RecipeCheckpointState:
-    """The state that `lasgd train` checkpoints in addition to the model, the optimizer and the averaging."""
+    """The state that `lasgd train` saves besides the model, the optimizer and the averaging."""
 
     def __init__(self, settings: TrainSettings, averaging: Averaging):
         self._settings = settings
         self._averaging = averaging
-        self._previous_wall_s = averaging.runtime.run_state.elapsed_s  # above 0 on a joining rank
+        self.earlier_wall_s = averaging.runtime.run_state.elapsed_s
+        """The duration of the run before this rank resumed or joined it."""
 
-    def wait_restore(self, checkpointer: Checkpointer, run_folder: Path | None) -> ResumePoint:
-        """Resumes from the checkpoints of `run_folder`, if one is given.
-
-        Collective. Raises ConfigurationError.
-        """
-        if run_folder is None or self._averaging.has_joined:
-            return ResumePoint(self._previous_wall_s)
+    def wait_restored(self, checkpointer: Checkpointer, run_folder: Path) -> None:
+        """Resumes from the checkpoints of `run_folder`. Collective. Raises ConfigurationError."""
         try:
             checkpointer.resume(run_folder / "checkpoints")
         except ConfigurationError as error:
@@ -62,14 +47,12 @@ class RecipeCheckpointState:
                 f"{error}. The images in {self._settings.data} have other classes or channels than "
                 "those of the resumed run; pass its dataset with --data"
             ) from error
-        return ResumePoint(self._previous_wall_s, self._averaging.runtime.run_state.samples)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the settings and the elapsed wall-clock time to store in a checkpoint."""
         now_s = time.monotonic()
-        wall_s = (
-            self._previous_wall_s + now_s - (self._averaging.runtime.counters.started_s or now_s)
-        )
+        started_s = self._averaging.runtime.counters.started_s or now_s
+        wall_s = self.earlier_wall_s + now_s - started_s
         return {"settings": self._settings.model_dump(mode="json"), "wall_s": wall_s}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -78,12 +61,12 @@ class RecipeCheckpointState:
         Raises ConfigurationError if a setting other than the budget has changed.
         """
         current = self._settings.model_dump(mode="json")
-        # it may predate a setting
-        saved = TrainSettings().model_dump(mode="json") | state["settings"]
-        for name in sorted((saved.keys() | current.keys()) - MAY_DIFFER - set(BUDGETS)):
+        saved = state["settings"]
+        must_match = (saved.keys() | current.keys()) - MAY_DIFFER - set(BUDGETS)
+        for name in sorted(must_match):
             if saved.get(name) != current.get(name):
                 raise ConfigurationError(
                     f"the checkpoint was saved with {name}={saved.get(name)!r}, but this run has "
                     f"{name}={current.get(name)!r}. Resume with the original settings"
                 )
-        self._previous_wall_s = state["wall_s"]
+        self.earlier_wall_s = state["wall_s"]

@@ -30,8 +30,8 @@ from lasgd.library.run_folder.records import (
 class WarningLog:
     """Collects the non-fatal problems of one rank for run.json. Any thread may add to it."""
 
-    # called with each new message, for example to print it
     emit: Callable[[str], None] | None = None
+    """Called with each new message, for example to print it."""
     messages: list[str] = field(default_factory=list)
     skipped_images: dict[str, None] = field(default_factory=dict)  # an ordered set
 
@@ -49,11 +49,12 @@ class WarningLog:
     @property
     def lines(self) -> list[str]:
         """The skipped images and the warnings, as lines for the progress display."""
+        # The copy is needed because another thread may add an image during the iteration.
         return [f"skipped image {name}" for name in list(self.skipped_images)] + self.messages
 
 
 class RankReport(BaseModel):
-    """The statistics (steps, samples, times, traffic) and warnings that one rank contributes to run.json."""
+    """The statistics and warnings that one rank contributes to run.json."""
 
     record: RankSummary
     padded_steps: int = 0  # local steps that were padded to an emulated duration
@@ -64,10 +65,9 @@ class RankReport(BaseModel):
     @classmethod
     def from_bytes(cls, payload: bytes, sender: str) -> RankReport:
         """Returns the report that `sender` has serialized as JSON. Raises MalformedMessageError."""
+        fields = decode(payload, sender, "its report", schema=dict[str, Any])
         try:
-            report = cls.model_validate(
-                decode(payload, sender, "its report", schema=dict[str, Any])
-            )
+            report = cls.model_validate(fields)
         except ValidationError as error:
             raise malformed(sender, "its report", " ".join(str(error).split())) from None
         times_s = report.record.compute_s, report.record.waited_s
@@ -78,7 +78,7 @@ class RankReport(BaseModel):
 def rank_record(
     rank: int, counters: RankCounters, rounds: int, compute_s: float, bytes_sent: int
 ) -> RankSummary:
-    """Returns one rank's statistics for run.json, such as its steps, samples, waiting time and bytes sent."""
+    """Returns one rank's statistics for run.json, such as its steps, times and bytes sent."""
     return RankSummary(
         rank=rank,
         local_steps=counters.local_steps,
@@ -98,41 +98,50 @@ def rank_record(
 def build_record(
     reports: Sequence[RankReport], run_state: SharedRunState | None, **fields: Any
 ) -> RunRecord:
-    """Returns the contents of run.json, given the reports of all ranks and the remaining `fields` of `RunRecord`.
+    """Returns the contents of run.json, from all ranks' reports and other `fields` of `RunRecord`.
 
     `run_state` is None for a run that was trained by another library.
     """
     padded_steps = sum(report.padded_steps for report in reports)
+    overruns = sum(report.overruns for report in reports)
+    skipped_images: list[str] = []
+    notes: list[str] = []
+    for report in reports:
+        skipped_images += report.skipped_images
+        notes += [f"rank {report.record.rank}: {note}" for note in report.notes]
+
     record = RunRecord(
         algorithm=fields["settings"]["algorithm"],
         environment=environment(),
         world_size=len(reports),
         ranks=[report.record for report in reports],
         samples=sum(report.record.samples for report in reports),
-        padding_overrun=sum(report.overruns for report in reports) / max(1, padded_steps),
-        skipped_images=list(
-            dict.fromkeys(name for report in reports for name in report.skipped_images)
-        ),
-        notes=[f"rank {report.record.rank}: {note}" for report in reports for note in report.notes],
+        padding_overrun=overruns / max(1, padded_steps),
+        skipped_images=list(dict.fromkeys(skipped_images)),
+        notes=notes,
         **fields,
     )
-    if run_state is not None:
-        record.wire, record.counted = run_state.wire, dict(run_state.samples_by_rank)
-        record.health, record.members = health_events(run_state), member_events(run_state)
-        if record.algorithm != "independent":  # whose ranks do not exchange their sample counts
-            record.samples = run_state.samples
+    if run_state is None:
+        return record
+    record.wire = run_state.wire
+    record.counted = dict(run_state.samples_by_rank)
+    record.health = health_events(run_state)
+    record.members = member_events(run_state)
+    if record.algorithm != "independent":  # whose ranks do not exchange their sample counts
+        record.samples = run_state.samples
     return record
 
 
 def health_events(run_state: SharedRunState) -> list[HealthEvent]:
     """Returns an event for each time that a rank diverged or had non-finite parameters."""
-    return [
-        HealthEvent.model_validate(
-            {"rank": event.rank, "round": event.round, "found": event.health.name.lower()}
-        )
-        for event in run_state.health_incidents
-        if not event.health.is_joining
-    ]
+    events = []
+    for incident in run_state.health_incidents:
+        if incident.health.is_joining:
+            continue
+        found = incident.health.name.lower()
+        fields = {"rank": incident.rank, "round": incident.round, "found": found}
+        events.append(HealthEvent.model_validate(fields))
+    return events
 
 
 def member_events(run_state: SharedRunState) -> list[MemberEvent]:
@@ -140,12 +149,10 @@ def member_events(run_state: SharedRunState) -> list[MemberEvent]:
     events = []
     lost = set()
     for change in run_state.changes:
-        lost |= set(change.lost)
-        events += [MemberEvent(rank=rank, round=change.round, what="gone") for rank in change.lost]
-        events += [
-            MemberEvent(
-                rank=rank, round=change.round, what="returned" if rank in lost else "joined"
-            )
-            for rank in change.joined
-        ]
+        for rank in change.lost:
+            lost.add(rank)
+            events.append(MemberEvent(rank=rank, round=change.round, what="gone"))
+        for rank in change.joined:
+            what = "returned" if rank in lost else "joined"
+            events.append(MemberEvent(rank=rank, round=change.round, what=what))
     return events

@@ -37,7 +37,8 @@ from lasgd.library.run_folder.records import (
 )
 from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.monitoring.metrics_logger import LogEntry
+from lasgd.library.runtime.monitoring.metrics_logger import LogEntry, LoggedEvaluation
+from lasgd.library.runtime.monitoring.stats import RankStats
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
 MAX_TIMELINE_INTERVALS = 200_000
@@ -54,7 +55,7 @@ crash."""
 class Recorder(RuntimeComponent):
     """Records a run in a folder that `lasgd watch` and `lasgd report` can read.
 
-    Needs the `record` extra.
+    It needs the `record` extra.
 
     `lasgd.attach(run="runs/a")` is short for `lasgd.attach(run=lasgd.Recorder("runs/a"))`. Every
     rank has a recorder, but only the leader, the lowest live rank that shares the folder, writes
@@ -71,6 +72,12 @@ class Recorder(RuntimeComponent):
         managed: If True, the caller validates and locks the folder, and writes the final results
             itself, for example after an evaluation. It calls `wait_results`, writes if
             `wait_leadership` returns True, and calls `release`.
+        on_warning: Called with each of this rank's warnings, from any thread. Defaults to the
+            "lasgd" logger.
+        on_progress: Called with the lines of progress.jsonl, once a second on a background thread
+            of the leader.
+        extend_report: Called with this rank's report, from any thread, before it is saved or sent.
+            It may modify the report in place.
     """
 
     def __init__(
@@ -81,31 +88,29 @@ class Recorder(RuntimeComponent):
         settings: Mapping[str, Any] | None = None,
         group: RankGroup | None = None,
         managed: bool = False,
+        on_warning: Callable[[str], None] | None = None,
+        on_progress: Callable[[Sequence[Mapping[str, Any]]], None] | None = None,
+        extend_report: Callable[[RankReport], None] | None = None,
     ):
         if not isinstance(folder, str | os.PathLike) or not str(folder):
             raise ConfigurationError(f"run should be the path of a folder, got {folder!r}")
         self.folder = Path(folder)
         self.settings = dict(settings or {})
-        self.warnings = WarningLog(
-            lambda text: logging.getLogger("lasgd").warning(f"rank {self._group.rank}: {text}")
-        )
+        self.warnings = WarningLog(on_warning or self._log_warning)
         """This rank's non-fatal problems, which are listed under `notes` in run.json."""
-        self.report_hook: Callable[[RankReport], None] = lambda report: None
-        """Called with this rank's report before it is saved or sent. It may modify the report in
-        place."""
-        self.progress_hook: Callable[[Sequence[Mapping[str, Any]]], None] = lambda lines: None
-        """Called once a second on a background thread of the leader, with the lines of
-        progress.jsonl."""
+        self._on_progress = on_progress
+        self._extend_report = extend_report
         self._title = title
         self._report_group = group
         self._managed = managed
         self._created_s = time.monotonic()
         self._started_at = time.time()
-        self._compute_s = self._reported_s = 0.0
+        self._compute_s = 0.0
+        self._reported_s = 0.0
         self._progress: ProgressWriter | None = None
         self._record: RunRecord | None = None  # the run.json that this rank has written
         self._is_complete = False
-        # the logging thread and the training thread both write to the folder
+        # The logging thread and the training thread both write to the folder.
         self._write_lock = threading.Lock()
 
     @property
@@ -120,9 +125,10 @@ class Recorder(RuntimeComponent):
 
         `attach` calls it before `open`.
         """
-        if has_smaller_budget(self.folder, samples, seconds) and (
-            subfolder := reopen_finished(self.folder)
-        ):
+        if not has_smaller_budget(self.folder, samples, seconds):
+            return
+        subfolder = reopen_finished(self.folder)
+        if subfolder:
             logging.getLogger("lasgd").warning(
                 f"{self.folder}: extending the finished run to the larger budget. Its model is "
                 f"kept in {subfolder}"
@@ -131,12 +137,12 @@ class Recorder(RuntimeComponent):
     def open(self, group: RankGroup, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
         """Registers this rank in the run folder.
 
-        `attach` calls it before the ranks synchronize their models.
-
-        Raises ConfigurationError if the folder is used by another run or contains files that must
-        not be overwritten.
+        `attach` calls it before the ranks synchronize their models, so that all are registered
+        when one asks whether it is the leader. Raises ConfigurationError if the folder is used by
+        another run or contains files that must not be overwritten.
         """
-        self._group, self.settings = self._report_group or group, self.settings or dict(settings)
+        self._group = self._report_group or group
+        self.settings = self.settings or dict(settings)
         self._registration = RankFolderLock(self.folder, rank, run_id, validate=not self._managed)
 
     def bind(self, runtime: RankRuntime) -> None:
@@ -147,20 +153,19 @@ class Recorder(RuntimeComponent):
         self._runtime = runtime
         self._model = runtime.role.whole
         self._timeline = Timeline(runtime.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
-        # a later leader continues the files of this run instead
+        # Only the first leader discards lines of an earlier attempt. Later ones append.
         self._must_truncate = self.is_leader()
         runtime.on_record(self._add_interval)
         runtime.metrics_logger.add_sink(self)
 
     def is_leader(self) -> bool:
-        """Returns whether this rank comes first in the order of leaders, among those that share the run folder."""
-        return not any(
-            map(self._registration.shares_folder_with, self._runtime.leadership.lower_ranks())
-        )
+        """Returns whether this is the lowest live rank among those that share the run folder."""
+        lower_ranks = self._runtime.leadership.lower_ranks()
+        return not any(self._registration.shares_folder_with(rank) for rank in lower_ranks)
 
     def can_lead(self) -> bool:
-        """Returns whether this rank is the leader of the run folder or would take over from a lost leader."""
-        # unlike the followers of a multi-GPU node
+        """Returns whether this rank leads the run folder or would take over from a lost leader."""
+        # The followers of a multi-GPU node never do.
         is_member = self._runtime.rank == self._runtime.group.rank
         return is_member and (self._group.policy.survives_lost_rank or self.is_leader())
 
@@ -171,69 +176,55 @@ class Recorder(RuntimeComponent):
         """
         if time.monotonic() - self._reported_s >= REPORT_INTERVAL_S:
             self._save_report()
+        # A rank that has written run.json still adds the evaluations that the script logs later.
         if self._record is None and not self.is_leader():
             return
         with self._write_lock:
             for evaluation in entry.evaluations:
-                self._open_files()
-                scores = {"top1": evaluation.top1, "loss": evaluation.val_loss}
-                path = self.folder / "metrics.jsonl"
-                append_metrics(
-                    path, wall_s=evaluation.elapsed_s, samples=evaluation.samples, **scores
-                )
-                if (
-                    self._record is not None
-                    and evaluation.samples >= self._runtime.run_state.samples
-                ):
-                    self._record.final = EvalResult(top5=None, **scores)
-                    write_run(self.folder, self._record)
-            # before the first step, a checkpoint may still be loaded
+                self._write_evaluation(evaluation)
+            # Before the first step, a checkpoint may still be loaded.
             if self._runtime.counters.local_steps:
-                title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
-                header = {"title": title, "started_at": self._started_at, "logged": entry.logged}
-                progress = self._open_files()
-                line = progress_line(asdict(entry.stats)) | header
-                self.progress_hook([*progress.history, line])
-                progress.write(line)
+                self._write_progress(entry)
 
     def wait_results(self) -> tuple[RunRecord, list[Timeline]]:
-        """Gathers the reports of all ranks, and returns the contents of run.json and the ranks' timelines.
+        """Returns the contents of run.json and the timelines of all ranks.
 
         Call it on every rank, after `Averaging.wait_end` and before `close`. If a rank is lost
         meanwhile, the results contain what has arrived until then, and a warning.
         """
         runtime = self._runtime
-        group = self._group
-        timeout_s = self._runtime.config.start_timeout_s
+        timeout_s = runtime.config.start_timeout_s
         was_stopped = runtime.run_state.end is EndReason.STOP
-        layout = runtime.replica.layout if self._report_group is None else FlatLayout(self._model)
-        self._timeline.start_s = runtime.counters.started_s
-        reports, timelines, identical = [], [self._timeline], None
+        layout = runtime.replica.layout
+        if self._report_group is not None:
+            # That group may include followers, whose replica holds only a placeholder.
+            layout = FlatLayout(self._model)
+        # The clocks of different hosts are unrelated, so the trace aligns the ranks' starts.
+        self._timeline = self._timeline.with_start(runtime.counters.started_s)
 
-        def senders() -> list[str]:
-            return [f"rank {rank}" for rank in group.members]
+        # Each result replaces its default as soon as it arrives, and survives a later failure.
+        reports: list[RankReport] = []
+        are_identical = None
+        timelines = [self._timeline]
 
         def gather() -> None:
-            nonlocal reports, identical
-            report = self._report().model_dump_json().encode()
-            payloads = group.wait_exchange(
-                "report",
-                report,
-                REPORT_TIMEOUT_S + runtime.context.peer_stats.stall_detector.limit_s,
-            )
-            reports = list(map(RankReport.from_bytes, payloads, senders()))
-            digests = group.wait_exchange(
-                "final digest", layout.content_digest().encode(), timeout_s
-            )
-            identical = None if was_stopped else len(set(digests)) == 1
+            nonlocal reports, are_identical
+            reports = self._wait_reports()
+            digest = layout.content_digest().encode()
+            digests = self._group.wait_exchange("final digest", digest, timeout_s)
+            if not was_stopped:  # a stopped run need not end with equal replicas
+                are_identical = len(set(digests)) == 1
 
         with self._warn_on_error("could not gather the reports of all ranks: "):
-            group.wait_retrying(gather, REPORT_TIMEOUT_S)
+            self._group.wait_retrying(gather, REPORT_TIMEOUT_S)
             with self._warn_on_error("timeline.json.gz contains only this rank: "):
-                payloads = group.wait_exchange("timeline", self._timeline.to_bytes(), timeout_s)
-                timelines = list(map(Timeline.from_bytes, payloads, senders()))
-        record = self._build_record("interrupted" if was_stopped else "finished", reports)
-        record.replicas_identical = identical
+                payload = self._timeline.to_bytes()
+                payloads = self._group.wait_exchange("timeline", payload, timeout_s)
+                timelines = list(map(Timeline.from_bytes, payloads, self._senders()))
+
+        status = "interrupted" if was_stopped else "finished"
+        record = self._build_record(status, reports)
+        record.replicas_identical = are_identical
         return record, timelines
 
     def wait_leadership(self) -> bool:
@@ -266,40 +257,74 @@ class Recorder(RuntimeComponent):
 
         `Averaging.close` calls it.
         """
-        runtime = self._runtime
-        reason = self._runtime.close_reason
         if self._managed or self._is_complete:
             return
-        if runtime.run_state.end is EndReason.DEPARTED:
-            reason = DEPARTED_MESSAGE
-        elif not reason and runtime.counters.local_steps:
-            reason = "closed before the final average"
+        reason = self._close_reason()
+        # A departure is no problem of the run, so it is not noted in the report.
         self._save_report(None if reason == DEPARTED_MESSAGE else reason)
+        # The lock is released before those of the other ranks are checked. Of several ranks that
+        # leave at the same time, at least one therefore finds that it is the last.
         self.release()
-        # If the other ranks continue without this one, only the last rank to leave the folder ends
-        # the record.
-        if reason and (
-            self._registration.is_last()
-            if self._group.policy.survives_lost_rank
-            else self.is_leader()
-        ):
-            was_interrupted = reason.startswith(("KeyboardInterrupt", DEPARTED_MESSAGE))
-            record = self._build_record("interrupted" if was_interrupted else "failed", [])
-            record.error = reason
-            self._write_results(record, [self._timeline])
+        if not reason or not self._must_end_record():
+            return
+        was_interrupted = reason.startswith(("KeyboardInterrupt", DEPARTED_MESSAGE))
+        status = "interrupted" if was_interrupted else "failed"
+        record = self._build_record(status, [])
+        record.error = reason
+        self._write_results(record, [self._timeline])
+
+    def _close_reason(self) -> str | None:
+        runtime = self._runtime
+        if runtime.run_state.end is EndReason.DEPARTED:
+            return DEPARTED_MESSAGE
+        if not runtime.close_reason and runtime.counters.local_steps:
+            return "closed before the final average"
+        return runtime.close_reason
+
+    def _must_end_record(self) -> bool:
+        """Returns whether this rank writes the run.json of a run that it leaves early."""
+        if self._group.policy.survives_lost_rank:  # the other ranks continue without this one
+            return self._registration.is_last()
+        return self.is_leader()
+
+    def _log_warning(self, message: str) -> None:
+        logging.getLogger("lasgd").warning(f"rank {self._group.rank}: {message}")
+
+    # During training
+
+    def _write_evaluation(self, evaluation: LoggedEvaluation) -> None:
+        self._open_files()  # which may truncate the file, and so must come first
+        scores = {"top1": evaluation.top1, "loss": evaluation.val_loss}
+        path = self.folder / "metrics.jsonl"
+        append_metrics(path, wall_s=evaluation.elapsed_s, samples=evaluation.samples, **scores)
+        # A script evaluates its final model after the loop, when run.json has been written.
+        if self._record is not None and evaluation.samples >= self._runtime.run_state.samples:
+            self._record.final = EvalResult(top5=None, **scores)
+            write_run(self.folder, self._record)
+
+    def _write_progress(self, entry: LogEntry) -> None:
+        title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
+        header = {"title": title, "started_at": self._started_at, "logged": entry.logged}
+        progress = self._open_files()
+        line = progress_line(asdict(entry.stats)) | header
+        if self._on_progress is not None:
+            self._on_progress([*progress.history, line])
+        progress.write(line)
 
     def _open_files(self) -> ProgressWriter:
         """Returns the progress writer.
 
         The first call discards what an earlier attempt logged after its checkpoint.
         """
-        if self._progress is None:
-            run_state = self._runtime.run_state
-            starts_run = self._must_truncate and not self._runtime.has_joined
-            samples = run_state.resumed_samples if starts_run else run_state.samples
-            self._progress = ProgressWriter(self.folder, samples)
-            if self._must_truncate:
-                truncate_metrics(self.folder / "metrics.jsonl", samples)
+        if self._progress is not None:
+            return self._progress
+        run_state = self._runtime.run_state
+        samples = run_state.samples
+        if self._must_truncate and not self._runtime.has_joined:
+            samples = run_state.resumed_samples
+        self._progress = ProgressWriter(self.folder, samples)
+        if self._must_truncate:
+            truncate_metrics(self.folder / "metrics.jsonl", samples)
         return self._progress
 
     def _add_interval(self, kind: str, begin_s: float, end_s: float) -> None:
@@ -307,70 +332,102 @@ class Recorder(RuntimeComponent):
         if kind in ("compute", "update"):
             self._compute_s += end_s - begin_s
 
+    # The reports of the ranks
+
     def _report(self) -> RankReport:
         runtime = self._runtime
-        rounds = (
-            runtime.counters.exchanges if runtime.algorithm.uses_p2p else runtime.run_state.round
+        rounds = runtime.run_state.round
+        if runtime.algorithm.uses_p2p:
+            rounds = runtime.counters.exchanges
+        summary = rank_record(
+            runtime.rank, runtime.counters, rounds, self._compute_s, runtime.bytes_sent
         )
         report = RankReport(
-            record=rank_record(
-                runtime.rank, runtime.counters, rounds, self._compute_s, runtime.bytes_sent
-            ),
+            record=summary,
             skipped_images=list(self.warnings.skipped_images),
             notes=list(self.warnings.messages),
         )
-        self.report_hook(report)
+        if self._extend_report is not None:
+            self._extend_report(report)
         return report
 
     def _save_report(self, error: str | None = None) -> None:
-        self._reported_s, report = time.monotonic(), self._report()
-        report.notes += [error] if error else []
+        self._reported_s = time.monotonic()
+        report = self._report()
+        if error:
+            report.notes.append(error)
         self._registration.save_report(report.model_dump_json())
 
+    def _wait_reports(self) -> list[RankReport]:
+        payload = self._report().model_dump_json().encode()
+        stall_limit_s = self._runtime.context.peer_stats.stall_detector.limit_s
+        payloads = self._group.wait_exchange("report", payload, REPORT_TIMEOUT_S + stall_limit_s)
+        return list(map(RankReport.from_bytes, payloads, self._senders()))
+
+    def _senders(self) -> list[str]:
+        return [f"rank {rank}" for rank in self._group.members]
+
     def _complete_reports(self, gathered: Sequence[RankReport]) -> list[RankReport]:
-        """Adds reports for the ranks that sent none, from their files in the run folder or from the latest round."""
+        """Returns the reports of all ranks of the run, including those that have sent none."""
         runtime = self._runtime
-        run_state = self._runtime.run_state
         reports = {report.record.rank: report for report in [*gathered, self._report()]}
-        for rank in run_state.samples_by_rank.keys() - reports.keys():
+        # A lost rank has left its latest report in the run folder, if it shared this one.
+        for rank in runtime.run_state.samples_by_rank.keys() - reports.keys():
             with contextlib.suppress(OSError, ValueError):
                 reports[rank] = RankReport.model_validate_json(self._registration.read_report(rank))
+        # The header of the latest round has fewer details, but may be newer than that file.
         for row in runtime.workers.stats().ranks:
-            if row.rank not in reports or reports[row.rank].record.local_steps < row.local_steps:
-                record = RankSummary(
-                    rank=row.rank,
-                    local_steps=row.local_steps,
-                    samples=row.samples,
-                    rounds=run_state.round,
-                    compute_s=max(0.0, run_state.elapsed_s - row.waited_s),
-                    waited_s=row.waited_s,
-                    staleness_steps=StalenessSummary(mean=row.staleness_steps, max=None),
-                    # all ranks send the same amount in an all-reduce
-                    bytes_sent=runtime.bytes_sent,
-                )
-                reports.setdefault(row.rank, RankReport(record=record)).record = record
+            report = reports.get(row.rank)
+            if report is None:
+                reports[row.rank] = RankReport(record=self._estimate_summary(row))
+            elif report.record.local_steps < row.local_steps:
+                report.record = self._estimate_summary(row)
         return [reports[rank] for rank in sorted(reports)]
+
+    def _estimate_summary(self, row: RankStats) -> RankSummary:
+        run_state = self._runtime.run_state
+        return RankSummary(
+            rank=row.rank,
+            local_steps=row.local_steps,
+            samples=row.samples,
+            rounds=run_state.round,
+            compute_s=max(0.0, run_state.elapsed_s - row.waited_s),
+            waited_s=row.waited_s,
+            staleness_steps=StalenessSummary(mean=row.staleness_steps, max=None),
+            # All ranks send the same amount in an all-reduce.
+            bytes_sent=self._runtime.bytes_sent,
+        )
+
+    # The final results
 
     def _build_record(self, status: Status, gathered: Sequence[RankReport]) -> RunRecord:
         runtime = self._runtime
-        run_state = self._runtime.run_state
+        run_state = runtime.run_state
         now_s = time.monotonic()
         first_step_s = runtime.counters.started_s or now_s
         end_s = runtime.end_agreed_s or now_s
+        reports = self._complete_reports(gathered)
+        wall_s = end_s - first_step_s
+        resumed_from_samples = run_state.resumed_samples or None
+        if runtime.has_joined:  # this rank has not seen the start of the run
+            wall_s = run_state.elapsed_s
+            resumed_from_samples = None
         return build_record(
-            self._complete_reports(gathered),
+            reports,
             run_state,
             status=status,
             condition="fast",
             settings=self.settings,
             start_s=first_step_s - self._created_s,
-            wall_s=run_state.elapsed_s if runtime.has_joined else end_s - first_step_s,
+            wall_s=wall_s,
             finish_s=now_s - end_s,
             fragments=len(runtime.replica.fragments),
-            resumed_from_samples=None if runtime.has_joined else run_state.resumed_samples or None,
+            resumed_from_samples=resumed_from_samples,
         )
 
     def _write_results(self, record: RunRecord, timelines: Sequence[Timeline]) -> None:
+        # The model comes first and run.json last, so a folder with the status "finished" is
+        # complete. A failure to write one file does not prevent the others.
         with self._write_lock:
             num_warnings = len(self.warnings.messages)
             if record.status == "finished" or self._runtime.run_state.is_aborted:
@@ -379,6 +436,7 @@ class Recorder(RuntimeComponent):
             with self._warn_on_error():
                 self._open_files()
                 write_chrome_trace(self.folder / "timeline.json.gz", timelines)
+            # The reports in the record predate the warnings about these files.
             record.notes += self.warnings.messages[num_warnings:]
             self._record = record
             with self._warn_on_error():

@@ -40,13 +40,13 @@ class TensorBoardTracker:
         self._writer = EventFileWriter(str(folder / "tensorboard"))
 
     def log(self, metrics: Mapping[str, float], samples: int) -> None:
-        """Writes all metrics as one TensorBoard event, which is about 20 times faster than one event per metric."""
+        """Writes the metrics to the event file."""
         from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
 
+        # One event for all metrics is about 20 times faster than one event per metric.
         values = [{"tag": name, "simple_value": value} for name, value in metrics.items()]
-        self._writer.add_event(
-            Event(wall_time=time.time(), step=samples, summary={"value": values})
-        )
+        event = Event(wall_time=time.time(), step=samples, summary={"value": values})
+        self._writer.add_event(event)
         self._writer.flush()
 
     def close(self) -> None:
@@ -68,7 +68,7 @@ class WandbTracker:
         self._owns_run = self._run is None
         if self._owns_run:
             project = os.environ.get("WANDB_PROJECT", "lasgd")
-            # otherwise wandb warns and uses another folder
+            # Without the folder, wandb warns and uses another one.
             folder.mkdir(parents=True, exist_ok=True)
             self._run = wandb.init(
                 dir=folder, project=project, name=folder.name, config=dict(settings)
@@ -90,7 +90,7 @@ BUILTIN_TRACKERS = {"tensorboard": TensorBoardTracker, "wandb": WandbTracker}
 
 
 def check_trackers(trackers: Sequence[str | Tracker]) -> None:
-    """Raises ConfigurationError if a tracker is unknown, is not installed, or lacks `log` or `close`."""
+    """Raises ConfigurationError if a tracker is unknown, is not installed, or lacks a method."""
     if isinstance(trackers, str) or not isinstance(trackers, Sequence):
         raise ConfigurationError(
             f"trackers should be a list, such as ['tensorboard'], got {trackers!r}"
@@ -124,22 +124,26 @@ class TrackerSink:
         self._spec = spec
         self._leadership = leadership
         self._settings = settings
-        self._folder = folder or Path(
-            "runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}"
-        )
+        if folder is None:
+            folder = Path("runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}")
+        self._folder = folder
         self._is_closed = False
-        self._tracker = None if leadership.lower_ranks() else self._open()
+        self._tracker: Tracker | None = None
+        if not leadership.lower_ranks():
+            self._tracker = self._open()
 
     def add(self, entry: LogEntry) -> None:
-        """Logs the run's statistics and the user's metrics, opening or closing the tracker if the leader changed."""
+        """Logs the run's statistics and the user's metrics, if this rank is the leader."""
+        # In an elastic run, the leader can change between any two entries.
         if self._leadership.lower_ranks():
             self._close_tracker()
-        elif not self._is_closed:
-            if self._tracker is None:
-                self._tracker = self._open()
-            _call_tracker(
-                self._tracker, "log", {**entry.stats.flat(), **entry.logged}, entry.stats.samples
-            )
+            return
+        if self._is_closed:
+            return
+        if self._tracker is None:
+            self._tracker = self._open()
+        metrics = {**entry.stats.flat(), **entry.logged}
+        _call_tracker(self._tracker, "log", metrics, entry.stats.samples)
 
     def close(self) -> None:
         """Closes the experiment tracker. Metrics that are logged later are ignored."""

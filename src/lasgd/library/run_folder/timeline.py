@@ -48,10 +48,10 @@ class Timeline:
     each kind of interval is added by only one thread. The list may exceed `capacity` by one.
     """
 
-    def __init__(self, rank: int, capacity: int = 100_000) -> None:
+    def __init__(self, rank: int, capacity: int = 100_000, start_s: float | None = None) -> None:
         self.rank = rank
         self.capacity = capacity
-        self.start_s: float | None = None
+        self.start_s = start_s
         """The common start of all ranks, on this rank's clock; None if all ranks read the same
         clock."""
         self._intervals: list[tuple[str, float, float]] = []
@@ -63,6 +63,13 @@ class Timeline:
             self._intervals.append((kind, begin_s, end_s))
         else:
             self._dropped[kind] = self._dropped.get(kind, 0) + 1
+
+    def with_start(self, start_s: float | None) -> Timeline:
+        """Returns a timeline with another `start_s`, which shares the intervals with this one."""
+        timeline = Timeline(self.rank, self.capacity, start_s)
+        timeline._intervals = self._intervals
+        timeline._dropped = self._dropped
+        return timeline
 
     @property
     def intervals(self) -> list[tuple[str, float, float]]:
@@ -108,8 +115,7 @@ class Timeline:
         has_equal_lengths = len(kinds) == len(steps_us) == len(durations_us)
         require(has_equal_lengths, sender, what, "an interval is incomplete")
 
-        timeline = cls(fields["rank"], fields["capacity"])
-        timeline.start_s = fields["start_s"]
+        timeline = cls(fields["rank"], fields["capacity"], fields["start_s"])
         timeline._dropped = fields["dropped"]
         begins_us = accumulate(steps_us)
         for kind, begin_us, duration_us in zip(kinds, begins_us, durations_us, strict=True):
