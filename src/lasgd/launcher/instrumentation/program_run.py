@@ -94,17 +94,24 @@ class ProgramRun:
         self._override = LearningRateOverride()
         self._shown_at_step: int | None = None
         self._said: set[str] = set()
-        self._final: Snapshot | None = None
-        self._former_optimizers: set[int] = set()
-        batching = None if first_pass is None else first_pass.loader.batching
+        self._final: Snapshot | None = None  # the result of the run, once it is over
+        self._former_optimizers: set[int] = set()  # the ids of those that were superseded
+
+        batching = None
+        if first_pass is not None:
+            batching = first_pass.loader.batching
         batchings = wait_batchings(group, batching, config.start_timeout_s)
-        schedule = create_schedule(batchings, shares) if batchings else None
+        schedule = None
+        if batchings:
+            schedule = create_schedule(batchings, shares)
+        batch_size = 1 if data is None else data.batch_size
+        # The run has no budget, because it ends when the first program does.
         arguments = parse_arguments(
             self._model,
             objects.optimizers,
             samples=UNLIMITED_SAMPLES,
             seconds=None,
-            batch_size=1 if data is None else data.batch_size,
+            batch_size=batch_size,
             algorithm="lasgd",
             adapt_steps=True,
             weighting="samples",
@@ -125,7 +132,9 @@ class ProgramRun:
     @property
     def position(self) -> Position:
         """How far this rank's program has trained."""
-        return Position(0.0 if self._data is None else self._data.epochs, self.steps)
+        if self._data is None:
+            return Position(0.0, self.steps)
+        return Position(self._data.epochs, self.steps)
 
     @property
     def has_shown_model(self) -> bool:
@@ -134,7 +143,7 @@ class ProgramRun:
 
     @property
     def coverage(self) -> float:
-        """The samples of all ranks, as a fraction of those in the epochs of this rank's program. 1 if unknown."""
+        """The samples of all ranks over those in the epochs of this rank's program, or else 1."""
         if self._data is None or self.averaging.has_joined:
             return 1.0
         samples_by_rank = self.averaging.runtime.run_state.samples_by_rank
@@ -159,35 +168,56 @@ class ProgramRun:
         if optimizer not in optimizers:
             self._add_optimizer(optimizer)
         rates = learning_rates(optimizers)
-        exceeds_length = self._status.exceeds_length or (
-            self._data is not None and self._data.exceeds_length
-        )
-        own = ProgramStatus(self.position, exceeds_length=exceeds_length, learning_rates=rates)
-        if self._shown_at_step is not None and self.steps - self._shown_at_step < TRAILING_STEPS:
-            own = own._replace(snapshot_round=self._status.snapshot_round)
-        self._status = own
-        others = [
-            status for rank, status in self.exchange.statuses.items() if rank != self.averaging.rank
-        ]
-        leading = find_leading([own, *others])
-        if leading is not own and any(leading.learning_rates):
+        self._publish_status(rates)
+        leading = self._find_leading()
+        if leading is not self._status and any(leading.learning_rates):
             self._override.apply(optimizers, leading.learning_rates)
         return rates
+
+    def _publish_status(self, rates: list[float]) -> None:
+        exceeds_length = self._status.exceeds_length
+        if self._data is not None and self._data.exceeds_length:
+            exceeds_length = True
+        # The program may end within the next steps, so all ranks must keep the snapshot it used.
+        snapshot_round = 0
+        if self._shown_at_step is not None and self.steps - self._shown_at_step < TRAILING_STEPS:
+            snapshot_round = self._status.snapshot_round
+        # One assignment replaces the status, because the communicator reads it without a lock.
+        self._status = ProgramStatus(
+            self.position,
+            exceeds_length=exceeds_length,
+            snapshot_round=snapshot_round,
+            learning_rates=rates,
+        )
+
+    def _find_leading(self) -> ProgramStatus:
+        # This rank's entry in the exchange is as old as the latest round.
+        statuses = [self._status]
+        for rank, status in self.exchange.statuses.items():
+            if rank != self.averaging.rank:
+                statuses.append(status)
+        return find_leading(statuses)
 
     def after_step(self, batches: int) -> None:
         """Counts a step on this many new `batches`, and undoes it if the run is over."""
         self._override.restore()
         self.steps += 1
-        if self._data is None and self.over_since_s is None:
-            self._check_for_duplicate_batches()
         if self.over_since_s is None:
-            if self._data is not None and batches:
-                self.averaging.runtime.counters.batch_size = batches * self._data.batch_size
-                self.averaging.runtime.counters.samples += batches * self._data.batch_size
+            if self._data is None:  # nothing divides the data, so the ranks may have the same
+                self._check_for_duplicate_batches()
+            elif batches:
+                self._count_samples(batches * self._data.batch_size)
             if self.exchange.ended_by is not None:
                 self._leave_finished_run()
+        # The program continues to its own end, but must save the same model as the other ranks.
         if self._final is not None:
             self._swap.swap_in(self._final, keeps_replica=False)
+
+    def _count_samples(self, samples: int) -> None:
+        # With gradient accumulation, the size of a step is known only after it.
+        counters = self.averaging.runtime.counters
+        counters.batch_size = samples
+        counters.samples += samples
 
     def _check_for_duplicate_batches(self) -> None:
         check = self.averaging.runtime.duplicate_check
@@ -196,27 +226,26 @@ class ProgramRun:
                 self.objects.models[0], lambda ranks: say(describe_duplicate_batches(ranks))
             )
         elif self.steps == DUPLICATE_CHECK_STEP + 1:
-            # a hook that has not been called would be pickled with the program's model
+            # A hook that has not been called would be pickled with the program's model.
             check.close()
 
     def _add_optimizer(self, optimizer: Optimizer) -> None:
-        """Attaches an optimizer that the program has created late, in place of those that it supersedes."""
+        """Attaches an optimizer that the program has created late, in place of superseded ones."""
         self._check_in_model(optimizer)
-        kept = list(self.averaging.runtime.workers.optimizers)
-        if id(optimizer) not in self._former_optimizers:  # otherwise the program uses both in turn
-            parameters = set(map(id, optimizer_parameters([optimizer])))
-            superseded = [
-                each
-                for each in kept
-                if parameters.issuperset(map(id, optimizer_parameters([each])))
-            ]
-            self._former_optimizers.update(map(id, superseded))
-            kept = [each for each in kept if each not in superseded]
+        parameters = _parameter_ids(optimizer)
+        # If a superseded optimizer steps again, the program uses both in turn.
+        may_supersede = id(optimizer) not in self._former_optimizers
+        kept = []
+        for attached in self.averaging.runtime.workers.optimizers:
+            if may_supersede and _parameter_ids(attached) <= parameters:
+                self._former_optimizers.add(id(attached))
+            else:
+                kept.append(attached)
         self.averaging.runtime.set_optimizers([*kept, optimizer])
 
     def _check_in_model(self, optimizer: Optimizer) -> None:
         known = set(map(id, self._model.parameters()))
-        if not known.issuperset(map(id, optimizer_parameters([optimizer]))):
+        if not known.issuperset(_parameter_ids(optimizer)):
             raise ConfigurationError(
                 f"after {self.steps:,} steps, the program's {type(optimizer).__name__} begins to "
                 f"train parameters that are not in {type(self.objects.models[0]).__name__}. One "
@@ -227,23 +256,21 @@ class ProgramRun:
     # The shared model
 
     def show_shared_model(self) -> None:
-        """Puts the mean of all ranks into the model until the next step, unless the program has loaded weights."""
+        """Puts the mean into the model until the next step, unless other weights were loaded."""
         if self._shown_at_step == self.steps or self.averaging.runtime.close_reason is not None:
             return
         self._shown_at_step = self.steps
         if self.over_since_s is None and self._has_foreign_weights():
             self._say_once(FOREIGN_WEIGHTS)
             return
-        if (
-            self.averaging.runtime.run_state.treatment.unamplified
-            and len(self.averaging.runtime.run_state.members) > 1
-        ):
+        run_state = self.averaging.runtime.run_state
+        if run_state.treatment.unamplified and len(run_state.members) > 1:
             self._say_once(WRITTEN_WEIGHTS)
         snapshot = self._final or self._wait_snapshot()
         self._swap.swap_in(snapshot, keeps_replica=self.over_since_s is None)
 
     def keep_local(self, module: nn.Module) -> None:
-        """Stops averaging `module` if it is one of the model's copies, which the program has just overwritten."""
+        """Stops averaging `module`, which the program has overwritten, if it is a model's copy."""
         for name, child in self._model.named_children():
             if child is module and any(module is copy for copy in self.objects.copies):
                 self.averaging.runtime.keep_local(f"{name}.")
@@ -254,14 +281,16 @@ class ProgramRun:
             say(message)
 
     def _has_foreign_weights(self) -> bool:
-        """Returns whether the program has loaded other weights since its last step, such as a moving average."""
-        repeatedly_written = self.averaging.runtime.run_state.treatment.unamplified
-        return bool(
-            self.averaging.runtime.workers.write_monitor.changed_parameters(repeatedly_written)
-        )
+        """Returns whether the program has loaded other weights since its last step.
+
+        An example is a moving average that it loads for evaluation.
+        """
+        runtime = self.averaging.runtime
+        repeatedly_written = runtime.run_state.treatment.unamplified
+        return bool(runtime.workers.write_monitor.changed_parameters(repeatedly_written))
 
     def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:
-        exchange = self.exchange
+        """Returns the snapshot for this program's position, or the result of an ended run."""
         position = self.position
         if self._data is not None and self._data.first_epoch > 0:
             # A program that has resumed after a restart ends in the same epoch of the run as the
@@ -269,37 +298,49 @@ class ProgramRun:
             # epoch.
             position = position._replace(epochs=self._data.first_epoch + position.epochs)
             self._status = self._status._replace(learning_rates=())
-        if not exchange.has_snapshot(position) and exchange.ended_by is None:
-            if reads_model:
-                self.averaging.runtime.replica.renew_copies()
-            self._status = self._status._replace(position=position, wants_snapshot=True)
-            begin_s = time.monotonic()
-            for _ in self._wait_rounds():
-                if exchange.has_snapshot(position) or exchange.ended_by is not None:
-                    break
-            self._status = self._status._replace(wants_snapshot=False)
-            self.averaging.runtime.counters.waited_s += time.monotonic() - begin_s
-        is_usable = exchange.has_snapshot(position) or exchange.ended_by is not None
-        if is_usable and (snapshot := exchange.snapshot) is not None:
-            self._status = self._status._replace(snapshot_round=snapshot.round)
-            return snapshot
+        if not self._is_served(position):
+            self._wait_served(position, reads_model)
+
+        if self._is_served(position):
+            snapshot = self.exchange.snapshot  # read once, as the communicator may replace it
+            if snapshot is not None:
+                self._status = self._status._replace(snapshot_round=snapshot.round)
+                return snapshot
         say(
             "warning: this rank lacks the agreed weights, and uses its latest average, which may "
             "differ slightly"
         )
-        return exchange.copy_mean(position)
+        return self.exchange.copy_mean(position)
+
+    def _is_served(self, position: Position) -> bool:
+        """Returns whether a snapshot covers `position`, or no further one will be taken."""
+        return self.exchange.has_snapshot(position) or self.exchange.ended_by is not None
+
+    def _wait_served(self, position: Position, reads_model: bool) -> None:
+        """Requests a snapshot at `position`, and waits for it unless the rounds stall."""
+        runtime = self.averaging.runtime
+        if reads_model:
+            # No step boundary follows while the program waits, and the mean needs its last steps.
+            runtime.replica.renew_copies()
+        self._status = self._status._replace(position=position, wants_snapshot=True)
+        begin_s = time.monotonic()
+        for _ in self._wait_rounds():
+            if self._is_served(position):
+                break
+        self._status = self._status._replace(wants_snapshot=False)
+        runtime.counters.waited_s += time.monotonic() - begin_s
 
     def _wait_rounds(self) -> Iterator[None]:
         """Yields whenever the exchange may have changed, until rounds have stalled.
 
         Raises the run's failure.
         """
-        run_state = self.averaging.runtime.run_state
         runtime = self.averaging.runtime
-        stall = NoProgressTimeout(
-            SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s, run_state.round
-        )
+        run_state = runtime.run_state
+        timeout_s = SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s
+        stall = NoProgressTimeout(timeout_s, run_state.round)
         while not stall.has_expired(run_state.round):
+            # The event is cleared before the caller checks, so that no change is missed.
             self.exchange.changed.clear()
             yield
             runtime.context.lifecycle.raise_failure()
@@ -320,12 +361,10 @@ class ProgramRun:
             if self.exchange.ended_by is not None:
                 break
         self._leave_finished_run()
-        if (
-            self._final is not None
-            and self._final.round != used_round
-            and self.exchange.ended_by is not None
-        ):
-            say(describe_simultaneous_end(self.exchange.ended_by))
+        # Another program may have ended first, with another snapshot than this one has saved.
+        ended_by = self.exchange.ended_by
+        if ended_by is not None and self._final is not None and self._final.round != used_round:
+            say(describe_simultaneous_end(ended_by))
 
     def leave(self) -> None:
         """Contributes this rank's last steps and leaves, while the other ranks continue.
@@ -349,8 +388,12 @@ class ProgramRun:
                 averaging.close("the other ranks have finished")
         averaging.close()
         self.over_since_s = time.monotonic()
-        # without a leader, because every program saves the model
+        # The state names no leader, because every program saves the model.
         Path(os.environ[STATE_FILE]).write_text("finished")
+
+
+def _parameter_ids(optimizer: Optimizer) -> set[int]:
+    return set(map(id, optimizer_parameters([optimizer])))
 
 
 def _create_recorder(folder: str, model: nn.Module) -> Any:
@@ -358,8 +401,8 @@ def _create_recorder(folder: str, model: nn.Module) -> Any:
         return None
     try:
         require("record", "`lasgd watch`")
-    except ConfigurationError:
+    except ConfigurationError:  # the program trains without a record
         return None
-    from lasgd.launcher.instrumentation.run_record import ProgramRecorder
+    from lasgd.launcher.instrumentation.run_record import ProgramRecorder  # needs that extra
 
     return ProgramRecorder(folder, title=f"lasgd: {type(model).__name__}")

@@ -13,10 +13,12 @@ class ProgramRecorder(Recorder):
 
     def wait_finalized(self) -> None:
         """Writes run.json from the status of the latest round, on the leader of the run folder."""
+        # The other ranks may have left already, so their reports are not gathered.
         if self.is_leader():
-            self._write_results(self._build_record("finished", []), [self._timeline])
+            record = self._build_record("finished", [])
+            self._write_results(record, [self._timeline])
         self._is_complete = True
         self.release()
 
     def _save_model(self) -> None:
-        pass
+        """Does nothing, because the program saves its model in its own format."""

@@ -1,7 +1,7 @@
-"""Exchanges the programs' progress in every round, and agrees on the snapshots of the mean that they evaluate and save.
+"""Exchanges the programs' progress in every round, and agrees on the model that they save.
 
-Nothing tells whether a checkpoint is a program's last, so every one holds a snapshot that all ranks
-have:
+Nothing tells whether a checkpoint is a program's last, so every one holds a snapshot of the mean
+that all ranks have:
  1. A program that is about to evaluate or save asks for a snapshot at its position, unless the
     newest one covers that.
  2. All ranks see the request in the same round. After one more cycle, the mean contains the
@@ -30,6 +30,9 @@ from lasgd.library.runtime.engine.rank_context import RankContext
 MAX_LEARNING_RATES = 4
 """The learning rates of this many parameter groups are sent."""
 
+MAX_EXACT_INTEGER = 2**53
+"""The status header consists of float64 values, which represent all integers up to this one."""
+
 
 class Position(NamedTuple):
     """How far a program has trained since it was started."""
@@ -51,9 +54,10 @@ class Position(NamedTuple):
         if self.is_epoch_end and self.epochs >= other.epochs:
             return True
         if other.is_epoch_end:
-            return self.epochs >= other.epochs or (
-                not self.is_epoch_end and self.steps == other.steps
-            )
+            if self.epochs >= other.epochs:
+                return True
+            # A program that saves every n steps may happen to complete an epoch in that step.
+            return not self.is_epoch_end and self.steps == other.steps
         return self.steps >= other.steps
 
 
@@ -64,13 +68,16 @@ class ProgramStatus(NamedTuple):
     wants_snapshot: bool = False
     has_ended: bool = False
     exceeds_length: bool = False
+    """Whether the program has ever taken more batches in a pass than its loader's length."""
     snapshot_round: int = 0
     """Identifies the snapshot that the program has used since one of its last steps, or is 0."""
     learning_rates: Sequence[float] = ()
 
     def encode(self) -> list[float]:
         """Returns the rank's additional columns of the status header."""
-        rates = [*self.learning_rates, *[0.0] * MAX_LEARNING_RATES][:MAX_LEARNING_RATES]
+        # All ranks must send equally many columns.
+        rates = list(self.learning_rates[:MAX_LEARNING_RATES])
+        rates += [0.0] * (MAX_LEARNING_RATES - len(rates))
         return [
             *self.position,
             self.wants_snapshot,
@@ -83,11 +90,17 @@ class ProgramStatus(NamedTuple):
     @staticmethod
     def decode(row: Sequence[float], rank: int) -> ProgramStatus:
         """Parses the result of `encode`. Raises MalformedMessageError."""
-        is_valid = all(math.isfinite(value) and 0 <= value <= 2**53 for value in row)
+        is_valid = all(math.isfinite(value) and 0 <= value <= MAX_EXACT_INTEGER for value in row)
         require(is_valid, f"rank {rank}", "the status of its program", "a value is out of range")
         epochs, steps, wants_snapshot, has_ended, exceeds_length, snapshot_round, *rates = row
-        flags = bool(wants_snapshot), bool(has_ended), bool(exceeds_length)
-        return ProgramStatus(Position(epochs, int(steps)), *flags, int(snapshot_round), rates)
+        return ProgramStatus(
+            Position(epochs, int(steps)),
+            wants_snapshot=bool(wants_snapshot),
+            has_ended=bool(has_ended),
+            exceeds_length=bool(exceeds_length),
+            snapshot_round=int(snapshot_round),
+            learning_rates=rates,
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -102,7 +115,7 @@ class Snapshot:
 
 
 class StatusExchange:
-    """A `HeaderExtension`.
+    """Adds the programs' status to the header of every round, as a `HeaderExtension`.
 
     The communicator calls its methods, and any thread may read its attributes.
     """
@@ -122,13 +135,13 @@ class StatusExchange:
         self._context = context
         self._own_status = own_status
         self._requested: Position | None = None
-        self._in_use: dict[int, Snapshot] = {}  # by round
-        self._rounds_left = 0
-        self._layout = context.replica.layout
+        self._in_use: dict[int, Snapshot] = {}  # older snapshots that a program uses, by round
+        self._rounds_left = 0  # until the requested snapshot is taken
+        self._layout = context.replica.layout  # at the time of the request
 
     @property
     def is_urgent(self) -> bool:
-        """Whether a program waits for the next rounds, which then follow each other without a pause."""
+        """Whether a program waits for the next rounds, which then follow without a pause."""
         return self._requested is not None or self.ended_by is not None
 
     def has_snapshot(self, position: Position) -> bool:
@@ -146,45 +159,58 @@ class StatusExchange:
         return Snapshot(position, replica.layout.of(vector), vector, self._context.run_state.round)
 
     def row(self) -> list[float]:
-        """Takes a snapshot if one is due, and returns this rank's columns for the round that begins."""
+        """Takes a snapshot if one is due, and returns this rank's columns for the next round."""
         if self._requested is not None and self._rounds_left == 0:
-            if not self._context.replica.health.is_joining:
-                if self.snapshot is not None:
-                    self._in_use[self.snapshot.round] = self.snapshot
-                self.snapshot = self.copy_mean(self._requested)
-                self.changed.set()
+            if not self._context.replica.health.is_joining:  # which has no complete mean yet
+                self._take_snapshot(self._requested)
             self._requested = None
         status = self._own_status()
+        # The training thread may not have noticed the new snapshot yet. Its request must not cause
+        # another one.
         is_waiting = status.wants_snapshot and not self.has_snapshot(status.position)
         return status._replace(wants_snapshot=is_waiting).encode()
+
+    def _take_snapshot(self, position: Position) -> None:
+        if self.snapshot is not None:
+            self._in_use[self.snapshot.round] = self.snapshot
+        self.snapshot = self.copy_mean(position)
+        self.changed.set()
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Processes the columns of all `members` after a round."""
         rows = zip(members, table.tolist(), strict=True)
+        # The dict is replaced and never modified, because the training thread iterates over it.
         self.statuses = {rank: ProgramStatus.decode(row, rank) for rank, row in rows}
-        self.is_flexible |= any(status.exceeds_length for status in self.statuses.values())
+        statuses = self.statuses.values()
+        self.is_flexible |= any(status.exceeds_length for status in statuses)
+        used = {status.snapshot_round for status in statuses}
+        self._in_use = {number: kept for number, kept in self._in_use.items() if number in used}
+
         ended = [rank for rank, status in self.statuses.items() if status.has_ended]
-        requests = [status.position for status in self.statuses.values() if status.wants_snapshot]
-        used = {status.snapshot_round for status in self.statuses.values()}
-        self._in_use = {number: each for number, each in self._in_use.items() if number in used}
+        requests = [status.position for status in statuses if status.wants_snapshot]
         replica = self._context.replica
         if self.ended_by is not None:
-            # one round later, when every rank knows of the end
+            # The run stops one round after the end, when every rank knows of it.
             self._context.replica.counters.wants_stop = True
         elif ended:
-            self.snapshot = self._in_use.get(self.statuses[ended[0]].snapshot_round, self.snapshot)
-            self.ended_by = ended[0]
-            self._requested = None
-            self.changed.set()
+            self._end_run(ended[0])
         elif self._requested is not None and replica.layout is self._layout:
             self._rounds_left -= 1
         elif requests:
-            self._requested, self._rounds_left, self._layout = (
-                max(requests),
-                len(replica.fragments),
-                replica.layout,
-            )
+            # A cycle has one round per fragment. A new layout has other fragments, so the count
+            # then starts again.
+            self._requested = max(requests)
+            self._rounds_left = len(replica.fragments)
+            self._layout = replica.layout
+
+    def _end_run(self, rank: int) -> None:
+        # The snapshot is set first, because the training thread takes it for the result of the run
+        # as soon as it sees `ended_by`.
+        self.snapshot = self._in_use.get(self.statuses[rank].snapshot_round, self.snapshot)
+        self.ended_by = rank
+        self._requested = None
+        self.changed.set()
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Starts a snapshot in progress again, because some members may have missed its request."""
+        """Restarts a snapshot in progress, because some members may have missed its request."""
         self._requested = None
