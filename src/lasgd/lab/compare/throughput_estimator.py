@@ -179,7 +179,7 @@ class ThroughputEstimate:
         """
         step_s = (self.round_s - self.network_wait_s) / self.steps_per_round
         exact_steps = self.network_wait_s * (1 / THROUGHPUT_TOLERANCE - 1) / step_s
-        # The factor keeps a rounding error from pushing a whole number up to the next one.
+        # The factor keeps a rounding error from pushing an integer up to the next one.
         steps = max(1, math.ceil(exact_steps * (1 - 1e-9)))
         return steps if steps <= _MAX_STEPS_PER_ROUND else None
 

@@ -40,7 +40,7 @@ def _groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
 
 
 def find_undivided_length(scheduler: Any, samples: int, batch_size: int) -> int | None:
-    """Returns the steps of a schedule if they make a whole number of passes over all `samples`."""
+    """Returns the steps of a schedule if they make only complete passes over all `samples`."""
     lengths = [getattr(scheduler, name, None) for name in ("T_max", "total_steps", "total_iters")]
     for function in getattr(scheduler, "lr_lambdas", ()):
         lengths += getattr(function, "keywords", {}).values()  # of a functools.partial

@@ -14,7 +14,7 @@ momentum, the boost and the gain of sparse rounds would amplify the difference. 
 Setting the previous mean m' keeps the write out of the momentum. Written buffers, such as pruning
 masks, get the values of the first rank that wrote, as with DDP. Tensors that are written repeatedly
 are averaged without amplification from then on, and need no further reset. Local steps continue
-throughout. See design note 0037.
+throughout. See docs/design/0037-external-writes.md.
 """
 
 from __future__ import annotations

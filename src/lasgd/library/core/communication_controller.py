@@ -19,7 +19,7 @@ mean is applied only at a step boundary.
 
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
 updates by a + p steps. The controller balances these costs with p = max(0.8, 4 min(a, sqrt(a))),
-which was fitted to a small language model.
+which was fitted to a small language model in an experiment that is no longer stored.
 """
 
 from __future__ import annotations

@@ -67,7 +67,8 @@ class NodeHealth(Enum):
 
 MAX_DRIFT_GROWTH = 4.0
 """A rank has diverged when its drift per local step exceeds its recent maximum by this factor.
-Changes of the learning rate or of the network cause smaller increases."""
+In experiments that are no longer stored, changes of the learning rate or of the network caused
+smaller increases."""
 
 MAX_RELATIVE_DRIFT = 0.5
 """Sudden drift is tolerated up to this fraction of the weights' norm, unless it also far exceeds

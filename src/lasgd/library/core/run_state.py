@@ -863,7 +863,7 @@ class SharedRunState:
 
     def _plan_end(self, table: np.ndarray) -> None:
         self.extension_due = self.end is None and is_requested(table, RankRequestFlags.EXTEND)
-        # An agreed end is final. An extension delays the end, because the final average must
+        # A decided end is final. An extension delays the end, because the final average must
         # include the new parameters.
         if self.end is not None or self.extension_due:
             return

@@ -2,7 +2,7 @@
 
 A thin rank reduces no chunk. Of every chunk it sends one of P parts, in rotation, where the period
 P is the factor by which its uplink is too slow. core/compressed_all_reduce.py has the arithmetic,
-and design note 0031 the reasons.
+and docs/design/0033-sparse-averaging.md the reasons.
 """
 
 from __future__ import annotations
