@@ -377,7 +377,7 @@ def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_aband
     data = open_data(str(folder))
     loader = TrainingLoader(data, seed=0, batch_size=2, workers=workers)
     shared = SharedLoader(loader)
-    shared.shard = (1, 2)
+    shared.set_shard(1, 2)
     loader.wait_ready()
     next(iter(shared))
     drawn = []

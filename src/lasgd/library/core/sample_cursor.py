@@ -31,16 +31,23 @@ ROUND_TIME_DECAY = 0.9
 class SampleCursor:
     """Draws a rank's sample positions without waiting for rounds, and tracks their training."""
 
-    def __init__(self, counters: RankCounters, schedule: Callable[[], SampleSchedule]):
-        """`schedule` returns the schedule of the latest round."""
+    def __init__(
+        self,
+        counters: RankCounters,
+        schedule: Callable[[], SampleSchedule],
+        agree: Callable[[Ranges], Ranges] = lambda ranges: ranges,
+    ):
+        """`schedule` returns the schedule of the latest round.
+
+        On the ranks of a multi-GPU node, `agree` replaces the next positions with the leader's.
+        """
         self._counters = counters
         self._rank = counters.rank
         self._latest = schedule
+        self._agree = agree
         self.trained: Ranges = ()
         """Positions that this rank has trained on, sorted. It contains all that no round has
         confirmed yet."""
-        self.agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
-        """On the ranks of a multi-GPU node, replaces the next positions with the leader's."""
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
@@ -77,7 +84,7 @@ class SampleCursor:
         if end != math.inf:
             below_end = covered_prefix(ranges, ((0, int(end)),))
             ranges = split(ranges, below_end)[0]
-        return self.agree(ranges)
+        return self._agree(ranges)
 
     def draw(self, samples: int, end: float = math.inf) -> Ranges:
         """Returns the same positions as `peek`, and takes them from the queue."""

@@ -316,7 +316,7 @@ def test_every_batch_is_trained_on_once_if_passes_differ_in_their_number_of_samp
 
 
 def fixed_shard(loader, number, shard=(0, 1)):
-    loader.shard = shard
+    loader.set_shard(*shard)
     loader.set_epoch(number)
     return [batch.tolist() for batch in loader]
 
@@ -375,7 +375,8 @@ def test_fixed_shards_of_varying_batches_have_equal_lengths_and_cover_the_pass()
 def test_the_ranks_of_a_node_take_equally_many_of_the_varying_batches():
     loader, parts = LOADERS["token budget"](0), []
     for index in range(2):
-        loader.part, ranges = (index, 2), iter([((0, 100),), ((100, N),)])
+        loader.set_node_part(index, 2)
+        ranges = iter([((0, 100),), ((100, N),)])
         parts.append(list(loader.batches(lambda _, ranges=ranges: next(ranges, ()))))
     assert [each[1:] for each in parts[0]] == [each[1:] for each in parts[1]]
     assert sum(each.samples for each in parts[0]) == sum(each.positions for each in parts[0]) == N

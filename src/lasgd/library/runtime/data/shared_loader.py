@@ -76,12 +76,9 @@ class SharedLoader:
         self.loader = loader
         self.dataset = loader.dataset
         self._seed = seed
-        self.shard: tuple[int, int] = (0, 1)
-        """The index and the number of the fixed shards, for algorithms that cannot rebalance
-        samples."""
-        self.part: tuple[int, int] = (0, 1)
-        """The index and the number of the ranks of a multi-GPU node, which each load one part of
-        every draw."""
+        # Each is an index and a count. See `set_shard` and `set_node_part`.
+        self._shard = (0, 1)
+        self._part = (0, 1)
         self.size = 0
         """The samples of the first pass, or 0 for a stream."""
 
@@ -166,7 +163,7 @@ class SharedLoader:
     @property
     def draw_size(self) -> int:
         """The positions per step, of all ranks of a node together."""
-        _, parts = self.part
+        _, parts = self._part
         return self.batch_size * parts
 
     @functools.cached_property
@@ -212,6 +209,10 @@ class SharedLoader:
 
     # Batches at the positions that the sample schedule assigns to this rank
 
+    def set_node_part(self, local_rank: int, ranks: int) -> None:
+        """Makes this rank load one part of every draw, as one of a multi-GPU node's `ranks`."""
+        self._part = (local_rank, ranks)
+
     def prepare(self, position: int) -> int:
         """Evaluates the order of the pass that contains `position`.
 
@@ -222,7 +223,7 @@ class SharedLoader:
         if not self.has_own_batches:
             return self.draw_size
         # Positions are drawn in multiples of `draw_size`, so a step may draw more than it needs.
-        _, parts = self.part
+        _, parts = self._part
         return order.max_positions * parts + self.draw_size - 1
 
     def holds_batch(self, ranges: Ranges) -> bool:
@@ -298,7 +299,7 @@ class SharedLoader:
 
         The ranks of a node each load one of a group of consecutive batches.
         """
-        part, parts = self.part
+        part, parts = self._part
         batches = self._batches_with_positions(draws)
         while group := list(itertools.islice(batches, parts)):
             if part < len(group):
@@ -343,7 +344,7 @@ class SharedLoader:
 
     def _own_part(self, ranges: Ranges) -> Ranges:
         """Returns this rank's part of a node's positions."""
-        part, parts = self.part
+        part, parts = self._part
         size = math.ceil(count(ranges) / parts)
         _, rest = split(ranges, part * size)
         if not rest:  # all ranks of a node must take the step, so this one repeats the first part
@@ -352,6 +353,10 @@ class SharedLoader:
         return own
 
     # Fixed shards, for algorithms whose ranks take equally many steps
+
+    def set_shard(self, index: int, shards: int) -> None:
+        """Sets the fixed shard that `__iter__` yields."""
+        self._shard = (index, shards)
 
     def set_epoch(self, number: int) -> None:
         """Sets the pass whose fixed shard `__iter__` yields."""
@@ -385,7 +390,7 @@ class SharedLoader:
 
     def _shard_requests(self, first_step: int) -> list[_BatchRequest]:
         """Returns requests for this rank's shard of the batches of a custom batch sampler."""
-        index, shards = self.shard
+        index, shards = self._shard
         batches = [batch for _, batch in self._order(self._pass).starting_in(0, self.size)]
         requests = []
         for step in range(first_step, math.ceil(len(batches) / shards)):
@@ -397,12 +402,12 @@ class SharedLoader:
     def _shard_draws(self, first_step: int) -> Iterator[Ranges]:
         """Yields the positions of each batch of this rank's shard."""
         if self._stream is None:
-            _, shards = self.shard
+            _, shards = self._shard
             steps = range(first_step, self._shard_steps(shards))
         else:
             steps = itertools.count(first_step)
         for step in steps:
-            yield self._shard_ranges(self.shard, self._pass, step)
+            yield self._shard_ranges(self._shard, self._pass, step)
 
     def _shard_steps(self, shards: int) -> int:
         return math.ceil(self.size / (self.batch_size * shards))
