@@ -1,12 +1,14 @@
-"""Removes from a rank's gradients the part that pulls it away from the other ranks, when ranks are weighted by shard.
+"""Corrects a rank's gradients for its drift from the other ranks, if they are weighted by shard.
 
 On different data, a rank's gradient stays large while the mean gradient shrinks. Every pause of one
 rank then moves the mean, and Adam, which divides by the rank's gradient, stalls. A control variate
 h cancels the persistent difference:
 
-    communicator      h <- DECAY h + GAIN (m - s) / (lr T)      m: the mean, s: the weights sent, T: steps per cycle
-    training thread   g <- g - rms(g) h                         for each tensor, where g is not zero; Adam and Muon
-                      g <- g - (1 - momentum) h                 SGD
+    communicator      h <- DECAY h + GAIN (m - s) / (lr T)
+    training thread   g <- g - rms(g) h               Adam and Muon; per tensor, where g is not zero
+                      g <- g - (1 - momentum) h       SGD
+
+m is the mean, s the weights that were sent, and T the number of local steps per cycle.
 
 The h of all ranks must sum to zero, or they act as a constant gradient on the mean. The m - s do,
 so it suffices that all ranks start from zero in the same round: the first in which all are ready,
@@ -38,6 +40,7 @@ from lasgd.library.runtime.optimizer.optimizer_hooks import wrap_closure
 GAIN = 0.25
 DECAY = 0.99
 MIN_CYCLE_STEPS = 2.5
+"""The lower bound of T."""
 LR_DECAY = 0.9
 """The drift stems from earlier steps, so the learning rate by which it is divided falls by at most
 this per step."""
@@ -46,16 +49,14 @@ this per step."""
 class DriftCorrection(RuntimeComponent):
     """Corrects the gradients of SGD and Adam-like optimizers.
 
-    It stores one copy of their parameters once it is active.
-
-    Only the communicator writes h. The training thread reads it without a lock, as old and new
-    elements are both valid.
+    Once it is active, h takes as much memory as their parameters. Only the communicator writes h.
+    The training thread reads it without a lock, as old and new elements are both valid.
     """
 
     def __init__(
         self, optimizers: Sequence[Optimizer], replica: Replica, weighting: ShardWeighting
     ):
-        """Create it after the HyperparameterOverride, so that its hooks see the local learning rates."""
+        """Create it after the HyperparameterOverride, so that it sees the local learning rates."""
         self._replica = replica
         self._weighting = weighting
         self._states: dict[Tensor, tuple[Tensor, float]] = {}  # h and lr of each parameter
@@ -72,70 +73,81 @@ class DriftCorrection(RuntimeComponent):
     def set_members(self, members: Sequence[int]) -> None:
         """Resets h, because that of a lost rank is missing from the sum."""
         with self._replica.fences.side_stream():
-            for history, _ in list(self._states.values()):
-                history.zero_()
+            # The list is a copy, because the training thread may add entries meanwhile.
+            for variate, _ in list(self._states.values()):
+                variate.zero_()
 
     def add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
         """Accumulates the distance between a snapshot and its mean, on the communicator thread."""
         if not self._weighting.corrects_drift:
             return
         mean = get_mean()
-        steps = max(MIN_CYCLE_STEPS, self._weighting.steps_per_round * len(self._replica.fragments))
+        cycle_steps = self._weighting.steps_per_round * len(self._replica.fragments)
+        cycle_steps = max(MIN_CYCLE_STEPS, cycle_steps)
+        offset = views.fragment.begin  # of `mean` in the flat layout
         for group in views.parameter_groups:
             for rows, sent in zip(group.rows, group.sent, strict=True):
-                history, lr = self._states.get(rows.slot.tensor(), (None, 0.0))
-                if history is not None and lr:
-                    drift = mean[
-                        rows.begin - views.fragment.begin : rows.end - views.fragment.begin
-                    ].view_as(sent)
-                    part = rows.view(real_view(history))
-                    part.mul_(DECAY).add_((drift - sent).mul_(GAIN / (lr * steps)).to(part))
+                variate, lr = self._states.get(rows.slot.tensor(), (None, 0.0))
+                if variate is None or not lr:
+                    continue
+                mean_rows = mean[rows.begin - offset : rows.end - offset].view_as(sent)
+                variate_rows = rows.view(real_view(variate))
+                variate_rows.mul_(DECAY)
+                drift = (mean_rows - sent).mul_(GAIN / (lr * cycle_steps))
+                variate_rows.add_(drift.to(variate_rows))
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        if (scale := self._weighting.scale(self._replica.counters.rank)) is None:
+        lr_scale = self._weighting.scale(self._replica.counters.rank)
+        if lr_scale is None:  # the weighting is not active
             return None
 
-        def corrected(
-            closure: Callable[[], Any],
-        ) -> Any:  # the gradients do not exist until the closure has run
+        def correct_after(closure: Callable[[], Any]) -> Any:
             loss = closure()
-            self._correct(optimizer, scale)
+            self._correct(optimizer, lr_scale)
             return loss
 
-        if not any(map(callable, (kwargs.get("closure"), *args[1:2]))):
-            self._correct(optimizer, scale)
-        return wrap_closure(args, kwargs, corrected)
+        # With a closure, the gradients do not exist until it has run.
+        has_closure = any(map(callable, (kwargs.get("closure"), *args[1:2])))
+        if not has_closure:
+            self._correct(optimizer, lr_scale)
+        return wrap_closure(args, kwargs, correct_after)
 
     @torch.no_grad()
-    def _correct(self, optimizer: Optimizer, scale: float) -> None:
-        for group in (
-            group
-            for group in optimizer.param_groups
-            if is_normalized(group) or "dampening" in group
-        ):
-            lr = float(group["lr"]) / scale
+    def _correct(self, optimizer: Optimizer, lr_scale: float) -> None:
+        for group in optimizer.param_groups:
+            is_sgd = "dampening" in group
+            if not is_sgd and not is_normalized(group):
+                continue
+            # Without this rank's factor, all ranks divide by the same rate, so the h sum to zero.
+            lr = float(group["lr"]) / lr_scale
             for parameter in group["params"]:
-                if (gradient := parameter.grad) is None or gradient.is_sparse:
-                    continue
-                # lr 0 keeps the communicator away until the zeros are written
-                if parameter not in self._states:
-                    self._states[parameter] = torch.zeros_like(parameter), 0.0
-                    continue
-                history, earlier_lr = self._states[parameter]
-                self._states[parameter] = history, max(lr, LR_DECAY * earlier_lr)
-                if not is_normalized(group):
-                    gradient.sub_(history, alpha=1 - group["momentum"])
-                    continue
-                rms = torch.linalg.vector_norm(
-                    gradient, dtype=torch.promote_types(gradient.dtype, torch.float32)
-                )
-                # Adam would turn even a tiny correction of an unused element into a full step.
-                gradient.addcmul_(
-                    history * (gradient != 0), rms, value=-1 / math.sqrt(gradient.numel() or 1)
-                )
+                self._correct_parameter(parameter, group, lr)
+
+        # The first step has only allocated h. After the second, this rank tells the others that it
+        # is ready.
         counters = self._replica.counters
         if self._first_step is None:
             self._first_step = counters.local_steps
         counters.can_correct_drift = counters.local_steps > self._first_step
+
+    def _correct_parameter(self, parameter: Tensor, group: dict[str, Any], lr: float) -> None:
+        gradient = parameter.grad
+        if gradient is None or gradient.is_sparse:
+            return
+        if parameter not in self._states:
+            # A learning rate of 0 keeps the communicator away until the zeros have been written.
+            self._states[parameter] = torch.zeros_like(parameter), 0.0
+            return
+        variate, earlier_lr = self._states[parameter]
+        self._states[parameter] = variate, max(lr, LR_DECAY * earlier_lr)
+
+        if not is_normalized(group):
+            gradient.sub_(variate, alpha=1 - group["momentum"])
+            return
+        norm_dtype = torch.promote_types(gradient.dtype, torch.float32)
+        norm = torch.linalg.vector_norm(gradient, dtype=norm_dtype)
+        # Adam would turn even a tiny correction of an unused element into a full step.
+        masked = variate * (gradient != 0)
+        gradient.addcmul_(masked, norm, value=-1 / math.sqrt(gradient.numel() or 1))

@@ -1,4 +1,7 @@
-"""Substitutes local hyperparameters for the user's during each optimizer step."""
+"""Substitutes local hyperparameters for the user's during each optimizer step.
+
+core/outer_momentum.py computes the values. See docs/design/0016-hyperparameter-overrides.md.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.flat_layout import memory_key
@@ -26,7 +30,7 @@ from lasgd.library.core.outer_momentum import (
     sparse_lr_scale,
 )
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.optimizer.optimizer_hooks import wrap_closure
+from lasgd.library.runtime.optimizer.optimizer_hooks import register_step_hooks, wrap_closure
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
@@ -44,13 +48,20 @@ most this share."""
 TEMPORARY = "lasgd_temporary"
 """The key that marks a parameter group which exists only during a step."""
 
+_ORDINARY = (1.0, False, False)
+"""The kind of a parameter that steps with its group's values. A kind consists of the factor of the
+learning rate, whether the parameter is unamplified, and whether it is a table with rare rows."""
+
 
 class HyperparameterOverride(RuntimeComponent):
-    """Overrides learning rate, momentum and weight decay during each `optimizer.step()`, and restores them afterwards.
+    """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
 
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
-    Parameters that need other values than their group form groups of their own during the step, if
-    the optimizer is one of `torch.optim`. Other optimizers may keep state in their groups.
+
+    Some parameters need other values than their group: those that are not averaged, that get no
+    outer momentum, that do not always have a gradient, or whose rows rarely do. They form groups of
+    their own during the step, but only if the optimizer is one of `torch.optim`. Other optimizers
+    may keep state in their groups.
     """
 
     def __init__(
@@ -74,68 +85,60 @@ class HyperparameterOverride(RuntimeComponent):
         self._boost: BoostStrength = boost
         self._weighting_lr_scale = lr_scale
         self._bypassed_steps = 0
+        # The user's values in each group, while they are overridden.
         self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
-        # with the number of parameters
+
+        # The outer momentum of each group, and the number of its parameters that are in `_momenta`.
         self._group_momenta: dict[tuple[Optimizer, int], tuple[float, int]] = {}
-        self._momenta: dict[Hashable, float] = {}  # by the id and by the memory of each parameter
-        # None: not overridden
+        # The same for each parameter, under both its id and its memory.
+        self._momenta: dict[Hashable, float] = {}
+
+        # The exceptional parameters, by id. Those with a scale of None keep the user's values.
         self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))
-        # steps between gradients; the last one is still growing
-        self._intervals: dict[int, deque[int]] = {}
         self._unamplified: set[int] = set()
-        self._tables: set[int] = set()  # the parameters with rare rows
+        self._tables: set[int] = set()
+        # The recent numbers of steps between a parameter's gradients. The last is still growing.
+        self._intervals: dict[int, deque[int]] = {}
+
         self._has_stepped: set[Optimizer] = set()
-        self._handles = []
+        self._handles: list[RemovableHandle] = []
         self.set_optimizers(optimizers)
 
     def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Moves the hooks to these optimizers, and keeps no reference to others."""
         self.close()
-        self._group_momenta = {
-            key: value for key, value in self._group_momenta.items() if key[0] in optimizers
-        }
+        for optimizer, index in list(self._group_momenta):
+            if optimizer not in optimizers:
+                del self._group_momenta[optimizer, index]
         self._has_stepped.intersection_update(optimizers)
         for optimizer in optimizers:
+            # The communicator may ask for the outer momenta before the first step.
             for index in range(len(optimizer.param_groups)):
                 self._group_momentum(optimizer, index)
-            # A compiled step would otherwise trace the hooks, and recompile for every learning
-            # rate.
-            before: Any = torch.compiler.disable(self._before_step)
-            after: Any = torch.compiler.disable(self._after_step)
-            self._handles += [
-                optimizer.register_step_pre_hook(before),
-                optimizer.register_step_post_hook(after),
-            ]
+            self._handles += register_step_hooks(optimizer, self._before_step, self._after_step)
+            # A step that has raised leaves the local values behind, which must not be saved.
             self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
 
     def outer_momentum_of(self, parameter: Tensor) -> float:
-        """Returns the outer momentum of a parameter's group, or 0 if it is in no optimizer.
-
-        Thread-safe.
-        """
+        """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
         momentum = self._momenta.get(id(parameter))
-        return self._momenta.get(memory_key(parameter), 0.0) if momentum is None else momentum
-
-    def _local_values(
-        self, optimizer: Optimizer, group: Hyperparameters, momentum: float
-    ) -> dict[str, Any]:
-        return local_hyperparameters(
-            group, self._ranks, momentum, _decouples_decay(optimizer, group), self._boost
-        )
+        if momentum is None:
+            return self._momenta.get(memory_key(parameter), 0.0)
+        return momentum
 
     def describe(self, optimizer: Optimizer, index: int) -> str:
-        """Returns the values with which a parameter group steps, with the learning rate as a factor of the user's."""
+        """Describes a group's local values, with the learning rate as a factor of the user's."""
         group = optimizer.param_groups[index]
         momentum = self._group_momentum(optimizer, index)
         values = self._local_values(optimizer, {**group, "lr": 1.0}, momentum)
         changes = [f"lr x {values.pop('lr', 1):.3g}"]
-        changes += [
-            f"{name} {_format(group[name])} -> {_format(new)}"
-            for name, new in values.items()
-            if new != group[name]
-        ]
+        for name, value in values.items():
+            if value != group[name]:
+                changes.append(f"{name} {_format(group[name])} -> {_format(value)}")
+        changes.append(f"outer momentum {momentum:.3g}")
         boost = boost_strength(self._boost, self._ranks, self._outer_momentum)
-        changes += [f"outer momentum {momentum:.3g}"] + [f"boost {boost:g}"] * bool(boost)
+        if boost:
+            changes.append(f"boost {boost:g}")
         return f"{type(optimizer).__name__} with {', '.join(changes)}"
 
     def set_members(self, members: Sequence[int]) -> None:
@@ -143,14 +146,16 @@ class HyperparameterOverride(RuntimeComponent):
         self._ranks = len(members)
 
     def set_unamplified(self, parameters: Iterable[Tensor]) -> None:
-        """Gives the parameters that no longer get outer momentum their full step size, from the next step on."""
+        """Gives a full step size to the parameters that no longer get outer momentum."""
         self._unamplified = set(map(id, parameters))
         for optimizer, index in self._group_momenta:
+            if is_from_torch(optimizer):
+                continue
+            # This optimizer's groups cannot be split, so the whole group loses its outer momentum.
+            # The impossible count makes the next step update `_momenta`.
             group = optimizer.param_groups[index]
-            if not is_from_torch(optimizer) and not self._unamplified.isdisjoint(
-                map(id, group["params"])
-            ):
-                self._group_momenta[optimizer, index] = 0.0, -1  # its groups cannot be split
+            if not self._unamplified.isdisjoint(map(id, group["params"])):
+                self._group_momenta[optimizer, index] = 0.0, -1
 
     def close(self) -> None:
         """Removes the optimizer hooks. It is safe to call this more than once."""
@@ -159,7 +164,10 @@ class HyperparameterOverride(RuntimeComponent):
         self._handles = []
 
     def count_manual_step(self) -> None:
-        """Raises ConfigurationError if steps keep bypassing the hooks, so that local and outer momentum compound."""
+        """Raises ConfigurationError if steps keep bypassing the hooks.
+
+        Such steps use the user's full momentum, which would compound with the outer momentum.
+        """
         self._bypassed_steps += 1
         if self._bypassed_steps > MAX_BYPASSED_STEPS:
             raise ConfigurationError(
@@ -169,22 +177,25 @@ class HyperparameterOverride(RuntimeComponent):
             )
 
     def _group_momentum(self, optimizer: Optimizer, index: int) -> float:
-        """Returns a group's outer momentum, which is chosen when the group is first seen and then stays fixed."""
+        """Returns a group's outer momentum, which is chosen when the group is first seen."""
         group = optimizer.param_groups[index]
         momentum, size = self._group_momenta.get((optimizer, index), (self._outer_momentum, None))
-        if size is None and self._limits_momentum:
+        is_new = size is None
+        if is_new and self._limits_momentum:
+            # The choice is final, and an elastic run that starts with one rank may get more.
             momentum = min(momentum, max_outer_momentum(group, max(2, self._ranks)))
-        if size != len(group["params"]):
+        if size != len(group["params"]):  # the script may add parameters to a group
             self._group_momenta[optimizer, index] = momentum, len(group["params"])
-            self._momenta.update(
-                {key: momentum for p in group["params"] for key in (id(p), memory_key(p))}
-            )
+            for parameter in group["params"]:
+                self._momenta[id(parameter)] = momentum
+                self._momenta[memory_key(parameter)] = momentum
         return momentum
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """Overrides the values, except within a closure, in which Lightning runs the user's whole training step."""
+    # Before a step
 
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
         def with_originals(closure: Callable[[], Any]) -> Any:
+            # Lightning runs the user's whole training step in the closure.
             self._restore(optimizer)
             loss = closure()
             self._override(optimizer)
@@ -195,99 +206,124 @@ class HyperparameterOverride(RuntimeComponent):
 
     def _override(self, optimizer: Optimizer) -> None:
         self._bypassed_steps = 0
-        self._restore(optimizer)
+        self._restore(optimizer)  # a step that has raised has run no post hook
         originals = self._originals[optimizer] = []
+        has_exceptions = bool(self._lr_scales or self._unamplified or self._tables)
+        # The tuple is a copy, because `_split_group` appends groups.
         for index, group in enumerate(tuple(optimizer.param_groups)):
-            overrides = self._weighted_values(
-                optimizer, group, self._group_momentum(optimizer, index)
-            )
-            has_exceptions = bool(self._lr_scales or self._unamplified or self._tables)
+            momentum = self._group_momentum(optimizer, index)
+            overrides = self._weighted_values(optimizer, group, momentum)
             if has_exceptions and overrides and is_from_torch(optimizer):
                 overrides["params"] = self._split_group(optimizer, group, overrides)
             originals.append({name: group[name] for name in overrides})
             group.update(overrides)
 
+    def _local_values(
+        self, optimizer: Optimizer, group: Hyperparameters, momentum: float
+    ) -> dict[str, Any]:
+        decouples_decay = _decouples_decay(optimizer, group)
+        return local_hyperparameters(group, self._ranks, momentum, decouples_decay, self._boost)
+
     def _weighted_values(
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
     ) -> dict[str, Any]:
+        """Returns the local values, with this rank's factor if ranks are weighted by shard."""
         values = self._local_values(optimizer, group, momentum)
-        if (weight := self._weighting_lr_scale()) is not None:
+        weight = self._weighting_lr_scale()
+        if weight is not None:
             values["lr"] = values.get("lr", group["lr"]) * weight
         return values
 
     def _split_group(
         self, optimizer: Optimizer, group: dict[str, Any], overrides: Hyperparameters
     ) -> list[Tensor]:
-        """Adds temporary groups for the parameters that need other values than `overrides`, and returns the rest."""
+        """Adds temporary groups for the exceptional parameters, and returns the ordinary ones."""
         by_kind: dict[tuple[float | None, bool, bool], list[Tensor]] = {}
         for parameter in group["params"]:
             key = id(parameter)
             kind = self._lr_scales.get(key, 1.0), key in self._unamplified, key in self._tables
             by_kind.setdefault(kind, []).append(parameter)
-        ordinary = by_kind.pop((1.0, False, False), [])
-        for (scale, is_unamplified, is_table), parameters in by_kind.items():
-            values = self._weighted_values(optimizer, group, 0.0) if is_unamplified else overrides
+        ordinary = by_kind.pop(_ORDINARY, [])
+
+        for (lr_scale, is_unamplified, is_table), parameters in by_kind.items():
+            values = overrides
+            if is_unamplified:
+                values = self._weighted_values(optimizer, group, momentum=0.0)
             if is_table:
                 values = rare_row_hyperparameters(values, self._ranks)
-            if scale is None:
+            if lr_scale is None:  # these parameters are not averaged
                 values = {}
-            elif scale != 1.0:
-                values = sparse_hyperparameters(group, values, scale)
-            optimizer.param_groups.append(
-                {**group, **values, "params": parameters, TEMPORARY: True}
-            )
+            elif lr_scale != 1.0:
+                values = sparse_hyperparameters(group, values, lr_scale)
+            temporary_group = {**group, **values, "params": parameters, TEMPORARY: True}
+            optimizer.param_groups.append(temporary_group)
         return ordinary
+
+    # After a step
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._restore(optimizer)
-        if not is_from_torch(optimizer):
+        if not is_from_torch(optimizer):  # its groups are never split
             return
+        # Looking for tables synchronizes the GPU, so it is done only once.
         if optimizer not in self._has_stepped:
             self._has_stepped.add(optimizer)
-            for group in filter(is_adaptive, optimizer.param_groups):
-                self._tables.update(
-                    id(each) for each in group["params"] if _has_rare_rows(each.grad)
-                )
+            self._find_tables(optimizer)
         for group in filter(is_normalized, optimizer.param_groups):
+            self._count_gradient_intervals(group["params"])
+
+    def _restore(self, optimizer: Optimizer) -> None:
+        """Restores the user's groups and values, if they are overridden."""
+        originals = self._originals.pop(optimizer, None)
+        if originals is None:
+            return
+        groups = optimizer.param_groups
+        # The list is changed in place, because the script may hold a reference to it.
+        groups[:] = [group for group in groups if TEMPORARY not in group]
+        for group, values in zip(groups, originals, strict=False):
+            group.update(values)
+
+    def _find_tables(self, optimizer: Optimizer) -> None:
+        for group in filter(is_adaptive, optimizer.param_groups):
             for parameter in group["params"]:
-                if parameter.grad is None and parameter.requires_grad:
-                    intervals = self._intervals.setdefault(
-                        id(parameter), deque([1], RECENT_GRADIENTS)
-                    )
-                    intervals[-1] += 1
-                    # the estimate for its next gradient, which may be the first
-                    if len(intervals) == 1:
-                        self._update_scale(id(parameter))
-                elif parameter.grad is not None and id(parameter) in self._intervals:
-                    self._update_scale(id(parameter))
-                    self._intervals[id(parameter)].append(1)
+                if _has_rare_rows(parameter.grad):
+                    self._tables.add(id(parameter))
+
+    def _count_gradient_intervals(self, parameters: Iterable[Tensor]) -> None:
+        """Tracks the parameters that have lacked a gradient in this step or an earlier one."""
+        for parameter in parameters:
+            key = id(parameter)
+            if parameter.grad is not None:
+                if key in self._intervals:
+                    self._update_scale(key)
+                    self._intervals[key].append(1)
+            elif parameter.requires_grad:
+                intervals = self._intervals.setdefault(key, deque([1], RECENT_GRADIENTS))
+                intervals[-1] += 1
+                # No interval is complete yet, but the next gradient needs an estimate too.
+                if len(intervals) == 1:
+                    self._update_scale(key)
 
     def _update_scale(self, key: int) -> None:
         """Adapts the learning rate of a parameter that does not always have a gradient."""
-        intervals = self._intervals[key]
-        # Equal intervals are a schedule that all ranks follow, so that they all have a gradient or
-        # none has under DDP.
-        median = (
-            statistics.median_low(intervals)
-            if len(set(intervals)) > 1 or len(intervals) == 1
-            else 1
-        )
-        if self._lr_scales.get(key, 1.0) is not None:
-            probability = 1 - 0.5 ** (1 / median) if median > 1 else 1.0
-            self._lr_scales[key] = round(sparse_lr_scale(probability, self._ranks), 2)
-
-    def _restore(self, optimizer: Optimizer) -> None:
-        """Restores the user's groups if necessary.
-
-        Also called before a step, as a failed step runs no post hook.
-        """
-        if (originals := self._originals.pop(optimizer, None)) is None:
+        if self._lr_scales.get(key, 1.0) is None:  # it is not averaged
             return
-        optimizer.param_groups[:] = [
-            group for group in optimizer.param_groups if TEMPORARY not in group
-        ]
-        for group, values in zip(optimizer.param_groups, originals, strict=False):
-            group.update(values)
+        probability = _gradient_probability(self._intervals[key])
+        # Each distinct scale needs a group of its own, and rounding keeps them few.
+        self._lr_scales[key] = round(sparse_lr_scale(probability, self._ranks), 2)
+
+
+def _gradient_probability(intervals: Sequence[int]) -> float:
+    """Estimates the probability of a gradient in a step from the intervals between gradients."""
+    # Equal intervals are a schedule that all ranks follow. Under DDP, either all ranks would have a
+    # gradient or none, as for an ordinary parameter.
+    if len(intervals) > 1 and len(set(intervals)) == 1:
+        return 1.0
+    median = statistics.median_low(intervals)
+    if median == 1:
+        return 1.0
+    # The intervals are geometrically distributed, so (1 - probability) ** median = 1/2.
+    return 1 - 0.5 ** (1 / median)
 
 
 def is_from_torch(optimizer: Optimizer) -> bool:
@@ -310,14 +346,14 @@ def _has_rare_rows(gradient: Tensor | None) -> bool:
 
 
 def _format(value: Any) -> str:
-    return (
-        f"({', '.join(map(_format, value))})" if isinstance(value, tuple | list) else f"{value:.4g}"
-    )
+    if isinstance(value, tuple | list):
+        return f"({', '.join(map(_format, value))})"
+    return f"{value:.4g}"
 
 
 def _decouples_decay(optimizer: Optimizer, group: Hyperparameters) -> bool:
-    """Returns whether the optimizer uses decoupled weight decay, as AdamW and most newer optimizers do."""
-    by_class = not isinstance(
-        optimizer, torch.optim.Adam | torch.optim.NAdam | torch.optim.RAdam | torch.optim.Adamax
-    )
-    return group.get("decoupled_weight_decay", by_class)
+    """Returns whether weight decay is decoupled, as in AdamW and most newer optimizers."""
+    if "decoupled_weight_decay" in group:
+        return group["decoupled_weight_decay"]
+    coupled = torch.optim.Adam | torch.optim.NAdam | torch.optim.RAdam | torch.optim.Adamax
+    return not isinstance(optimizer, coupled)

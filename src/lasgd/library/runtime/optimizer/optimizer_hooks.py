@@ -11,18 +11,18 @@ from typing import Any, Protocol, TypeVar, cast
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from lasgd.library.common.errors import ConfigurationError
 
 WARN_AFTER_STEPS = 1000
-"""How many optimizer steps on one batch suggest that the loop has stopped marking its iterations.
-"""
+"""This many optimizer steps on one batch suggest that the loop no longer marks its iterations."""
 
 Batch = TypeVar("Batch")
 
 
 class WriteObserver(Protocol):
-    """Distinguishes the changes that optimizers make to a model from those that the script makes."""
+    """Distinguishes the optimizers' changes to a model from those of the script."""
 
     def accept(self) -> None:
         """Called when an optimizer may have changed the model."""
@@ -32,12 +32,13 @@ class WriteObserver(Protocol):
 
 
 class OptimizerHooks:
-    """Calls `before()` before the first optimizer step of a local step, and `after(skipped)` at its step boundary.
+    """Calls `before()` when a local step begins, and `after(skipped)` at its step boundary.
 
-    A local step ends when every optimizer has stepped, or with the iteration. Iterations are marked
-    by `iterate` or `boundary`, and only the first local step of each counts a batch. Without marks,
-    an optimizer that steps again begins the next iteration. A step that raises runs no post hook,
-    and the local step continues with the next attempt.
+    A local step begins with its first optimizer step. It ends when every optimizer has stepped, or
+    with the iteration. Iterations are marked by `iterate` or `boundary`, and only the first local
+    step of each counts a batch. Without marks, an optimizer that steps again begins the next
+    iteration. A step that raises runs no post hook, and the local step continues with the next
+    attempt.
 
     `skipped` is the number of not yet reported local steps that count no batch, because they
     repeated one, or because a GradScaler made all (fused) optimizers skip their step.
@@ -48,8 +49,8 @@ class OptimizerHooks:
         optimizers: Sequence[Optimizer],
         before: Callable[[], None],
         after: Callable[[int], None],
-        averages_gradients: bool = False,
-        writes: WriteObserver | None = None,
+        averages_gradients: bool,
+        writes: WriteObserver,
     ):
         """Registers the hooks.
 
@@ -63,30 +64,31 @@ class OptimizerHooks:
         self._before = before
         self._after = after
         self._averages_gradients = averages_gradients
-        self._accept_writes = writes.accept if writes else _noop
-        self._check_writes = writes.check if writes else _noop
+        self._writes = writes
         self.is_in_use: Callable[[Tensor], bool] | None = None
         """While a local step ends without all optimizers, tells whether a backward pass may still
         need a tensor."""
+
+        # The current local step.
+        self._in_step = False
+        self._stepping: set[Optimizer] = set()  # between their pre and post hooks
         self._stepped: set[Optimizer] = set()
-        self._stepping: set[Optimizer] = set()
-        self._in_step = self._is_marked = False
-        self._steps_since_mark = 0
-        self._skipped = SkippedStepCounter()
         self._found_inf: list[Tensor | None] = []
-        # A compiled `optimizer.step` must not trace the hooks, which use clocks and locks.
-        pre: Any = torch.compiler.disable(self._on_pre)
-        post: Any = torch.compiler.disable(self._on_post)
-        self._pre_hooks = {
-            optimizer: optimizer.register_step_pre_hook(pre) for optimizer in optimizers
-        }
-        post_hooks = [optimizer.register_step_post_hook(post) for optimizer in optimizers]
-        self._handles = [*self._pre_hooks.values(), *post_hooks]
-        # The script's own hooks may write to the weights, so they must run outside of these.
-        for handle in post_hooks:
-            hooks: Any = handle.hooks_dict_ref()
-            for key in [key for key, hook in hooks.items() if not _is_ours(hook)]:
-                hooks.move_to_end(key)
+        self._skipped = SkippedStepCounter()
+
+        # The current iteration.
+        self._is_marked = False
+        self._steps_since_mark = 0
+
+        self._handles: list[RemovableHandle] = []
+        self._pre_hooks: dict[Optimizer, RemovableHandle] = {}
+        for optimizer in optimizers:
+            pre_hook, post_hook = register_step_hooks(optimizer, self._on_pre, self._on_post)
+            self._handles += [pre_hook, post_hook]
+            self._pre_hooks[optimizer] = pre_hook
+            # The script's own hooks may write to the weights, which must not count as part of the
+            # step. So its post hooks run after ours, and its pre hooks before (see `_run_last`).
+            _move_foreign_hooks_last(post_hook)
 
     def iterate(self, batches: Generator[Batch, None, None]) -> Iterator[Batch]:
         """Yields from `batches`, and ends each batch's iteration before it requests the next."""
@@ -108,8 +110,9 @@ class OptimizerHooks:
 
         If no hook has run in it, counts a local step and returns True.
         """
-        if is_manual := not self._steps_since_mark and not self._stepped:
-            self._accept_writes()  # the step has run no hooks, so all changes count as its own
+        is_manual = not self._steps_since_mark and not self._stepped
+        if is_manual:
+            self._writes.accept()  # the step has run no hooks, so all changes count as its own
             self._begin_step()
             self._stepped.update(self._optimizers)
         self.end_step()
@@ -125,13 +128,19 @@ class OptimizerHooks:
         if not self._stepped or not self._handles:
             return
         if len(self._stepped) < len(self._optimizers):
-            self._check_writes()
-            self.is_in_use = _in_use_test([updating] if updating else self._stepped)
+            # The step ends outside of a post hook, so the script has run since the last one. It may
+            # even be between a forward and a backward pass, whose saved weights must not change.
+            self._writes.check()
+            if updating is None:
+                self.is_in_use = _in_use_test(self._stepped)
+            else:
+                self.is_in_use = _in_use_test([updating])
         is_repeated = self._is_marked and self._steps_since_mark > 0
         self._in_step = False
         self._stepped = set()
         self._steps_since_mark += 1
-        self._skipped.add([] if is_repeated else self._found_inf)
+        if not is_repeated:  # a repeated step counts as skipped anyway
+            self._skipped.add(self._found_inf)
         self._found_inf.clear()
         if is_repeated and self._steps_since_mark == WARN_AFTER_STEPS:
             warnings.warn(
@@ -151,42 +160,43 @@ class OptimizerHooks:
             handle.remove()
         self._handles = []
 
-    def _on_pre(self, optimizer: Optimizer, args, kwargs) -> tuple[Any, Any]:
-        if self._averages_gradients and any(
-            callable(arg) for arg in (*args[1:], kwargs.get("closure"))
-        ):
+    def _on_pre(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if self._averages_gradients and any(map(callable, (*args[1:], kwargs.get("closure")))):
             raise ConfigurationError(
                 "a closure computes gradients within the step, when it is too late to average "
                 "them. Call backward() first, and then optimizer.step() without a closure"
             )
+        # An optimizer that steps again begins a new local step, unless a mark will end this one.
+        # Algorithms that average gradients cannot wait for that, as each step needs its average.
         if optimizer in self._stepped and (self._averages_gradients or not self._is_marked):
             self.end_step(optimizer)
         if self._stepped and optimizer not in self._stepping:
-            self._check_writes()
+            self._writes.check()  # the script has run since the previous optimizer's step
         self._stepping.add(optimizer)
         self._begin_step()
         return wrap_closure(args, kwargs, self._run_closure)
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
-        # an optimizer may perturb the weights before it evaluates the closure
-        self._accept_writes()
+        # An optimizer may perturb the weights before it evaluates the closure.
+        self._writes.accept()
         loss = closure()
-        self._check_writes()
+        self._writes.check()
         return loss
 
-    def _on_post(self, optimizer: Optimizer, args, kwargs) -> None:
+    def _on_post(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        # If a subclass's step calls its parent's, torch runs the hooks of both: pre, pre, post,
+        # post. Only the first post hook counts.
         if optimizer not in self._stepping:
-            # a subclass whose step calls its parent's: torch runs the hooks for both, pre, pre,
-            # post, post
             return
         self._stepping.discard(optimizer)
         self._run_last(optimizer)
+        # A GradScaler sets this attribute during the step of a fused optimizer.
         self._found_inf.append(getattr(optimizer, "found_inf", None))
         self._stepped.add(optimizer)
         if len(self._stepped) == len(self._optimizers):
             self.end_step()
         else:
-            self._accept_writes()
+            self._writes.accept()
 
     def _run_last(self, optimizer: Optimizer) -> None:
         """Moves the pre-hook behind any that the script has registered since."""
@@ -201,14 +211,30 @@ class OptimizerHooks:
             self._before()
 
 
-def _is_ours(hook: Callable[..., Any]) -> bool:
-    return getattr(hook, "__module__", "").startswith("lasgd.")
+def register_step_hooks(
+    optimizer: Optimizer, before: Callable[..., Any], after: Callable[..., Any]
+) -> tuple[RemovableHandle, RemovableHandle]:
+    """Registers a pre hook and a post hook that a compiled `optimizer.step` does not trace.
+
+    Hooks use clocks and locks, and would cause a recompilation for every learning rate.
+    """
+    pre_hook: Any = torch.compiler.disable(before)
+    post_hook: Any = torch.compiler.disable(after)
+    return optimizer.register_step_pre_hook(pre_hook), optimizer.register_step_post_hook(post_hook)
+
+
+def _move_foreign_hooks_last(handle: RemovableHandle) -> None:
+    """Makes the hooks that are registered alongside `handle`, but not by lasgd, run after it."""
+    hooks: Any = handle.hooks_dict_ref()
+    for key, hook in list(hooks.items()):
+        if not getattr(hook, "__module__", "").startswith("lasgd."):
+            hooks.move_to_end(key)
 
 
 def wrap_closure(
     args: Any, kwargs: Any, wrapper: Callable[[Callable[[], Any]], Any]
 ) -> tuple[Any, Any]:
-    """Returns the arguments of a step pre-hook with `wrapper(closure)` in place of the closure, if there is one."""
+    """Returns the arguments of a step with `wrapper(closure)` in place of its closure, if any."""
     if callable(kwargs.get("closure")):
         return args, kwargs | {"closure": functools.partial(wrapper, kwargs["closure"])}
     if len(args) > 1 and callable(args[1]):
@@ -217,32 +243,35 @@ def wrap_closure(
 
 
 def _in_use_test(updating: Iterable[Optimizer]) -> Callable[[Tensor], bool]:
-    """Returns a test for tensors that an autograd graph has saved and that the optimizers `updating` leave alone.
+    """Returns a test for tensors that autograd has saved and that `updating` does not update.
 
     A tensor is referenced by its Python object and, if it requires a gradient, by the node that
     accumulates it. Any further reference is a saved tensor or a view, which is assumed to be saved.
     """
     updated = {id(parameter) for parameter in optimizer_parameters(updating)}
-    return lambda tensor: (
-        id(tensor) not in updated and cast(Any, tensor)._use_count() > 1 + tensor.requires_grad
-    )
+
+    def is_in_use(tensor: Tensor) -> bool:
+        if id(tensor) in updated:
+            return False
+        return cast(Any, tensor)._use_count() > 1 + tensor.requires_grad
+
+    return is_in_use
 
 
 def optimizer_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     """Returns the parameters of all groups of all `optimizers`."""
-    return [
-        parameter
-        for optimizer in optimizers
-        for group in optimizer.param_groups
-        for parameter in group["params"]
-    ]
+    parameters = []
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            parameters += group["params"]
+    return parameters
 
 
 class SkippedStepCounter:
-    """Counts the steps that a GradScaler skipped inside fused optimizers, from their `found_inf` flags.
+    """Counts the steps that a GradScaler has skipped inside fused optimizers.
 
-    On a GPU the flag is copied to pinned memory asynchronously and read at a later step, to avoid a
-    host sync.
+    On a GPU, their `found_inf` flag is copied to pinned memory asynchronously and read at a later
+    step, to avoid a host sync.
     """
 
     def __init__(self) -> None:
@@ -257,11 +286,10 @@ class SkippedStepCounter:
         tensors = [flag for flag in flags if flag is not None]
         if not tensors or len(tensors) < len(flags):
             return
-        found_inf = (
-            tensors[0]
-            if len(tensors) == 1
-            else torch.stack([flag.reshape(()) for flag in tensors]).amin()
-        )
+        if len(tensors) == 1:
+            found_inf = tensors[0]
+        else:  # the batch is skipped only if all optimizers have skipped their step
+            found_inf = torch.stack([flag.reshape(()) for flag in tensors]).amin()
         if not found_inf.is_cuda:
             self._count += bool(found_inf.item())
             return
@@ -273,15 +301,22 @@ class SkippedStepCounter:
 
     def pop(self) -> int:
         """Returns the number of skipped steps that have become known since the last call."""
-        while self._in_flight and self._in_flight[0][0].query():
-            self._count += bool(self._in_flight.popleft()[1].item())
+        while self._in_flight:
+            event, found_inf = self._in_flight[0]
+            if not event.query():
+                break
+            self._in_flight.popleft()
+            self._count += bool(found_inf.item())
         count = self._count
         self._count = 0
         return count
 
 
 class CopySafeHook:
-    """A module hook that becomes a no-op when the model is copied or pickled, as threads and sockets cannot be."""
+    """A module hook that does nothing in a copy of the model, or after it has been pickled.
+
+    The wrapped function refers to threads and sockets, which cannot be copied.
+    """
 
     def __init__(self, action: Callable[..., None]):
         self._action = action
@@ -299,7 +334,7 @@ def _noop(*_: Any) -> None:
 
 
 def check_optimizers(optimizers: Sequence[Optimizer]) -> None:
-    """Raises ConfigurationError for duplicate or unsupported optimizers, such as LBFGS and ZeroRedundancyOptimizer."""
+    """Raises ConfigurationError for duplicate optimizers and unsupported ones, such as LBFGS."""
     for optimizer in optimizers:
         _check_optimizer(optimizer)
     if len(set(map(id, optimizers))) < len(optimizers):
