@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
 
@@ -10,8 +11,9 @@ import torch
 
 from helpers import alone, raise_any, run_attached, small_model, train_step
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
+from lasgd.library.run_folder.progress import progress_line
 from lasgd.library.runtime.monitoring import stats as module
-from lasgd.library.runtime.monitoring.stats import RankStatusHistory
+from lasgd.library.runtime.monitoring.stats import RankStatusHistory, TrainingStats
 
 
 def header(*rows: dict) -> torch.Tensor:
@@ -72,6 +74,22 @@ def test_flat_stats_are_numbers_that_any_logger_takes():
     assert {"run/progress", "run/rounds", "rank 0/local_steps", "rank 0/is_training"} <= flat.keys()
     assert "run/samples_per_s" not in flat, "what is not known is left out"
     json.dumps(flat, allow_nan=False)
+
+
+def test_a_new_field_reaches_the_progress_file_and_if_it_is_a_number_the_trackers():
+    @dataclasses.dataclass(frozen=True)
+    class ExtendedStats(TrainingStats):
+        merges: int = 7
+        topology: str = "ring"
+
+    model = small_model()
+    averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    stats = ExtendedStats(**vars(averaging.stats()))
+    averaging.close()
+    line = progress_line(dataclasses.asdict(stats))
+    assert (line["merges"], line["topology"]) == (7, "ring")
+    assert stats.flat()["run/merges"] == 7
+    assert not {"run/topology", "run/rank", "run/per_node", "rank 0/rank"} & stats.flat().keys()
 
 
 def test_speeds_are_those_of_the_latest_seconds(monkeypatch):

@@ -1,1 +1,17 @@
-"""Statistics, metrics logging, and checks that detect problems during a run."""
+"""Statistics, metrics logging, and checks that detect problems during a run.
+
+What ranks report to each other travels in the status header of each round (core/status_header.py).
+
+    stats.py            `Averaging.stats`, and how to add a field to it
+    metrics_logger.py   `Averaging.log`, and the thread that feeds the run folder and the trackers
+    scalar_reducer.py   `Averaging.all_reduce`
+
+The checks are independent of each other:
+
+    stall_detector.py    a rank takes no local steps
+    checksum.py          ranks have received different averages
+    usage_checks.py      the script has a local learning rate schedule, or does not shard its data
+    parent_watchdog.py   torchrun was killed
+
+model_inputs.py has the forward hook through which checks see the training data.
+"""

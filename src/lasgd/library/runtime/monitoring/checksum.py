@@ -26,22 +26,24 @@ header."""
 
 
 def checksum_if_cheap(received: Sequence[Tensor], header: Tensor) -> int:
-    """Returns the checksum of a received average, or 0 if that is too slow for the round times that ranks report."""
-    rounds_s = [
-        seconds for seconds in header.numpy()[:, RankStatusField.ROUND_S].tolist() if seconds
-    ]
-    is_cheap = sum(part.nbytes for part in received) <= MAX_CHECKSUM_BYTES_PER_S * min(
-        rounds_s, default=0.0
-    )
-    return sum(map(checksum, received)) % PRIME if is_cheap else 0
+    """Returns the checksum of a received average, or 0 if rounds are too short to afford one."""
+    # The decision depends only on the all-reduced header, so all ranks make the same one.
+    reported_s = header.numpy()[:, RankStatusField.ROUND_S].tolist()
+    round_s = min((seconds for seconds in reported_s if seconds), default=0.0)
+    num_bytes = sum(part.nbytes for part in received)
+    if num_bytes > MAX_CHECKSUM_BYTES_PER_S * round_s:
+        return 0
+    return sum(map(checksum, received)) % PRIME
 
 
 def checksum(received: Tensor) -> int:
-    """Returns a checksum below 2^53 of a contiguous CPU tensor: the sum of its 64-bit words, modulo a prime."""
+    """Returns the sum of the 64-bit words of a contiguous CPU tensor, modulo `PRIME`."""
     raw = received.view(-1).numpy().view(np.uint8)
-    end = len(raw) // 8 * 8
-    words = np.add.reduce(raw[:end].view(np.int64), dtype=np.int64)  # sums wrap around
-    return (int(words) + int.from_bytes(raw[end:].tobytes(), "little")) % PRIME
+    end_of_words = len(raw) // 8 * 8
+    words = raw[:end_of_words].view(np.int64)
+    total = np.add.reduce(words, dtype=np.int64)  # the sum wraps around
+    remainder = int.from_bytes(raw[end_of_words:].tobytes(), "little")
+    return (int(total) + remainder) % PRIME
 
 
 class ChecksumVerifier:
@@ -52,30 +54,32 @@ class ChecksumVerifier:
 
     def __init__(self) -> None:
         self._rank = 0
-        self._warn = lambda message: None
+        self._warn: Callable[[str], None] = lambda message: None
 
     def set_logger(self, rank: int, warn: Callable[[str], None]) -> None:
-        """Sets the function that receives mismatch warnings, which only the leader and the affected ranks emit."""
+        """Sets this rank's number, and the function that receives its warnings."""
         self._rank = rank
         self._warn = warn
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Compares the checksums of the received average in the status `table`, which has one row per member rank."""
+        """Compares the checksums in the status `table`, which has one row per member."""
         checksums = table[:, RankMetricField.CHECKSUM]
-        # a rank without a checksum missed that round
-        if (checksums == checksums[0]).all() or not checksums.all():
+        if (checksums == checksums[0]).all():
             return
-        [(majority, count), *_] = Counter(checksums.tolist()).most_common()
-        outliers = [
-            rank
-            for rank, value in zip(members, checksums.tolist(), strict=True)
-            if value != majority
-        ]
-        if self._rank not in (members[0], *outliers):
+        if not checksums.all():  # a rank without a checksum has missed that round
             return
-        problem = "a different average from the others" if count > 1 else "different averages"
+
+        by_rank = dict(zip(members, checksums.tolist(), strict=True))
+        majority, votes = Counter(by_rank.values()).most_common(1)[0]
+        outliers = [rank for rank, value in by_rank.items() if value != majority]
+        # All ranks see the mismatch, but only the leader and the affected ranks report it.
+        if self._rank != members[0] and self._rank not in outliers:
+            return
+        if votes > 1:
+            problem = f"{format_ranks(outliers)} received a different average from the others"
+        else:  # no two ranks agree, so any of them may be wrong
+            problem = f"{format_ranks(members)} received different averages"
         self._warn(
-            f"{format_ranks(outliers if count > 1 else members)} received {problem}: data was "
-            "corrupted in transit or in memory. Training continues. If this recurs, test that "
-            "machine's memory and network"
+            f"{problem}: data was corrupted in transit or in memory. Training continues. If this "
+            "recurs, test that machine's memory and network"
         )

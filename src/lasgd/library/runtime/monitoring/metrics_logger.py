@@ -1,4 +1,4 @@
-"""Collects run statistics and user-logged metrics, and forwards them to files and experiment trackers.
+"""Forwards run statistics and the script's metrics to files and experiment trackers.
 
 The training thread only queues values. A background thread reads them once per second,
 synchronizing with the GPU if necessary, and passes them to the sinks, which may be slow or fail
@@ -32,9 +32,7 @@ MAX_QUEUED = 100_000
 dropped."""
 
 CLOSE_TIMEOUT_S = 30.0
-"""The timeout in seconds for writing the last log entry and closing the sinks at the end of a run.
-"""
-
+"""The timeout for writing the last log entry and closing the sinks at the end of a run."""
 
 EVALUATION_METRICS = ("top1", "val_loss")
 """The names of validation metrics. Each logged value is recorded individually instead of only being
@@ -43,7 +41,7 @@ averaged."""
 
 @dataclass(frozen=True)
 class LoggedEvaluation:
-    """Validation metrics that the training loop logged, with the point in the run at which it did."""
+    """Validation metrics that the training loop has logged, and when it did so."""
 
     samples: int
     """Samples that all ranks together had processed."""
@@ -82,7 +80,7 @@ class MetricsSink(Protocol):
 
 
 class MetricsLogger(RuntimeComponent):
-    """Averages one rank's logged metrics on a background thread and writes them to the sinks once per second."""
+    """Writes the means of one rank's logged metrics to the sinks, once per second."""
 
     def __init__(
         self,
@@ -101,11 +99,16 @@ class MetricsLogger(RuntimeComponent):
         self._stats = stats
         self._samples = samples
         self._sinks: list[MetricsSink] = []
-        self._failed: set[int] = set()
+        self._failed: set[int] = set()  # the ids of the objects whose failure has been reported
+
+        # The training thread appends and the logging thread pops, which needs no lock on a deque.
+        # Each call of `log`: its metrics, and the CUDA stream that computes them.
         self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
+        # Each evaluation: the run's samples and seconds, followed by the same.
         self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(
             maxlen=MAX_QUEUED
         )
+
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._has_ended = False
@@ -126,26 +129,27 @@ class MetricsLogger(RuntimeComponent):
         """
         stream = None
         for name, value in metrics.items():
-            if isinstance(value, Tensor):
-                if value.numel() != 1:
-                    raise ConfigurationError(
-                        f"log takes single numbers, and {name} has the shape {tuple(value.shape)}"
-                    )
-                if value.device.type == "cpu":
-                    metrics[name] = value.item()
-                else:
-                    # item() would sync; clone, because the caller may modify the tensor before it
-                    # is read
-                    metrics[name] = value.detach().clone()
-                    stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
-            elif type(value) is not float:
+            if type(value) is float:
+                continue
+            if not isinstance(value, Tensor):
                 metrics[name] = to_float(name, value)
+                continue
+            check_scalar("log", name, value)
+            if value.device.type == "cpu":
+                metrics[name] = value.item()
+                continue
+            # item() would synchronize. The clone is needed because the caller may modify the tensor
+            # before the logging thread reads it.
+            metrics[name] = value.detach().clone()
+            stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
+
         if not metrics.keys().isdisjoint(EVALUATION_METRICS):
             self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics, stream))
         self._logged.append((metrics, stream))
-        if self._thread is None:
-            self._start_thread()
+        self._start_thread()
         if self._closing.is_set():
+            # Scripts log their final evaluation after the run. This thread writes it, once the
+            # logging thread no longer uses the sinks.
             self.wait_closed(0.0)
             self._write()
 
@@ -188,6 +192,7 @@ class MetricsLogger(RuntimeComponent):
 
     def _write(self) -> None:
         logged = self._read_logged()
+        # The next status header carries the loss to the other ranks, even if there is no sink.
         self._counters.loss = logged.get("loss", self._counters.loss)
         if self._sinks:
             entry = LogEntry(self._stats(), logged, self._read_evaluations())
@@ -197,9 +202,10 @@ class MetricsLogger(RuntimeComponent):
     def _read_logged(self) -> dict[str, float]:
         series: dict[str, list[Any]] = {}
         stream = None
+        # Entries that arrive meanwhile are left for the next interval, so the loop always ends.
         for _ in range(len(self._logged)):
-            metrics, latest = self._logged.popleft()
-            stream = latest or stream
+            metrics, metrics_stream = self._logged.popleft()
+            stream = metrics_stream or stream
             for name, value in metrics.items():
                 series.setdefault(name, []).append(value)
         with _stream_context(stream):
@@ -209,14 +215,14 @@ class MetricsLogger(RuntimeComponent):
         evaluations = []
         for _ in range(len(self._evaluations)):
             samples, elapsed_s, metrics, stream = self._evaluations.popleft()
+            names = [name for name in EVALUATION_METRICS if name in metrics]
             with _stream_context(stream):
-                values = {
-                    name: float(metrics[name]) for name in EVALUATION_METRICS if name in metrics
-                }
+                values = {name: float(metrics[name]) for name in names}
             evaluations.append(LoggedEvaluation(samples, elapsed_s, **values))
         return evaluations
 
     def _call_guarded(self, source: object, action: Callable[[], None]) -> None:
+        """Calls `action`, and turns the first error of each `source` into a warning."""
         try:
             action()
         except Exception as error:  # a tracker may raise anything
@@ -226,8 +232,18 @@ class MetricsLogger(RuntimeComponent):
 
 
 def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
-    """Returns a context that selects the CUDA `stream` that produced the metrics, so reads follow their writes."""
-    return contextlib.nullcontext() if stream is None else torch.cuda.stream(stream)
+    """Selects the CUDA `stream` that computes the metrics, so that reads follow its writes."""
+    if stream is None:
+        return contextlib.nullcontext()
+    return torch.cuda.stream(stream)
+
+
+def check_scalar(method: str, name: str, value: Tensor) -> None:
+    """Raises ConfigurationError unless a tensor that was passed to `method` has one element."""
+    if value.numel() != 1:
+        raise ConfigurationError(
+            f"{method} takes single numbers, and {name} has the shape {tuple(value.shape)}"
+        )
 
 
 def to_float(name: str, value: Any) -> float:
@@ -242,7 +258,7 @@ def to_float(name: str, value: Any) -> float:
 
 def _mean(values: list[Any]) -> float:
     on_device = [value.reshape(()) for value in values if isinstance(value, Tensor)]
-    metrics = [value for value in values if not isinstance(value, Tensor)]
+    numbers = [value for value in values if not isinstance(value, Tensor)]
     if on_device:
-        metrics += torch.stack(on_device).tolist()  # waits for the device once
-    return sum(metrics) / len(metrics)
+        numbers += torch.stack(on_device).tolist()  # waits for the device once
+    return sum(numbers) / len(numbers)

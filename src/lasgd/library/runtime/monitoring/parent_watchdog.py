@@ -1,4 +1,4 @@
-"""Detects that torchrun was killed with SIGKILL, which would otherwise leave its ranks running as orphans."""
+"""Detects that torchrun was killed with SIGKILL, which leaves its ranks running as orphans."""
 
 from __future__ import annotations
 
@@ -14,22 +14,26 @@ class ParentWatchdog(RuntimeComponent):
     """Stops the run if the torchrun process that launched this rank has died."""
 
     def __init__(self, counters: RankCounters, rank: int, leave: Callable[[], None] | None = None):
-        """In an elastic run, the rank calls `leave` instead, so that the other machines continue."""
+        """In an elastic run, the rank calls `leave` instead, so that other machines continue."""
         self._counters = counters
         self._rank = rank
         self._leave = leave
-        self._pid = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
+        self._parent_pid: int | None = None  # None if there is nothing to watch
+        if "TORCHELASTIC_RUN_ID" in os.environ:
+            self._parent_pid = os.getppid()
 
     def step_done(self) -> None:
-        """Requests an early stop of all ranks, like `Averaging.stop`, if the parent torchrun process has died."""
-        if self._pid is None or os.getppid() == self._pid:
+        """Asks all ranks to stop, like `Averaging.stop`, if torchrun has died."""
+        # The operating system gives an orphan a new parent.
+        if self._parent_pid is None or os.getppid() == self._parent_pid:
             return
-        self._pid = None
+        self._parent_pid = None
         if self._leave is None:
             self._counters.wants_stop = True
+            outcome = "all ranks end their training early"
         else:
             self._leave()
-        outcome = "it leaves the run" if self._leave else "all ranks end their training early"
+            outcome = "it leaves the run"
         logging.getLogger("lasgd").warning(
             f"rank {self._rank}: torchrun, which has started it, was killed; {outcome}"
         )

@@ -2,7 +2,11 @@
 
 In each round, a rank sends one of its scalars in the status header, as a hash of the name and the
 value. Names take turns, and changed values go first. Every rank stores the latest value that it has
-received from every other rank. The key is negated until the rank's script has called `all_reduce`.
+received from every other rank.
+
+At the end of the run, the ranks exchange their last values in a blocking collective, but only if a
+script has called `all_reduce`. A rank negates its keys until then, because the library publishes
+scalars too.
 """
 
 from __future__ import annotations
@@ -20,12 +24,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.library.common.errors import ConfigurationError, PeerError, unknown_name_error
+from lasgd.library.common.errors import PeerError, unknown_name_error
 from lasgd.library.common.protocol import PositiveCount, Rank, decode_all, encode
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.status_header import RankMetricField
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.monitoring.metrics_logger import to_float
+from lasgd.library.runtime.monitoring.metrics_logger import check_scalar, to_float
 
 OPS = ("mean", "sum")
 
@@ -37,40 +41,41 @@ class ScalarReducer(RuntimeComponent):
     """
 
     def __init__(self, group: RankGroup, timeout_s: float):
-        self.after_round: Callable[[int], None] = lambda count: None
-        """Called on the communicator thread after each round, with the number of distinct values
-        received."""
         self._group = group
         self._timeout_s = timeout_s
+        self._round_callbacks: list[Callable[[int], None]] = []
+
         self._lock = threading.Lock()
         self._values: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by key, then by rank
-        # this rank's keys, least recently sent first, and whether each has changed
+        # This rank's keys, least recently sent first, and whether each has changed since.
         self._turns: dict[int, bool] = {}
-        # key, pinned copy of a CUDA tensor, event after it
+        self._num_received = 0  # distinct pairs of a key and another rank
+
+        # CUDA tensors on their way to the host: the key, the copy, and an event that follows it.
         self._copies: deque[tuple[int, Tensor, Any]] = deque()
-        self._count = 0
-        self._requested: set[int] = set()  # the keys that the script uses
-        self._is_called = self._is_used = self._has_ended = False
+        self._script_keys: set[int] = set()  # the keys that this rank's script has used
+        self._needs_final_exchange = False
+        self._has_ended = False
+
+    def on_round(self, callback: Callable[[int], None]) -> None:
+        """Registers a callback that the communicator thread calls after each round.
+
+        It gets the number of values received so far, in which updates of a value do not count.
+        """
+        self._round_callbacks.append(callback)
 
     def reduce(self, name: str, value: float | Tensor | None, op: str) -> float:
-        """Publishes `value` unless it is None, and returns the reduction of all ranks' latest values."""
+        """Publishes `value` unless it is None, and reduces the latest values of all ranks."""
         if op not in OPS:
             raise unknown_name_error("op", op, OPS)
         key = _key(name)
-        self._is_called = True
-        self._requested.add(key)
-        if isinstance(value, Tensor) and value.numel() != 1:
-            raise ConfigurationError(
-                f"all_reduce takes single numbers, and {name} has the shape {tuple(value.shape)}"
-            )
-        if isinstance(value, Tensor) and value.is_cuda and not self._has_ended:
-            copy = value.detach().to("cpu", non_blocking=True)
-            self._copies.append((key, copy, torch.cuda.current_stream(value.device).record_event()))
+        self._script_keys.add(key)
+        if isinstance(value, Tensor):
+            self._publish_tensor(key, name, value)
         elif value is not None:
-            self._publish(
-                key, to_float(name, value.detach() if isinstance(value, Tensor) else value)
-            )
+            self._publish(key, to_float(name, value))
         self._publish_copies(waits=False)
+
         by_rank = self.values(name)
         members = self._group.members
         if self._has_ended and len(members) > 1 and by_rank.keys() == {self._group.rank}:
@@ -80,12 +85,25 @@ class ScalarReducer(RuntimeComponent):
                 "torch.distributed.all_reduce",
                 stacklevel=3,
             )
-        values = [
-            number for rank, number in sorted(by_rank.items()) if op == "sum" or rank in members
-        ]
-        return (
-            float(sum(values)) if op == "sum" else sum(values) / len(values) if values else math.nan
-        )
+
+        # Adding in rank order gives the same rounding on all ranks.
+        ranks = sorted(by_rank)
+        if op == "sum":  # it includes the ranks that have left
+            return float(sum(by_rank[rank] for rank in ranks))
+        numbers = [by_rank[rank] for rank in ranks if rank in members]
+        if not numbers:
+            return math.nan
+        return sum(numbers) / len(numbers)
+
+    def _publish_tensor(self, key: int, name: str, value: Tensor) -> None:
+        check_scalar("all_reduce", name, value)
+        if value.is_cuda and not self._has_ended:
+            # Reading it would synchronize the GPU, so it is published once its copy has arrived.
+            copy = value.detach().to("cpu", non_blocking=True)
+            event = torch.cuda.current_stream(value.device).record_event()
+            self._copies.append((key, copy, event))
+        else:
+            self._publish(key, to_float(name, value.detach()))
 
     def values(self, name: str) -> dict[int, float]:
         """Returns the latest value of each rank that has published one."""
@@ -95,7 +113,7 @@ class ScalarReducer(RuntimeComponent):
     def state(self) -> list[Any]:
         """Returns the values that the script uses, for the followers of a node."""
         with self._lock:
-            return [(key, list(self._values[key].items())) for key in self._requested]
+            return [(key, list(self._values[key].items())) for key in self._script_keys]
 
     def load_state(self, state: list[Any]) -> None:
         """Replaces the values with those of a result of `state`."""
@@ -114,11 +132,15 @@ class ScalarReducer(RuntimeComponent):
         with self._lock:
             if not self._turns:
                 return 0, 0.0
-            # the first that has changed, else the first
+            # `max` returns the first key that has changed, or else the first of all.
             key = max(self._turns, key=self._turns.__getitem__)
+            # Inserting it again moves it to the end of the queue.
             del self._turns[key]
             self._turns[key] = False
-            return key if self._is_called else -key, self._values[key][self._group.rank]
+            value = self._values[key][self._group.rank]
+            if not self._script_keys:
+                return -key, value
+            return key, value
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Stores the other ranks' scalars from the status `table` of a round.
@@ -126,14 +148,20 @@ class ScalarReducer(RuntimeComponent):
         Called on the communicator thread.
         """
         entries = table[:, RankMetricField.SCALAR_KEY : RankMetricField.SCALAR_VALUE + 1].tolist()
-        # equal on all ranks, also on those that have just joined
-        self._is_used = any(key > 0 for key, _ in entries)
+        # This depends on the latest table alone, so that a rank that has just joined agrees with
+        # the others on whether to enter the final collective.
+        self._needs_final_exchange = any(signed_key > 0 for signed_key, _ in entries)
         with self._lock:
-            for rank, (key, value) in zip(members, entries, strict=True):
-                if key and rank != self._group.rank:
-                    self._count += rank not in self._values[abs(int(key))]
-                    self._values[abs(int(key))][rank] = value
-        self.after_round(self._count)
+            for rank, (signed_key, value) in zip(members, entries, strict=True):
+                # This rank's own value may have changed since the round began.
+                if not signed_key or rank == self._group.rank:
+                    continue
+                by_rank = self._values[abs(int(signed_key))]
+                if rank not in by_rank:
+                    self._num_received += 1
+                by_rank[rank] = value
+        for callback in self._round_callbacks:
+            callback(self._num_received)
 
     def set_members(self, members: Sequence[int]) -> None:
         """Sends all values again, because the members are new or may have missed a round."""
@@ -146,43 +174,46 @@ class ScalarReducer(RuntimeComponent):
         A lost rank keeps its older ones.
         """
         self._publish_copies(waits=True)
-        if self._is_used:
+        if self._needs_final_exchange:
             with contextlib.suppress(PeerError):
                 self._group.wait_retrying(self._wait_exchanged, self._timeout_s)
         self._has_ended = True
 
     def _wait_exchanged(self) -> None:
         group = self._group
-        known = [
-            (key, rank, value)
-            for key, by_rank in self._values.items()
-            for rank, value in by_rank.items()
-        ]
-        entries = [
-            entry for entry in known if entry[1] == group.rank or entry[1] not in group.members
-        ]
+        entries = []
+        for key, by_rank in self._values.items():
+            for rank, value in by_rank.items():
+                # Former members cannot send their values, and not every rank has received them.
+                if rank == group.rank or rank not in group.members:
+                    entries.append((key, rank, value))
         payloads = group.wait_exchange("scalars", encode(entries), self._timeout_s)
         by_sender = decode_all(
             payloads, group.members, "scalars", schema=list[tuple[PositiveCount, Rank, float]]
         )
+        # If senders disagree about a former member, the lowest rank wins on all ranks.
         for received in reversed(by_sender):
             for key, rank, value in received:
                 self._values[key][rank] = value
 
     def _publish_copies(self, waits: bool) -> None:
-        while self._copies and (waits or self._copies[0][2].query()):
-            key, copy, event = self._copies.popleft()
+        """Publishes the CUDA tensors that have arrived on the host, or with `waits` all of them."""
+        while self._copies:
+            key, copy, event = self._copies[0]
+            if not waits and not event.query():
+                return
+            self._copies.popleft()
             event.synchronize()
             self._publish(key, float(copy))
 
     def _publish(self, key: int, value: float) -> None:
+        rank = self._group.rank
         with self._lock:
-            self._turns[key] = (
-                self._turns.get(key) or self._values[key].get(self._group.rank) != value
-            )
-            self._values[key][self._group.rank] = value
+            is_unsent = self._turns.get(key, False)
+            self._turns[key] = is_unsent or self._values[key].get(rank) != value
+            self._values[key][rank] = value
 
 
 def _key(name: str) -> int:
-    # exact in float64, and never 0
+    # 48 bits are exact in the float64 header, and 0 means that a rank sends no scalar.
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1

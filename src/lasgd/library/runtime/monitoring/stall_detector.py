@@ -1,4 +1,4 @@
-"""Detects stalled ranks, which still participate in rounds but take no local steps, for example due to hung I/O.
+"""Detects stalled ranks, which take part in rounds but take no local steps, as with hung I/O.
 
 A stalled rank blocks no other rank and may resume at any time, so it is only reported: which rank
 it is, since when, and, in its own log, the line of code that it is executing.
@@ -27,17 +27,14 @@ PAUSE_FACTOR = 2.0
 """A rank counts as stalled only after this multiple of its longest earlier pause, such as an
 evaluation."""
 FIRST_STEP_S = 300.0
-"""The stall threshold in seconds before a rank's first step, which may include model compilation.
-"""
-
+"""The stall threshold before a rank's first step, which may include compiling the model."""
 
 _LIBRARY_PREFIXES = (
     *map(sysconfig.get_path, ("purelib", "platlib", "stdlib")),
-    str(Path(__file__).parents[3]),
-    "<",
+    str(Path(__file__).parents[3]),  # the lasgd package
+    "<",  # frozen modules and generated code
 )
-"""Path prefixes of library code, which is skipped when reporting where a stalled rank's own code is
-stuck."""
+"""The path prefixes of library code, which reports skip in order to point at the user's code."""
 
 
 class StallDetector:
@@ -58,68 +55,81 @@ class StallDetector:
         self._warn: Callable[[str], None] = lambda message: None
         self._rank = 0
         self._training_thread = threading.get_ident()
+
         self._members: Sequence[int] = ()
+        # These have one element per member.
+        self._steps = np.zeros(0)
+        self._last_step_s = np.zeros(0)  # the end of the round that last showed a new step
+        self._longest_pause_s = np.zeros(0)
 
     def set_logger(self, rank: int, warn: Callable[[str], None]) -> None:
-        """Sets the function that receives stall reports, which only the leader and the affected rank emit."""
+        """Sets this rank's number, and the function that receives its warnings."""
         self._rank = rank
         self._warn = warn
 
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
-        """Checks the step counts in the status `table` of a round that ended at `now_s` for stalled `members`."""
+        """Checks the step counts in the status `table` of a round that ended at `now_s`."""
         steps = table[:, RankStatusField.LOCAL_STEPS]
-        step_s = table[:, RankStatusField.STEP_S]
-        if members is not self._members:
+        if members is not self._members:  # a membership change restarts all measurements
             self._members = members
             self._steps = steps
-            self._latest_s, self._longest_s = (
-                np.full(len(members), float(now_s)),
-                np.zeros(len(members)),
-            )
-        pause_s = now_s - self._latest_s
+            self._last_step_s = np.full(len(members), float(now_s))
+            self._longest_pause_s = np.zeros(len(members))
+
+        pauses_s = now_s - self._last_step_s
         has_stepped = steps != self._steps
-        self._longest_s[has_stepped] = np.maximum(self._longest_s, pause_s)[has_stepped]
-        self._latest_s[has_stepped] = now_s
         self._steps = steps
-        usual_s = np.where(step_s > 0, STEP_TIME_FACTOR * step_s, FIRST_STEP_S)
-        limits_s = np.maximum(np.maximum(MIN_STALL_S, usual_s), PAUSE_FACTOR * self._longest_s)
+        self._last_step_s[has_stepped] = now_s
+        # A pause counts only once it has ended, or a stalled rank would raise its own threshold.
+        longest_s = np.maximum(self._longest_pause_s, pauses_s)
+        self._longest_pause_s[has_stepped] = longest_s[has_stepped]
+
+        limits_s = self._limits_s(table[:, RankStatusField.STEP_S])
         self.limit_s = float(limits_s.max())
-        is_stalled = (now_s - self._latest_s > limits_s) & (table[:, RankStatusField.LEFT] == 0)
+        is_in_loop = table[:, RankStatusField.LEFT] == 0
+        is_stalled = is_in_loop & (now_s - self._last_step_s > limits_s)
         if self.stalled or is_stalled.any():
-            self._report_changes(is_stalled, pause_s)
+            self._report_changes(is_stalled, pauses_s)
 
-    def _report_changes(self, is_stalled: np.ndarray, pause_s: np.ndarray) -> None:
+    def _limits_s(self, step_s: np.ndarray) -> np.ndarray:
+        """Returns each member's stall threshold. Its `step_s` is 0 before its first step."""
+        by_step_time_s = np.where(step_s > 0, STEP_TIME_FACTOR * step_s, FIRST_STEP_S)
+        by_pauses_s = PAUSE_FACTOR * self._longest_pause_s
+        return np.maximum(np.maximum(MIN_STALL_S, by_step_time_s), by_pauses_s)
+
+    def _report_changes(self, is_stalled: np.ndarray, pauses_s: np.ndarray) -> None:
+        members = self._members
+        pause_of = dict(zip(members, pauses_s.tolist(), strict=True))
+        stalled_ranks = [members[row] for row in is_stalled.nonzero()[0].tolist()]
         previous = self.stalled
-        pauses_s = dict(zip(self._members, pause_s.tolist(), strict=True))
-        self.stalled = {
-            self._members[row]: pauses_s[self._members[row]]
-            for row in is_stalled.nonzero()[0].tolist()
-        }
-        for rank in self._members:
-            has_changed = (rank in previous) != (rank in self.stalled)
-            if (
-                len(self._members) == 1
-                or not has_changed
-                or self._rank not in (self._members[0], rank)
-            ):
+        # The mapping is replaced and never modified, because other threads read it.
+        self.stalled = {rank: pause_of[rank] for rank in stalled_ranks}
+        if len(members) == 1:
+            return
+        for rank in members:
+            # All ranks see the change, but only the leader and the affected rank report it.
+            if self._rank not in (members[0], rank):
                 continue
-            if rank in previous:
-                self._warn(f"rank {rank} takes local steps again, after {pauses_s[rank]:.0f} s")
-                continue
-            since = time.strftime("%H:%M:%S", time.localtime(time.time() - pauses_s[rank]))
-            location = f". It is stalled at {self._current_line()}" if rank == self._rank else ""
-            self._warn(
-                f"rank {rank} has taken no local step for {pauses_s[rank]:.0f} s, since "
-                f"{since}{location}"
-            )
+            if rank in self.stalled and rank not in previous:
+                self._warn(self._describe_stall(rank, pause_of[rank]))
+            elif rank in previous and rank not in self.stalled:
+                self._warn(f"rank {rank} takes local steps again, after {pause_of[rank]:.0f} s")
 
-    def _current_line(self) -> str:
-        """Returns the file and line that the training thread is executing, preferring user code over libraries."""
-        entry = user_frames(sys._current_frames().get(self._training_thread))[-1]
-        return f"{entry.filename}, line {entry.lineno}: {entry.line}"
+    def _describe_stall(self, rank: int, pause_s: float) -> str:
+        since = time.strftime("%H:%M:%S", time.localtime(time.time() - pause_s))
+        message = f"rank {rank} has taken no local step for {pause_s:.0f} s, since {since}"
+        if rank != self._rank:
+            return message
+        frame = user_frames(sys._current_frames().get(self._training_thread))[-1]
+        return f"{message}. It is stalled at {format_frame(frame)}"
 
 
 def user_frames(frame: FrameType | None) -> list[traceback.FrameSummary]:
-    """Returns the stack of `frame`, outermost call first, without library code unless there is no other."""
+    """Returns the user's part of the stack of `frame`, or else all of it, outermost call first."""
     stack = traceback.extract_stack(frame)
     return [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)] or stack
+
+
+def format_frame(frame: traceback.FrameSummary) -> str:
+    """Returns the file, the line number and the source line of `frame`."""
+    return f"{frame.filename}, line {frame.lineno}: {frame.line}"

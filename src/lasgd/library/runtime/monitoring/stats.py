@@ -2,6 +2,11 @@
 
 They are derived from the status header that every round already all-reduces, so they need no extra
 communication.
+
+To add a statistic, give `TrainingStats` or `RankStats` a field, and compute it in `stats` or in
+`_rank_stats`. It then appears in progress.jsonl, and in the trackers if it is a number. A value
+that only its own rank knows also needs a column in core/status_header.py, which `full_row` fills
+from core/rank_counters.py.
 """
 
 from __future__ import annotations
@@ -11,7 +16,8 @@ import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import Literal
+from numbers import Real
+from typing import Literal, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -32,8 +38,7 @@ WINDOW_S = 10.0
 """Throughput is measured over the last one to two windows of this many seconds."""
 
 MAX_FLAT_RANKS = 32
-"""The maximum number of ranks in `TrainingStats.flat`, because trackers plot one curve per value.
-"""
+"""The most ranks in `TrainingStats.flat`, because trackers plot one curve per value."""
 
 State = Literal["training", "stalled", "recovering", "left"]
 
@@ -89,8 +94,7 @@ class TrainingStats:
     samples: int
     """Samples that all ranks together had processed at the latest round."""
     budget: int
-    """The total samples of the run. For a time budget this is an extrapolation, and 0 at the start.
-    """
+    """The total samples of the run. For a time budget, it is extrapolated, and 0 at the start."""
     progress: float
     """The fraction of the budget that has been used, from 0 to 1."""
     samples_per_s: float | None
@@ -129,36 +133,42 @@ class TrainingStats:
         return next(row for row in self.ranks if row.rank == self.rank)
 
     def flat(self) -> dict[str, float]:
-        """Returns all known values as a flat dict for loggers, with keys like `run/loss` and `rank 0/steps_per_s`.
+        """Returns all known numbers by keys like `run/loss` and `rank 0/steps_per_s`, for loggers.
 
         `state` is replaced by `is_training`, which is 1 or 0. Only the first 32 ranks are included.
         """
-        values = {f"run/{name}": getattr(self, name) for name in _RUN_FIELDS}
+        values = _numeric_fields(self, "run")
         values["run/lost_ranks"] = len(self.lost)
         for row in self.ranks[:MAX_FLAT_RANKS]:
-            values |= {f"rank {row.rank}/{name}": getattr(row, name) for name in _RANK_FIELDS}
+            values |= _numeric_fields(row, f"rank {row.rank}")
             values[f"rank {row.rank}/is_training"] = int(row.state == "training")
-        return {name: value for name, value in values.items() if value is not None}
+        return values
 
 
-_RUN_FIELDS = tuple(
-    field.name
-    for field in fields(TrainingStats)
-    if field.name not in ("wire", "rank", "ranks", "per_node", "lost")
-)
-_RANK_FIELDS = tuple(
-    field.name for field in fields(RankStats) if field.name not in ("rank", "state", "route")
-)
+def _numeric_fields(record: TrainingStats | RankStats, prefix: str) -> dict[str, float]:
+    """Returns the fields of `record` that a tracker can plot."""
+    values = {}
+    for field in fields(record):
+        value = getattr(record, field.name)
+        is_number = isinstance(value, Real) and not isinstance(value, bool)
+        if is_number and field.name != "rank":
+            values[f"{prefix}/{field.name}"] = value
+    return values
 
 
-_EMPTY_HEADER = np.zeros((0, HEADER_COLUMNS))
+class StatusHeaders(NamedTuple):
+    """Two status tables, which have one row for each of the `members`."""
+
+    members: Sequence[int]
+    earlier: np.ndarray  # from one to two windows ago
+    latest: np.ndarray
 
 
 class RankStatusHistory:
-    """Stores all ranks' status rows from the latest round and from an earlier one, to compute their throughput.
+    """Stores the status of all ranks from the latest round and an earlier one, to compute speeds.
 
-    The communicator updates it after each round. Any thread may read it, because stored tables are
-    never modified.
+    The communicator updates it after each round. Any thread may read it, because `headers` is
+    replaced in one assignment and its tables are never modified.
     """
 
     def __init__(self, members: Sequence[int]) -> None:
@@ -166,15 +176,12 @@ class RankStatusHistory:
         """The timeout of the latest round in seconds."""
         self.stall_detector = StallDetector()
         self.checksum_verifier = ChecksumVerifier()
-        # the last row of every rank that was a member, should it return
+        empty = np.zeros((0, HEADER_COLUMNS))
+        self.headers = StatusHeaders((), empty, empty)
+        # The last row of every rank that has been a member, in case it returns.
         self._last_rows: dict[int, np.ndarray] = {}
-        self.headers: tuple[Sequence[int], np.ndarray, np.ndarray] = (
-            (),
-            _EMPTY_HEADER,
-            _EMPTY_HEADER,
-        )
-        """The members, their header from 10 to 20 seconds ago, and their latest header. Initially
-        all zeros."""
+        # The time and the table at the start of the previous window and of the current one.
+        self._window_starts: deque[tuple[float, np.ndarray]] = deque(maxlen=2)
         self.set_members(members)
 
     def set_members(self, members: Sequence[int]) -> None:
@@ -184,29 +191,32 @@ class RankStatusHistory:
         """
         old_members, _, latest = self.headers
         self._last_rows.update(zip(old_members, latest, strict=True))
-        new = np.zeros(HEADER_COLUMNS)
-        new[RankMetricField.LOSS], new[RankStatusField.ELAPSED_S] = (
-            math.nan,
-            latest[:, RankStatusField.ELAPSED_S].max(initial=0.0),
-        )
-        table = np.stack([self._last_rows.get(rank, new) for rank in members])
-        self._history = deque([(time.monotonic(), table)], maxlen=2)
-        self.headers = (members, table, table)
+        new_row = np.zeros(HEADER_COLUMNS)
+        new_row[RankMetricField.LOSS] = math.nan
+        # A new rank's speed is measured from now, not from the start of the run.
+        new_row[RankStatusField.ELAPSED_S] = latest[:, RankStatusField.ELAPSED_S].max(initial=0.0)
+        table = np.stack([self._last_rows.get(rank, new_row) for rank in members])
+        self._window_starts.clear()
+        self._window_starts.append((time.monotonic(), table))
+        self.headers = StatusHeaders(members, table, table)
 
     @property
     def latest(self) -> np.ndarray:
-        """The status table of the latest round, with one row (steps, samples, timings) per member rank."""
-        return self.headers[2]
+        """The status table of the latest round, with one row per member."""
+        return self.headers.latest
 
     def update(self, header: Tensor) -> None:
-        """Stores a copy of one round's per-rank status table, and checks for stalled ranks and checksum mismatches."""
+        """Stores a copy of a round's status table, and checks it for stalls and corruption."""
+        members = self.headers.members
         latest = header.numpy().copy()
         now_s = time.monotonic()
-        if now_s - self._history[-1][0] >= WINDOW_S:
-            self._history.append((now_s, latest))
-        self.headers = (self.headers[0], self._history[0][1], latest)
-        self.stall_detector.update(self.headers[0], latest, now_s)
-        self.checksum_verifier.update(self.headers[0], latest)
+        window_start_s, _ = self._window_starts[-1]
+        if now_s - window_start_s >= WINDOW_S:
+            self._window_starts.append((now_s, latest))
+        _, earlier = self._window_starts[0]
+        self.headers = StatusHeaders(members, earlier, latest)
+        self.stall_detector.update(members, latest, now_s)
+        self.checksum_verifier.update(members, latest)
 
 
 def stats(
@@ -215,63 +225,40 @@ def stats(
     run_state: SharedRunState,
     peer_stats: RankStatusHistory,
     links: Mapping[int, LinkStatus],
-    per_node: bool = False,
+    per_node: bool,
 ) -> TrainingStats:
-    """Builds the run's statistics from all ranks' latest status and this rank's live values, on any thread."""
-    (members, earlier, latest), counters = peer_stats.headers, replica.counters
-    latest = latest.copy()
-    rounds_s = [seconds for seconds in latest[:, RankStatusField.ROUND_S].tolist() if seconds]
-    # This rank's own counters are newer than the latest round.
-    if rank in members:
-        latest[members.index(rank)] = full_row(
-            counters, weight=0.0, health=replica.health, round_s=0.0, num_fragments=0
-        )
-    if run_state.end is not None:
-        latest[:, RankStatusField.LEFT] = 1
-    row_pairs = list(zip(earlier.tolist(), latest.tolist(), strict=True))
+    """Builds the statistics from the latest round and this rank's live values, on any thread."""
+    headers = peer_stats.headers  # read once, because the communicator replaces it
+    earlier_rows = headers.earlier.tolist()
+    latest_rows = _current_table(headers, rank, replica, run_state).tolist()
     stalled = peer_stats.stall_detector.stalled
-    rows = [
-        _rank_stats(member, *row, stalled.get(member, 0.0), links.get(member))
-        for member, row in zip(members, row_pairs, strict=False)
-    ]
-    speeds = [_speed(*pair, RankStatusField.SAMPLES) for pair in row_pairs]
-    known = [speed for speed in speeds if speed is not None]
-    # Ranks without a measurement are assumed to be as fast as the others.
-    samples_per_s = len(rows) * sum(known) / len(known) if any(known) else None
-    elapsed_s = max(run_state.elapsed_s, counters.elapsed_s)
-    losses = [row.loss for row in rows if row.loss is not None]
-    lost_rounds = {
-        lost: change.round
-        for change in run_state.changes
-        for lost in change.lost
-        if lost not in members
-    }
-    samples_by_rank = run_state.samples_by_rank
-    left_s = None
-    lost = [
-        LostRank(each, round_, samples_by_rank.get(each, 0)) for each, round_ in lost_rounds.items()
-    ]
-    if run_state.budget_s is not None:
-        left_s = max(0.0, run_state.budget_s - elapsed_s)
-    elif samples_per_s is not None and run_state.expected_samples:
-        left_s = max(0, run_state.expected_samples - run_state.samples) / samples_per_s
+
+    ranks = []
+    speeds = []
+    for member, earlier, latest in zip(headers.members, earlier_rows, latest_rows, strict=True):
+        stalled_s = stalled.get(member, 0.0)
+        ranks.append(_rank_stats(member, earlier, latest, stalled_s, links.get(member)))
+        speeds.append(_speed(earlier, latest, RankStatusField.SAMPLES))
+
+    samples_per_s = _total_speed(speeds)
+    elapsed_s = max(run_state.elapsed_s, replica.counters.elapsed_s)
     return TrainingStats(
         samples=run_state.samples,
         budget=run_state.expected_samples,
         progress=run_state.progress,
         samples_per_s=samples_per_s,
         rounds=run_state.round,
-        round_s=min(rounds_s, default=None),  # the last rank to enter the round did not wait
+        round_s=_round_s(headers.latest),
         round_limit_s=peer_stats.round_limit_s,
         fragments=len(replica.fragments),
         wire=run_state.wire,
         elapsed_s=elapsed_s,
-        left_s=0.0 if run_state.end is not None else left_s,
-        loss=sum(losses) / len(losses) if losses else None,
+        left_s=_left_s(run_state, elapsed_s, samples_per_s),
+        loss=_mean_loss(ranks),
         rank=rank,
-        ranks=rows,
+        ranks=ranks,
         per_node=per_node,
-        lost=sorted(lost, key=lambda each: each.round),
+        lost=_lost_ranks(run_state, headers.members),
     )
 
 
@@ -282,15 +269,17 @@ def _rank_stats(
     stalled_s: float = 0.0,
     link: LinkStatus | None = None,
 ) -> RankStats:
+    """Builds the statistics of one rank from two of its status rows."""
     loss = latest[RankMetricField.LOSS]
-    state: State = "stalled" if stalled_s else "training"
+    route = bytes_per_s = round_trip_s = None
+    if link is not None:
+        route = link.route
+        # A link reports 0 until it has a measurement.
+        bytes_per_s = link.bytes_per_s or None
+        round_trip_s = link.round_trip_s or None
     return RankStats(
         rank=rank,
-        state="recovering"
-        if latest[RankStatusField.UNHEALTHY]
-        else "left"
-        if latest[RankStatusField.LEFT]
-        else state,
+        state=_state(latest, stalled_s),
         local_steps=int(latest[RankStatusField.LOCAL_STEPS]),
         steps_per_s=_speed(earlier, latest, RankStatusField.LOCAL_STEPS),
         samples=int(latest[RankStatusField.SAMPLES]),
@@ -298,17 +287,86 @@ def _rank_stats(
         waited_s=latest[RankMetricField.WAITED_S],
         loss=loss if math.isfinite(loss) else None,
         stalled_s=stalled_s,
-        route=link.route if link else None,
-        bytes_per_s=(link and link.bytes_per_s) or None,
-        round_trip_s=(link and link.round_trip_s) or None,
+        route=route,
+        bytes_per_s=bytes_per_s,
+        round_trip_s=round_trip_s,
     )
+
+
+def _current_table(
+    headers: StatusHeaders, rank: int, replica: Replica, run_state: SharedRunState
+) -> np.ndarray:
+    """Returns a copy of the latest status table, updated with what this rank has learned since."""
+    table = headers.latest.copy()
+    if rank in headers.members:
+        table[headers.members.index(rank)] = full_row(
+            replica.counters, weight=0.0, health=replica.health, round_s=0.0, num_fragments=0
+        )
+    if run_state.end is not None:
+        table[:, RankStatusField.LEFT] = 1
+    return table
+
+
+def _state(row: Sequence[float], stalled_s: float) -> State:
+    if row[RankStatusField.UNHEALTHY]:
+        return "recovering"
+    if row[RankStatusField.LEFT]:
+        return "left"
+    if stalled_s:
+        return "stalled"
+    return "training"
 
 
 def _speed(
     earlier: Sequence[float], latest: Sequence[float], column: RankStatusField
 ) -> float | None:
-    """Returns the steps or samples per second between two status reports of a rank, or None while the count is 0."""
+    """Returns the rate of a count between two status rows of a rank, or None while it is 0."""
     if not latest[column]:
         return None
     seconds = latest[RankStatusField.ELAPSED_S] - earlier[RankStatusField.ELAPSED_S]
-    return (latest[column] - earlier[column]) / seconds if seconds > 0 else 0.0
+    if seconds > 0:
+        return (latest[column] - earlier[column]) / seconds
+    return 0.0  # a rank's clock advances only at its steps
+
+
+def _total_speed(speeds: Sequence[float | None]) -> float | None:
+    known = [speed for speed in speeds if speed is not None]
+    if not any(known):
+        return None
+    # Ranks without a measurement are assumed to be as fast as the others.
+    return len(speeds) * sum(known) / len(known)
+
+
+def _round_s(table: np.ndarray) -> float | None:
+    reported_s = table[:, RankStatusField.ROUND_S].tolist()
+    # The shortest time is that of the last rank to enter the round, which did not wait for others.
+    return min((seconds for seconds in reported_s if seconds), default=None)
+
+
+def _left_s(
+    run_state: SharedRunState, elapsed_s: float, samples_per_s: float | None
+) -> float | None:
+    if run_state.end is not None:
+        return 0.0
+    if run_state.budget_s is not None:
+        return max(0.0, run_state.budget_s - elapsed_s)
+    if samples_per_s is None or not run_state.expected_samples:
+        return None
+    return max(0, run_state.expected_samples - run_state.samples) / samples_per_s
+
+
+def _mean_loss(ranks: Sequence[RankStats]) -> float | None:
+    losses = [row.loss for row in ranks if row.loss is not None]
+    if not losses:
+        return None
+    return sum(losses) / len(losses)
+
+
+def _lost_ranks(run_state: SharedRunState, members: Sequence[int]) -> list[LostRank]:
+    samples_by_rank = run_state.samples_by_rank
+    lost: dict[int, LostRank] = {}  # a rank that was lost several times keeps the last one
+    for change in run_state.changes:
+        for rank in change.lost:
+            if rank not in members:
+                lost[rank] = LostRank(rank, change.round, samples_by_rank.get(rank, 0))
+    return sorted(lost.values(), key=lambda lost_rank: lost_rank.round)

@@ -3,51 +3,70 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import format_ranks
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.status_header import RankMetricField
-from lasgd.library.runtime.optimizer.optimizer_hooks import CopySafeHook
+from lasgd.library.runtime.monitoring.model_inputs import batch_tensors, register_input_hook
+
+MIN_SCHEDULE_STEPS = 10
+"""A learning rate that changes in this many consecutive steps is taken to follow a schedule."""
+
+MAX_LR_DIFFERENCE = 0.05
+"""The tolerated difference from the mean of all ranks, relative to the largest rate so far."""
+
+WARN_AFTER_DIFFERENCES = 20
+"""The number of consecutive steps in which that must be exceeded, as the mean arrives late."""
+
+HASHED_ELEMENTS = 4096
+"""The approximate number of elements of each tensor that enter a batch's hash."""
 
 
 class LocalScheduleCheck:
-    """Warns once if the learning rate changes in every local step and stays different from that of the other ranks."""
-
-    MIN_STEPS = 10
-    # from the mean of all ranks, relative to the largest learning rate so far
-    MAX_DIFFERENCE = 0.05
+    """Warns once if the learning rate changes in every step, and differs between the ranks."""
 
     def __init__(self, optimizer: Optimizer, mean_of_ranks: Callable[[str, float], float]):
-        self._is_enabled = True
-        self._is_reported = False
         self._optimizer = optimizer
         self._mean_of_ranks = mean_of_ranks
-        self._lr = self._max_lr = 0.0
-        self._changes = self._differences = 0  # in consecutive steps
+        self._is_publishing = False
+        self._has_warned = False
+        self._lr = 0.0
+        self._max_lr = 0.0
+        self._consecutive_changes = 0
+        self._consecutive_differences = 0
 
     def step_done(self) -> None:
         """Observes the learning rate of a step."""
         lr = self._optimizer.param_groups[0].get("lr")
-        if not self._is_enabled or not isinstance(lr, float):
+        # Reading a learning rate that is a tensor could synchronize the GPU.
+        if self._has_warned or not isinstance(lr, float):
             return
-        self._changes = 0 if lr == self._lr else self._changes + 1
-        self._lr, self._max_lr = lr, max(lr, self._max_lr)
-        # from then on always, or the others see an old value
-        self._is_reported |= self._changes >= self.MIN_STEPS
-        mean = self._mean_of_ranks("lasgd/lr", lr) if self._is_reported else lr
-        differs = (
-            self._changes >= self.MIN_STEPS and abs(lr - mean) > self.MAX_DIFFERENCE * self._max_lr
-        )
-        self._differences = self._differences + 1 if differs else 0
-        if self._differences == 2 * self.MIN_STEPS:
-            self._is_enabled = False
+        if lr == self._lr:
+            self._consecutive_changes = 0
+        else:
+            self._consecutive_changes += 1
+        self._lr = lr
+        self._max_lr = max(lr, self._max_lr)
+
+        # Once it has begun, the rank publishes in every step, or the others would see an old value.
+        follows_schedule = self._consecutive_changes >= MIN_SCHEDULE_STEPS
+        self._is_publishing |= follows_schedule
+        if not self._is_publishing:
+            return
+        mean = self._mean_of_ranks("lasgd/lr", lr)
+        if follows_schedule and abs(lr - mean) > MAX_LR_DIFFERENCE * self._max_lr:
+            self._consecutive_differences += 1
+        else:
+            self._consecutive_differences = 0
+
+        if self._consecutive_differences == WARN_AFTER_DIFFERENCES:
+            self._has_warned = True
             warnings.warn(
                 f"the learning rate is {lr:.3g} on this rank and {mean:.3g} on average. A "
                 "scheduler that is stepped after every local step runs ahead on fast ranks. Follow "
@@ -57,44 +76,38 @@ class LocalScheduleCheck:
             )
 
 
-HASHED_ELEMENTS = 4096
-"""The approximate number of elements of each tensor that enter a batch's hash."""
-
-
 class DuplicateBatchDetector:
-    """Warns if another rank starts with the same batch, which usually means that the data is not sharded.
+    """Warns if ranks start with the same batch, which usually means that the data is not sharded.
 
     Each rank hashes the first batch of `Averaging.batches`, or else the model's first inputs, into
     its status report.
     """
 
     def __init__(self, model: nn.Module, counters: RankCounters, begin: Callable[[], None]):
-        """Registers a forward pre-hook on `model`, which calls `begin` before the first training forward pass."""
+        """Registers a hook on `model`. If it sees the first batch, it calls `begin`."""
         self._counters = counters
         self._begin = begin
         self._is_compared = False
         self._watch(model, _warn_of_duplicates)
 
     def restart(self, model: nn.Module, report: Callable[[list[int]], None]) -> None:
-        """Hashes the next inputs of `model` instead, and calls `report` with the ranks that have the same ones."""
+        """Hashes the next inputs of `model` instead, and passes duplicate ranks to `report`."""
         self.close()
         self._watch(model, report)
 
     def _watch(self, model: nn.Module, report: Callable[[list[int]], None]) -> None:
         self._needs_batch = True
         self._report = report
-        self._handle = model.register_forward_pre_hook(
-            CopySafeHook(self._observe_inputs), with_kwargs=True
-        )
+        self._handle = register_input_hook(model, self._observe_inputs)
 
     def observe(self, batch: Any) -> None:
         """Hashes `batch` if it is the first one, and ignores later batches."""
-        if self._needs_batch:
-            self._counters.first_batch = _hash_batch(batch)
-            # no tensors: fall back to the model's inputs
-            self._needs_batch = not self._counters.first_batch
-            if not self._needs_batch:
-                self.close()
+        if not self._needs_batch:
+            return
+        self._counters.first_batch = _hash_batch(batch)
+        # If the batch has no tensors, the hook stays, and hashes the model's inputs instead.
+        if self._counters.first_batch:
+            self.close()
 
     def compare(self, table: np.ndarray) -> None:
         """Warns once if the status `table` has equal first-batch hashes for several ranks.
@@ -104,26 +117,24 @@ class DuplicateBatchDetector:
         if self._is_compared:
             return
         hashes = table[:, RankMetricField.FIRST_BATCH].tolist()
-        duplicates = [
-            rank for rank, value in enumerate(hashes) if value and hashes.count(value) > 1
-        ]
-        # a slow rank reports its hash late
-        self._is_compared = bool(duplicates) or (bool(hashes) and all(hashes))
+        duplicates = []
+        for rank, value in enumerate(hashes):
+            if value and hashes.count(value) > 1:
+                duplicates.append(rank)
         if duplicates:
+            self._is_compared = True
             self._report(duplicates)
+        elif hashes and all(hashes):  # a slow rank reports its hash late
+            self._is_compared = True
 
     def close(self) -> None:
         """Removes the forward hook. It is safe to call this more than once."""
         self._needs_batch = False
         self._handle.remove()
 
-    def _observe_inputs(
-        self, model: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> None:
-        if torch.compiler.is_compiling():
-            return  # torch.compile would trace the hook
-        if model.training and torch.is_grad_enabled() and self._needs_batch:
-            self.observe((inputs, kwargs))
+    def _observe_inputs(self, inputs: Any) -> None:
+        if self._needs_batch:
+            self.observe(inputs)
             self.close()
             self._begin()
 
@@ -139,27 +150,18 @@ def _warn_of_duplicates(ranks: list[int]) -> None:
 
 
 def _hash_batch(batch: Any) -> int:
-    """Returns a 48-bit hash of the tensors in `batch` that is reproducible across ranks, or 0 if there are none."""
+    """Returns a hash of the tensors in `batch`, or 0 if it has none."""
     try:
-        samples = tuple(
-            tuple(_subsample(tensor)) for tensor in batch_tensors(batch) if tensor.numel()
-        )
+        samples = [_subsample(tensor) for tensor in batch_tensors(batch) if tensor.numel()]
     except Exception:
-        # tensors without data, as under torch.func; this check must never break training
+        # Some tensors have no data, as under torch.func. This check must never break training.
         return 0
-    return hash(samples) % 2**48 if samples else 0
+    if not samples:
+        return 0
+    # Python hashes numbers alike in all processes, and 48 bits are exact in the float64 header.
+    return hash(tuple(samples)) % 2**48
 
 
-def _subsample(tensor: Tensor) -> list[Any]:
-    return tensor.detach().reshape(-1)[:: tensor.numel() // HASHED_ELEMENTS + 1].tolist()
-
-
-def batch_tensors(batch: Any) -> Iterator[Tensor]:
-    """Yields the tensors in a nested batch."""
-    if isinstance(batch, Tensor):
-        yield batch
-    elif isinstance(batch, Mapping):
-        yield from batch_tensors(list(batch.values()))
-    elif isinstance(batch, list | tuple):
-        for item in batch:
-            yield from batch_tensors(item)
+def _subsample(tensor: Tensor) -> tuple[Any, ...]:
+    stride = tensor.numel() // HASHED_ELEMENTS + 1
+    return tuple(tensor.detach().reshape(-1)[::stride].tolist())
