@@ -51,7 +51,7 @@ def attach(
     config: AveragingConfig | None = None,
     group: RankGroup | Transport | None = None,
 ) -> Averaging:
-    """Averages `model` with the models of all other ranks, in the background of an ordinary training loop.
+    """Averages `model` with those of all other ranks, in the background of a training loop.
 
     Call it on every rank. As with DistributedDataParallel (DDP), all ranks start from the weights
     of rank 0:

@@ -16,13 +16,15 @@ from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.transport.base import Transport
-from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, MIN_TIMEOUT_S, AveragingConfig
 from lasgd.library.config.checks import check_integers, check_range
 from lasgd.library.core.flat_layout import check_not_lazy
 from lasgd.library.run_files import RunFiles, create_run_files
 from lasgd.library.runtime.membership.initial_sync import check_writable
 from lasgd.library.runtime.nodes.role import Role
-from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers
+from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers, optimizer_parameters
+
+WEIGHTINGS = ("auto", "samples", "shard")
 
 DEFAULT_CHECKPOINTS = 10
 DEFAULT_CHECKPOINT_EVERY_S = 300.0
@@ -74,10 +76,10 @@ def parse_arguments(
         raise ConfigurationError(
             f"config should be a lasgd.AveragingConfig, got {type(config).__name__}"
         )
-    found = registry.find(algorithm, config.algorithm_settings)
-    config = replace(config, wire=found.wire(config.wire))
-    _check_algorithm(found, config, group)
-    can_weight = check_weighting(weighting, found, adapt_steps, optimizers)
+    resolved = registry.find(algorithm, config.algorithm_settings)
+    config = replace(config, wire=resolved.wire(config.wire))
+    _check_algorithm(resolved, config, group)
+    can_weight = _check_weighting(weighting, resolved, adapt_steps, optimizers)
     files = create_run_files(run, trackers)
     if files.saves_checkpoints and not (config.checkpoints or config.checkpoint_every_s):
         config = replace(
@@ -89,7 +91,7 @@ def parse_arguments(
         samples=samples,
         seconds=seconds,
         batch_size=batch_size,
-        algorithm=found,
+        algorithm=resolved,
         adapt_steps=adapt_steps,
         weighting=weighting,
         can_weight=can_weight,
@@ -116,8 +118,8 @@ def _check_numbers(
         check_integers(1, samples=samples)
     check_integers(1, batch_size=batch_size)
     if seconds is not None:
-        check_range(1e-3, MAX_TIMEOUT_S, seconds=seconds)
-    check_range(1e-3, MAX_TIMEOUT_S, timeout_s=timeout_s)
+        check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, seconds=seconds)
+    check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, timeout_s=timeout_s)
 
 
 def _check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: object) -> None:
@@ -146,25 +148,28 @@ def _combine_models(argument: Any) -> Any:
     return argument
 
 
-def check_weighting(
+def _check_weighting(
     weighting: str, algorithm: Algorithm, adapt_steps: bool, optimizers: Sequence[Optimizer]
 ) -> bool:
     """Returns whether ranks can be weighted by shard.
 
     Raises ConfigurationError if they must be, but cannot.
     """
-    if weighting not in (known := ("auto", "samples", "shard")):
-        raise unknown_name_error("weighting", weighting, known)
-    has_lr = all(
-        group.get("lr") is not None for optimizer in optimizers for group in optimizer.param_groups
-    )
+    if weighting not in WEIGHTINGS:
+        raise unknown_name_error("weighting", weighting, WEIGHTINGS)
+    has_lr = all(map(_has_learning_rates, optimizers))
     can_weight = adapt_steps and algorithm.supports_outer_momentum and has_lr
+    # Synchronous ranks take equally many steps, so their shards count equally without scaling.
     if weighting == "shard" and not can_weight and not algorithm.is_synchronous:
         raise ConfigurationError(
-            'weighting="shard" scales the learning rate of each rank, so it needs algorithm="lasgd", adapt_steps=True '
-            "and optimizers with a numeric learning rate"
+            'weighting="shard" scales the learning rate of each rank, so it needs '
+            'algorithm="lasgd", adapt_steps=True and optimizers with a numeric learning rate'
         )
     return can_weight
+
+
+def _has_learning_rates(optimizer: Optimizer) -> bool:
+    return all(group.get("lr") is not None for group in optimizer.param_groups)
 
 
 def unwrap_optimizers(argument: Any) -> list[Optimizer]:
@@ -172,7 +177,8 @@ def unwrap_optimizers(argument: Any) -> list[Optimizer]:
 
     Raises ConfigurationError for unsupported ones.
     """
-    argument = list(argument) if isinstance(argument, list | tuple) else [argument]
+    if not isinstance(argument, list | tuple):
+        argument = [argument]
     if not argument:
         raise ConfigurationError("expected a torch.optim.Optimizer or several of them, got none")
     optimizers = [_unwrap(optimizer) for optimizer in argument]
@@ -195,12 +201,15 @@ def _unwrap(optimizer: Any) -> Any:
     if isinstance(base, Optimizer):  # SAM and its variants step this optimizer once per batch
         return _unwrap(base)
     inner = getattr(optimizer, "optimizer", None)
+    # Wrappers forward attribute lookups, so only `__dict__` shows whether this has its own hooks.
     has_hooks = "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
-    return _unwrap(inner) if isinstance(inner, Optimizer) and not has_hooks else optimizer
+    if isinstance(inner, Optimizer) and not has_hooks:
+        return _unwrap(inner)
+    return optimizer
 
 
 def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    """Raises ConfigurationError if the model is wrapped or lazy, or if an optimizer has parameters outside of it."""
+    """Raises ConfigurationError if the model is wrapped, lazy, or lacks a trained parameter."""
     if not isinstance(model, nn.Module):
         raise ConfigurationError(
             "model should be a torch.nn.Module or a list or dict of them, got "
@@ -209,9 +218,10 @@ def check_model(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
     for name, module in model.named_modules():
         _check_not_wrapped(name, module)
     check_not_lazy(model)
-    model_ids = {id(p) for p in model.parameters()}
+    model_ids = {id(parameter) for parameter in model.parameters()}
     for index, optimizer in enumerate(optimizers):
-        foreign = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in model_ids]
+        parameters = optimizer_parameters([optimizer])
+        foreign = [parameter for parameter in parameters if id(parameter) not in model_ids]
         if foreign:
             raise ConfigurationError(
                 f"optimizer {index} updates {len(foreign)} parameters that are not in the model, "

@@ -16,6 +16,7 @@ from lasgd.library.config.checks import check_integers, check_range
 from lasgd.library.core.codecs import check_wire
 from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
 
+MIN_TIMEOUT_S = 1e-3
 MAX_TIMEOUT_S = 30 * 24 * 3600.0
 """The longest accepted duration, thirty days. Much larger timeouts overflow in system calls."""
 
@@ -46,8 +47,7 @@ class AveragingConfig:
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""
     broadcast_buffers: bool = True
-    """If False, every rank keeps its own buffers, as with this argument of DistributedDataParallel.
-    """
+    """If False, every rank keeps its own buffers, as with DistributedDataParallel."""
     keep_mean: bool = False
     """Whether a baseline keeps the latest mean from the start, as "lasgd" does, so that
     `mean_weights()` finds one."""
@@ -84,19 +84,19 @@ class AveragingConfig:
         check_integers(1, min_ranks=self.min_ranks)
         check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
-        check_range(1e-3, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
+        check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
         check_wire(self.wire)
+
         is_count = type(self.fragments) is int and 1 <= self.fragments <= FRAGMENT_LIMIT
-        self._check(
-            "fragments",
-            is_count or self.fragments == "auto",
-            f"'auto' or an integer from 1 to {FRAGMENT_LIMIT:,}",
-        )
+        expected = f"'auto' or an integer from 1 to {FRAGMENT_LIMIT:,}"
+        self._check("fragments", is_count or self.fragments == "auto", expected)
+
         self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
+
         is_known = callable(self.transport) or self.transport in TRANSPORTS
-        self._check(
-            "transport", is_known, "'auto', 'gloo', 'zeromq' or a function that creates a transport"
-        )
+        expected = "'auto', 'gloo', 'zeromq' or a function that creates a transport"
+        self._check("transport", is_known, expected)
+
         for name in ("ddp", "broadcast_buffers", "keep_mean", "wait_for_ranks"):
             self._check(name, isinstance(getattr(self, name), bool), "True or False")
         for name in ("algorithm_settings", "must_match"):
@@ -116,13 +116,13 @@ class AveragingConfig:
         """The function that connects the ranks, at the start and after each membership change."""
         if not isinstance(self.transport, str):
             return self.transport
-        return TransportSelector(
-            "gloo" if self.ddp and self.transport == "auto" else self.transport
-        )
+        if self.ddp and self.transport == "auto":  # DDP needs a torch.distributed process group
+            return TransportSelector("gloo")
+        return TransportSelector(self.transport)
 
     @property
     def policy(self) -> MembershipPolicy:
-        """What the run does when it loses a rank: it continues if it has a lighthouse, and aborts otherwise."""
+        """Whether the run continues after losing a rank, which needs a lighthouse, or aborts."""
         return MembershipPolicy.select(elastic=bool(self.lighthouse))
 
     def _check(self, name: str, is_valid: bool, expected: str) -> None:

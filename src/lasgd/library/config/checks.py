@@ -6,22 +6,20 @@ from lasgd.library.common.errors import ConfigurationError, format_count
 
 
 def check_integers(minimum: int, **values: int) -> None:
-    """Raises ConfigurationError unless every keyword argument is an integer of at least `minimum`."""
+    """Raises ConfigurationError unless each of `values` is an integer of at least `minimum`."""
     for name, value in values.items():
-        if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
+        is_integer = isinstance(value, int) and not isinstance(value, bool)
+        if not is_integer or value < minimum:
             raise ConfigurationError(
                 f"{name} should be an integer of at least {minimum}, got {value!r}"
             )
 
 
 def check_range(minimum: float, maximum: float, **values: float) -> None:
-    """Raises ConfigurationError unless every keyword argument is a number from `minimum` to `maximum`."""
+    """Raises ConfigurationError unless each of `values` is a number from `minimum` to `maximum`."""
     for name, value in values.items():
-        if (
-            not isinstance(value, int | float)
-            or isinstance(value, bool)
-            or not minimum <= value <= maximum
-        ):
+        is_number = isinstance(value, int | float) and not isinstance(value, bool)
+        if not is_number or not minimum <= value <= maximum:  # this form also rejects NaN
             raise ConfigurationError(
                 f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}"
             )

@@ -1,4 +1,4 @@
-"""Turns a script's own torch.distributed collectives into an error if ranks do not call them equally often.
+"""Turns a script's torch.distributed collectives into an error if the ranks' calls do not match.
 
 Ranks take different numbers of steps, so a collective inside the training loop eventually hangs or
 is paired with a different one. During a run, every collective therefore starts with a handshake in
@@ -26,7 +26,7 @@ from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import decode_text
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.fallback_model import save_fallback_model
-from lasgd.library.runtime.monitoring.stall_detector import user_frames
+from lasgd.library.runtime.monitoring.stall_detector import format_frame, user_frames
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.workers import RankWorkers
 
@@ -47,6 +47,8 @@ torch.distributed lead."""
 WAIT_FRACTION = 0.8
 """The fraction of `timeout_s` for which a call in the loop waits for other ranks. The rest is for
 ending the run."""
+MIN_POLL_INTERVAL_S = 1e-4
+MAX_POLL_INTERVAL_S = 0.02
 ADVICE = (
     "Ranks take different numbers of steps, so they cannot call collectives inside the training "
     "loop. For a scalar, use averaging.all_reduce(name, value), or averaging.log, which do not "
@@ -54,6 +56,12 @@ ADVICE = (
     "torchmetrics, and replace SyncBatchNorm with BatchNorm"
 )
 
+# The verdicts of a handshake
+MATCHED = "matched"
+DIFFERENT = "different"  # another rank is in another call
+LATE = "late"  # another rank has not arrived
+
+# The methods of ProcessGroup are patched for the whole process, so all runs share this state.
 _guards: list[CollectiveGuard] = []
 _originals: dict[str, Any] = {}
 _run_numbers = itertools.count()  # equal on all ranks, which attach in the same order
@@ -72,22 +80,15 @@ class CollectiveGuard:
         self._has_seen_end = False
         self._in_batches: bool | None = None  # None until `batches` is used
         self._thread = threading.get_ident()
-        self._calls = Counter[Any]()
-        self._problem = ""
+        self._calls = Counter[Any]()  # by process group
+        self._problem = ""  # describes this rank's unmatched call
         self._has_warned = False
-        if (
-            dist.is_initialized()
-            and dist.get_world_size() > 1
-            and self._context.algorithm.supports_uneven_steps
-        ):
+        has_other_ranks = dist.is_initialized() and dist.get_world_size() > 1
+        # Ranks that take equally many steps may call collectives in the loop, as with DDP.
+        if has_other_ranks and self._context.algorithm.supports_uneven_steps:
             self._prefix = f"lasgd/collectives/{next(_run_numbers)}"
-            for name in (
-                []
-                if _guards
-                else [name for name in vars(dist.ProcessGroup) if name.startswith(COLLECTIVES)]
-            ):
-                _originals[name] = vars(dist.ProcessGroup)[name]
-                setattr(dist.ProcessGroup, name, _guarded(name))
+            if not _guards:
+                _patch_collectives()
             _guards.append(self)
 
     def observe_finished(self, is_finished: bool) -> None:
@@ -110,31 +111,27 @@ class CollectiveGuard:
 
         Otherwise ends the run and raises ConfigurationError.
         """
-        # the script has caught it, and goes on without the run
         if self._context.lifecycle.raised_failure is not None:
-            return self.close()
-        world = dist.distributed_c10d._world
-        if threading.get_ident() != self._thread or group not in world.pg_map or group.size() == 1:
+            self.close()  # the script has caught the run's error, and continues without the run
             return
-        if self._role.are_synchronous(dist.get_process_group_ranks(group)):
+        if not self._is_checked(group):
             return
-        in_own_loop = (
-            self._in_batches is None
-            and self._workers.communicator.has_begun
-            and not self._has_seen_end
-        )
-        in_loop = self._in_batches or in_own_loop
+
+        in_loop = self._is_in_loop()
         frames = user_frames(sys._getframe())
         # Outside the loop, and for barriers, it is usual that ranks call from different branches.
-        lines = [frame.lineno for frame in frames] if in_loop and operation != "barrier" else []
+        lines = []
+        if in_loop and operation != "barrier":
+            lines = [frame.lineno for frame in frames]
         verdict = self._wait_verdict(group, f"{operation} {in_loop} {lines}", in_loop)
-        call = (
-            f"torch.distributed ({operation}) {'inside' if in_loop else 'outside'} the training "
-            "loop at "
-        )
-        call += f"{frames[-1].filename}, line {frames[-1].lineno}: {frames[-1].line}"
-        if verdict != "matched":
-            if in_loop or verdict == "different":
+
+        side = "inside" if in_loop else "outside"
+        location = format_frame(frames[-1])
+        call = f"torch.distributed ({operation}) {side} the training loop at {location}"
+        if verdict != MATCHED:
+            # A call outside the loop is late only because the run is over. It may still succeed,
+            # once this rank has helped the others to finish.
+            if in_loop or verdict == DIFFERENT:
                 self._problem = f"rank {self._context.group.rank} called {call}"
                 self._context.replica.counters.wants_abort = True
             self._end_run()
@@ -142,36 +139,83 @@ class CollectiveGuard:
             self._has_warned = True
             warnings.warn(f"all ranks wait for each other in {call}\n{ADVICE}", stacklevel=3)
 
+    def _is_checked(self, group: dist.ProcessGroup) -> bool:
+        """Returns whether a collective on `group` is the script's, and may fail to match."""
+        if threading.get_ident() != self._thread:
+            return False
+        # Groups that torch.distributed has not registered, such as lasgd's own, are not checked.
+        if group not in dist.distributed_c10d._world.pg_map or group.size() == 1:
+            return False
+        # The ranks of one node take their steps together.
+        return not self._role.are_synchronous(dist.get_process_group_ranks(group))
+
+    def _is_in_loop(self) -> bool:
+        if self._in_batches is not None:
+            return self._in_batches
+        # A loop without `batches` lasts from its first step until it has seen `finished`.
+        return self._workers.communicator.has_begun and not self._has_seen_end
+
     def _wait_verdict(self, group: dist.ProcessGroup, signature: str, in_loop: bool) -> str:
-        """Returns "matched", "different" if another rank is in another call, or "late" if one does not arrive."""
-        context = self._context
+        """Runs the handshake for this rank's next call on `group`, and returns its verdict.
+
+        1. The first rank writes its `signature`. A rank with another one proposes DIFFERENT.
+        2. Each rank counts itself as arrived, and the last one proposes MATCHED.
+        3. The others wait for a verdict, and propose LATE if they give up.
+
+        `compare_set` returns the first proposal to all ranks, so they cannot disagree.
+        """
         store: Any = dist.distributed_c10d._get_process_group_store(group)
         self._calls[group] += 1
-        key, previous = (f"{self._prefix}/{self._calls[group] - back}/" for back in (0, 1))
+        key = f"{self._prefix}/{self._calls[group]}/"
+        previous_key = f"{self._prefix}/{self._calls[group] - 1}/"
+
+        def propose(verdict: str) -> str:
+            return store.compare_set(key + "verdict", "", verdict).decode()
+
         if store.compare_set(key + "call", "", signature).decode() != signature:
-            return store.compare_set(key + "verdict", "", "different").decode()
+            return propose(DIFFERENT)
         if store.add(key + "arrived", 1) == group.size():
+            # All ranks are here, so none will read the keys of the previous call again.
             for name in ("call", "arrived", "verdict"):
-                store.delete_key(previous + name)
-            return store.compare_set(key + "verdict", "", "matched").decode()
-        begin_s = expected_s = time.monotonic()
-        while not store.check([key + "verdict"]):
+                store.delete_key(previous_key + name)
+            return propose(MATCHED)
+        self._wait_key(store, key + "verdict", in_loop)
+        return propose(LATE)
+
+    def _wait_key(self, store: Any, key: str, in_loop: bool) -> None:
+        """Waits until another rank has written `key`, or until none can be expected to."""
+        context = self._context
+        begin_s = time.monotonic()
+        due_s = begin_s  # since when the other ranks should have arrived
+        while not store.check([key]):
             context.lifecycle.raise_failure()
             now_s = time.monotonic()
-            has_left = context.peer_stats.latest[:, RankStatusField.LEFT].any()
-            if not (self._in_batches or (in_loop and (has_left or context.run_state.end))):
-                expected_s = now_s  # another rank may be evaluating for a long time
-            if now_s - expected_s > WAIT_FRACTION * context.timeout_s or (
-                self._workers.sync.loop_state.end and not in_loop
-            ):
-                break  # the other ranks may be waiting for this one to finish the run
-            if now_s - begin_s > store.timeout.total_seconds():
+            if not self._are_others_due(in_loop):
+                due_s = now_s  # another rank may be evaluating for a long time
+            if now_s - due_s > WAIT_FRACTION * context.timeout_s:
+                return
+            if self._workers.sync.loop_state.end and not in_loop:
+                return  # the other ranks may be waiting for this one to finish the run
+
+            waited_s = now_s - begin_s
+            if waited_s > store.timeout.total_seconds():
                 raise PeerError(
                     f"{context.lifecycle.where}: a collective has exceeded its process group's "
                     "timeout"
                 )
-            time.sleep(min(0.02, 1e-4 + (now_s - begin_s) / 10))
-        return store.compare_set(key + "verdict", "", "late").decode()
+            # Polling slows down with the wait, which it prolongs by about a tenth at most.
+            time.sleep(min(MAX_POLL_INTERVAL_S, MIN_POLL_INTERVAL_S + waited_s / 10))
+
+    def _are_others_due(self, in_loop: bool) -> bool:
+        """Returns whether the timeout applies to the wait for the other ranks."""
+        if self._in_batches:
+            return True
+        if not in_loop:
+            return False
+        # Without `batches`, a call in the loop cannot be told from one after an epoch. So the
+        # timeout applies only once the run or another rank's loop has ended.
+        has_rank_left = self._context.peer_stats.latest[:, RankStatusField.LEFT].any()
+        return bool(has_rank_left or self._context.run_state.end)
 
     def wait_finalized(self) -> None:
         """Stops checking, and raises ConfigurationError if any rank's collective was not matched.
@@ -185,30 +229,39 @@ class CollectiveGuard:
         problems = self._wait_gathered("unmatched collectives", self._problem)
         if not problems and not context.run_state.is_aborted:
             return
-        path = self._model_file
-        rank = context.group.rank
-        is_writer = context.group.policy.survives_lost_rank or rank == context.group.members[0]
-        if path is None and is_writer and context.is_member:
-            path = save_fallback_model(self._role.module, rank)
-        # Waiting for the file also keeps the launcher from ending its writer when another rank
-        # exits.
-        saved = self._wait_gathered("saved model", f" and in {path} on rank {rank}" if path else "")
+
+        saved_copy = self._wait_model_saved()
+        calls = "\n  ".join(problems or ["see the errors of the other ranks"])
         raise ConfigurationError(
-            f"{context.lifecycle.where}: the ranks' collectives do not match:\n  "
-            + "\n  ".join(problems or ["see the errors of the other ranks"])
-            + f"\n{ADVICE}. The run has ended at {context.run_state.progress:.1%} of its budget. The average of all "
-            f"ranks is in the model{''.join(saved[:1])}"
+            f"{context.lifecycle.where}: the ranks' collectives do not match:\n  {calls}\n"
+            f"{ADVICE}. The run has ended at {context.run_state.progress:.1%} of its budget. The "
+            f"average of all ranks is in the model{saved_copy}"
         )
 
+    def _wait_model_saved(self) -> str:
+        """Saves the model on one rank, and returns the words that say where it is. Collective."""
+        group = self._context.group
+        path = self._model_file
+        # The ranks of an elastic run do not exchange this, so each writes a file of its own.
+        is_writer = group.policy.survives_lost_rank or group.rank == group.members[0]
+        if path is None and is_writer and self._context.is_member:
+            path = save_fallback_model(self._role.module, group.rank)
+        location = f" and in {path} on rank {group.rank}" if path else ""
+        # Waiting for the file also keeps the launcher from ending its writer when another rank
+        # exits.
+        locations = self._wait_gathered("saved model", location)
+        return locations[0] if locations else ""
+
     def _wait_gathered(self, topic: str, text: str) -> list[str]:
-        """Returns the nonempty texts of all ranks, or only this rank's if others may not take part."""
+        """Returns all ranks' nonempty texts, or only this rank's if others may not take part."""
         context = self._context
-        texts = [text.encode()]
+        payloads = [text.encode()]
         if not context.group.policy.survives_lost_rank:
+            # Another rank may be in a long step or an evaluation, which is not a failure.
+            timeout_s = context.timeout_s + context.peer_stats.stall_detector.limit_s
             with contextlib.suppress(PeerError):
-                timeout_s = context.timeout_s + context.peer_stats.stall_detector.limit_s
-                texts = context.group.wait_exchange(topic, texts[0], timeout_s)
-        return [decode_text(each) for each in texts if each]
+                payloads = context.group.wait_exchange(topic, payloads[0], timeout_s)
+        return [decode_text(payload) for payload in payloads if payload]
 
     def close(self) -> None:
         """Stops checking.
@@ -217,8 +270,21 @@ class CollectiveGuard:
         """
         if self in _guards:
             _guards.remove(self)
-        while _originals and not _guards:
-            setattr(dist.ProcessGroup, *_originals.popitem())
+        if not _guards:
+            _restore_collectives()
+
+
+def _patch_collectives() -> None:
+    for name, method in list(vars(dist.ProcessGroup).items()):
+        if name.startswith(COLLECTIVES):
+            _originals[name] = method
+            setattr(dist.ProcessGroup, name, _guarded(name))
+
+
+def _restore_collectives() -> None:
+    while _originals:
+        name, method = _originals.popitem()
+        setattr(dist.ProcessGroup, name, method)
 
 
 def _guarded(name: str) -> Callable[..., Any]:
@@ -226,6 +292,7 @@ def _guarded(name: str) -> Callable[..., Any]:
 
     @functools.wraps(original)
     def method(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
+        # Only the newest run checks. The slice is a copy, so another thread may close it meanwhile.
         for guard in _guards[-1:]:
             guard.wait_matched(group, name)
         return original(group, *args, **kwargs)

@@ -40,11 +40,13 @@ def save_fallback_model(model: nn.Module, rank: int) -> Path | None:
 
 
 class FallbackSaver(RuntimeComponent):
-    """Saves the final model when a script under `lasgd run` exits, if no rank's script can be expected to have done so.
+    """Saves the final model under `lasgd run` if no rank's script can be expected to do so.
 
-    The leader does if it is not rank 0 and its script has not asked for the leader. The highest
-    member, which is the most likely one to be on another machine, waits for the leader's script and
-    does if that has not completed.
+    Two ranks may save it when their scripts exit:
+
+    - The leader, if it is not rank 0 and its script has not asked for the leader.
+    - The highest member, which is the most likely one to be on another machine. It waits for the
+      leader's script, and saves the model if that does not complete.
     """
 
     def __init__(
@@ -62,22 +64,24 @@ class FallbackSaver(RuntimeComponent):
         self._pid = os.getpid()
 
     def wait_finalized(self) -> None:
-        """Registers the exit handler on the two ranks that may need it, or saves the model at once."""
+        """Registers an exit handler on the two ranks that may need it, or saves the model now."""
         if not self._context.is_member or self._leadership.has_other_saver:
             return
         members = self._context.run_state.members
-        # whose script this rank cannot wait for
+        leader = members[0]
         if self._context.group.rendezvous.has_other_leader:
+            # This rank cannot wait for the script of that leader.
             self._save(
                 "this rank was cut off at the end of the run, and another one has become the leader"
             )
-        elif self._rank == members[0] != 0:
-            atexit.register(self._save_if_leader_is_unused)
-        elif self._rank == members[-1] != members[0]:
-            atexit.register(self._save_if_leader_fails, members[0])
+        elif self._rank == leader:
+            if leader != 0:
+                atexit.register(self._save_if_leader_is_unused)
+        elif self._rank == members[-1]:
+            atexit.register(self._save_if_leader_fails, leader)
 
     def save_if_last_to_leave(self) -> None:
-        """Saves the model of a rank that has been preempted, if no other rank is left to continue the run."""
+        """Saves the model of a preempted rank, if no other rank is left to continue the run."""
         if self._leadership.is_leader() and not self._leadership.has_other_saver:
             progress = self._context.run_state.progress
             self._save(
@@ -86,14 +90,13 @@ class FallbackSaver(RuntimeComponent):
             )
 
     def _save_if_leader_is_unused(self) -> None:
-        # a forked worker inherits the handler
-        if os.getpid() != self._pid or self._leadership.was_asked_at_end:
+        if os.getpid() != self._pid:  # a forked worker inherits the exit handlers
             return
-        problem = (
-            "the run has finished without rank 0, so code under `if averaging.rank == 0:` has not "
-            "run"
-        )
-        self._save(f"{problem}. Test `averaging.is_leader` after the training loop instead")
+        if not self._leadership.was_asked_at_end:
+            self._save(
+                "the run has finished without rank 0, so code under `if averaging.rank == 0:` has "
+                "not run. Test `averaging.is_leader` after the training loop instead"
+            )
 
     def _save_if_leader_fails(self, leader: int) -> None:
         if os.getpid() != self._pid:
@@ -105,9 +108,9 @@ class FallbackSaver(RuntimeComponent):
             )
 
     def _wait_succeeded(self, leader: int) -> bool:
-        """Asks the lighthouse until the leader has exited.
+        """Polls the lighthouse until the leader's script has exited. Returns whether it succeeded.
 
-        Returns False after a signal or a timeout.
+        In doubt, as after a signal or a timeout, it returns False so that the model is saved.
         """
         address = self._context.config.lighthouse
         secret = Secret.from_environment()
@@ -130,9 +133,11 @@ class FallbackSaver(RuntimeComponent):
 
     def _save(self, reason: str) -> None:
         path = save_fallback_model(self._model, self._rank)
-        result = (
-            f"The model is in {path}" if path else f"The model cannot be saved in {os.getcwd()}"
-        )
-        logging.getLogger("lasgd").warning(f"rank {self._rank}: {reason}. {result}")
+        logger = logging.getLogger("lasgd")
         if path is None:
+            logger.warning(
+                f"rank {self._rank}: {reason}. The model cannot be saved in {os.getcwd()}"
+            )
             os._exit(1)  # an exit handler has no other way to change the exit code
+        else:
+            logger.warning(f"rank {self._rank}: {reason}. The model is in {path}")

@@ -1,4 +1,4 @@
-"""Reports a rank's state to `lasgd run`, and makes the rank leave the run and exit on SIGTERM or Ctrl-C."""
+"""Reports a rank's state to `lasgd run`, and makes it leave and exit on SIGTERM or Ctrl-C."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ it."""
 
 
 class LauncherLink(RuntimeComponent):
-    """Writes the rank's state to `state_file`, and handles the stop signals for which the script has no handler."""
+    """Writes the rank's state to a file, and handles stop signals unless the script does."""
 
     def __init__(self, runtime: RankRuntime, saver: FallbackSaver, state_file: Path):
         self._runtime = runtime
         self._saver = saver
         self._state_file = state_file
         self._state = ""
-        self._signal = 0
+        self._signal = 0  # the stop signal that has arrived, if any
         self._pid = os.getpid()
         self._handlers = contextlib.ExitStack()
         signals = [signal.SIGTERM, signal.SIGINT]
-        self._handlers.enter_context(signal_handler(self._request, signals, signal.SIG_DFL))
+        self._handlers.enter_context(signal_handler(self._on_signal, signals, signal.SIG_DFL))
         runtime.loop.on_iteration(self._after_iteration)
 
     def on_idle(self) -> None:
@@ -40,7 +40,7 @@ class LauncherLink(RuntimeComponent):
             self._after_iteration()
 
     def wait_finalized(self) -> None:
-        """Reports that training has finished, after which a failed rank is not replaced, and names the leader."""
+        """Reports the leader and the end of training, after which no rank is replaced."""
         self._report("finished", leader=self._runtime.run_state.members[0])
         self.close()
 
@@ -51,7 +51,8 @@ class LauncherLink(RuntimeComponent):
         with contextlib.suppress(ValueError):  # not on the main thread
             self._handlers.close()
 
-    def _request(self, signum: int, frame: object) -> None:
+    def _on_signal(self, signum: int, frame: object) -> None:
+        """Records the signal. It may interrupt a step, so the rank exits after the iteration."""
         if os.getpid() != self._pid:  # a forked worker has inherited the handler
             signal.signal(signum, signal.SIG_DFL)
             signal.raise_signal(signum)
@@ -64,19 +65,27 @@ class LauncherLink(RuntimeComponent):
     def _after_iteration(self) -> None:
         if not self._state and self._runtime.counters.local_steps >= STARTUP_STEPS:
             self._report("training")
-        if self._signal and not self._runtime.finished:
+        if not self._signal:
+            return
+        if not self._runtime.finished:
             self._runtime.leave()
-        if self._signal and self._runtime.counters.is_leaving and self._runtime.finished:
-            self._runtime.wait_end()
-            # the rest of the script would take this replica for the trained model
-            if self._state != "finished":
-                self._runtime.close()
-                if self._signal == signal.SIGINT:
-                    raise SystemExit(INTERRUPTED)
-                self._saver.save_if_last_to_leave()
-                raise SystemExit(0)
+        # A node leaves only after a few more steps. A run that has finished anyway ends normally.
+        if self._runtime.counters.is_leaving and self._runtime.finished:
+            self._exit_after_leaving()
+
+    def _exit_after_leaving(self) -> None:
+        self._runtime.wait_end()
+        if self._state == "finished":  # the run has finished before this rank could leave
+            return
+        # The rest of the script would take this replica for the trained model, so it must not run.
+        self._runtime.close()
+        if self._signal == signal.SIGINT:
+            raise SystemExit(INTERRUPTED)
+        self._saver.save_if_last_to_leave()
+        raise SystemExit(0)
 
     def _report(self, state: str, leader: int | None = None) -> None:
         self._state = state
+        text = state if leader is None else f"{state} {leader}"
         with contextlib.suppress(OSError):
-            self._state_file.write_text(state if leader is None else f"{state} {leader}")
+            self._state_file.write_text(text)

@@ -21,10 +21,8 @@ from lasgd.library.runtime.workers import RankWorkers
 class MeanModelProvider:
     """Builds state dicts and a model copy that hold the averaged weights.
 
-    Used by the training thread.
-
-    Its methods disable `torch.inference_mode`, because later rounds must be able to update the
-    tensors in place.
+    The training thread uses it. Its methods disable `torch.inference_mode`, because later rounds
+    must be able to update the tensors in place.
     """
 
     def __init__(self, role: Role, workers: RankWorkers, ending: RunEnding):
@@ -33,8 +31,10 @@ class MeanModelProvider:
         self._workers = workers
         self._context = workers.context
         self._ending = ending
+        # The script may ask for the mean when the run is over but its loop is not. It may then
+        # change the model again, so the final average is kept until `restore_final_average`.
         self._final_average: dict[str, Tensor] | None = None
-        self._final_vector: Tensor | None = None  # while the model holds other weights
+        self._final_vector: Tensor | None = None  # the same, while the model holds other weights
         self._copy: nn.Module | None = None
 
     @torch.inference_mode(False)
@@ -47,30 +47,32 @@ class MeanModelProvider:
 
     @torch.inference_mode(False)
     def model(self) -> nn.Module:
-        """Returns a cached copy of the model, in eval mode, updated with the latest averaged weights."""
+        """Returns a cached copy of the model, in eval mode, that holds the latest mean."""
         vector = self._wait_vector()
-        # a copy of a compiled model would recompile
+        # A copy of a compiled model would be compiled again.
         plain = getattr(self._model, "_orig_mod", self._model)
         if self._copy is None:
             self._copy = _deepcopy(plain).eval().requires_grad_(False)
-        load(self._copy, self._state_of(plain, vector))
+        _load(self._copy, self._state_of(plain, vector))
         return self._copy
 
     def apply_final_average(self) -> None:
-        """Writes the final average, which the communicator has completed, into the model before the loop has ended."""
+        """Writes the completed final average into the model before the loop has ended."""
         self._context.replica.apply_final_average()
         self._final_average = self._context.replica.layout.state_dict(self._model, None, False)
 
     def restore_final_average(self) -> None:
-        """Applies the final average again, if the script has stepped or restored its weights since it asked for it."""
+        """Applies the final average again if it was applied early, to undo later changes."""
         if self._final_average is not None:
-            load(self._model, self._final_average)
-            self._final_average = self._final_vector = None
+            _load(self._model, self._final_average)
+            self._final_average = None
+            self._final_vector = None
 
     @torch.no_grad()
     def _state_of(
         self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
     ) -> dict[str, Tensor]:
+        """Returns a state dict of `model` with the averaged tensors of `vector`, or its own."""
         state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
         self._workers.sync.wait_mean_distributed(model, state, vector)
         return state
@@ -98,54 +100,64 @@ class MeanModelProvider:
             self._final_average = self._state_of(self._model, None)
         if swapped is not None:
             self._final_vector = self._context.replica.parameters()
-            load(self._model, swapped)
+            _load(self._model, swapped)
 
     def _wait_vector(self) -> Tensor | None:
-        """Returns the latest mean, (D,), or None if the local model equals the mean, as before the first step."""
+        """Returns the latest mean, (D,), or None if the local model is to be used instead."""
         context = self._context
         communicator = self._workers.communicator
-        name = self._context.algorithm.name
+        algorithm = context.algorithm
         if self._wait_if_finished():
             return self._final_vector
+        # Before the first step all replicas are equal, and a follower gets its leader's mean.
         if not communicator.has_begun or not context.is_member:
             return None
-        if context.algorithm.uses_p2p or not context.algorithm.shares_run_state:
+        if algorithm.uses_p2p or not algorithm.shares_run_state:
             raise ConfigurationError(
-                f"{name} has no mean of all replicas during training; evaluate this rank's model"
+                f"{algorithm.name} has no mean of all replicas during training; evaluate this "
+                "rank's model"
             )
-        begin_s = time.monotonic()
-        averages_in_step = context.algorithm.communicate is None
 
-        def is_over() -> bool:  # after external writes, rounds wait for this thread to take a step
+        def is_over() -> bool:
+            # After external writes, rounds wait for this thread to take a step.
             return communicator.ended.is_set() or context.run_state.awaits_writes
 
-        vector = context.means.wait_vector(0 if averages_in_step else context.timeout_s, is_over)
+        # If the algorithm averages within a step, no mean can arrive while this thread waits.
+        timeout_s = 0 if algorithm.communicate is None else context.timeout_s
+        begin_s = time.monotonic()
+        vector = context.means.wait_vector(timeout_s, is_over)
         context.replica.counters.waited_s += time.monotonic() - begin_s
         if vector is not None:
             return vector
+
+        # The run may have failed or finished during the wait.
         context.lifecycle.raise_failure()
         if self._wait_if_finished():
             return self._final_vector
+        raise self._missing_mean_error()
+
+    def _missing_mean_error(self) -> Exception:
+        context = self._context
         where = context.lifecycle.where
         advice = "Pass AveragingConfig(keep_mean=True) to attach"
-        if communicator.ended.is_set():
-            raise ConfigurationError(
+        if self._workers.communicator.ended.is_set():
+            return ConfigurationError(
                 f"{where}: the run has ended early, and no mean was kept. {advice}"
             )
-        if averages_in_step:
-            raise ConfigurationError(
-                f"{where}: {name} averages only inside optimizer.step(), so no mean is available "
-                f"yet. {advice}, and request the mean after the first round"
+        if context.algorithm.communicate is None:
+            return ConfigurationError(
+                f"{where}: {context.algorithm.name} averages only inside optimizer.step(), so no "
+                f"mean is available yet. {advice}, and request the mean after the first round"
             )
-        raise PeerError(
+        return PeerError(
             f"{where}: no fragment of a mean has arrived for {context.timeout_s:g} s. Rounds begin "
             "when every rank has its first gradient"
         )
 
 
 @torch.no_grad()
-def load(model: nn.Module, state: Mapping[str, Tensor]) -> None:
-    """Copies a state dict into the model in place, skipping tensors that already share its memory."""
+def _load(model: nn.Module, state: Mapping[str, Tensor]) -> None:
+    """Copies a state dict into the model in place, except for tensors that share its memory."""
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and memory_key(tensor) != memory_key(state[name]):
             if tensor.shape != state[name].shape:  # a buffer that a forward pass has resized

@@ -1,4 +1,4 @@
-"""Gives each rank different random numbers during a run, even if the script sets the same seed on all ranks."""
+"""Gives each rank different random numbers during a run, even if all ranks set the same seed."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _common_seeds: BaseSeeds
 
 
 def seed_per_rank(rank: int, run: object) -> None:
-    """Reseeds torch, `random` and NumPy on every rank except 0, reproducibly, from the script's seeds and the rank.
+    """Reseeds torch, `random` and NumPy on every rank except 0.
 
     Otherwise the usual `torch.manual_seed(0)` would give all ranks the same batches and the same
-    dropout masks.
+    dropout masks. The new seeds depend only on the script's seeds and on the rank.
     """
     global _common_seeds
     seeds = _peek_seeds()
@@ -33,9 +33,10 @@ def seed_per_rank(rank: int, run: object) -> None:
 
 
 def reseed_after_resume(samples: int, unchanged: torch.Tensor) -> None:
-    """Gives a resumed rank new seeds, unless the script has restored torch's generator since it was `unchanged`.
+    """Gives a resumed rank new seeds, if the state of torch's generator is still `unchanged`.
 
-    Otherwise a resumed run would repeat the shuffling and the dropout masks of its first steps.
+    Otherwise a resumed run would repeat the shuffling and the dropout masks of its first steps. Any
+    other state means that the script has restored the generator itself.
     """
     if samples and torch.equal(torch.get_rng_state(), unchanged):
         _seed(_peek_seeds(), samples)
@@ -44,9 +45,8 @@ def reseed_after_resume(samples: int, unchanged: torch.Tensor) -> None:
 def restore_common_seed(run: object) -> None:
     """Reseeds the generators identically on all ranks once the last active run has ended.
 
-    Idempotent.
-
     Random operations after training, such as a new train/validation split, then agree across ranks.
+    Idempotent.
     """
     if run in _active_runs:
         _active_runs.remove(run)
@@ -56,11 +56,14 @@ def restore_common_seed(run: object) -> None:
 
 def _peek_seeds() -> BaseSeeds:
     """Returns values from the global random generators without advancing their state."""
-    states = random.getstate(), np.random.get_state()
-    seeds = torch.initial_seed(), random.getrandbits(64), np.random.randint(2**31, size=4).tolist()
-    random.setstate(states[0])
-    np.random.set_state(states[1])
-    return seeds
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    # Only torch can tell its seed. The other generators are identified by their next values.
+    python_seed = random.getrandbits(64)
+    numpy_seeds = np.random.randint(2**31, size=4).tolist()
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)
+    return torch.initial_seed(), python_seed, numpy_seeds
 
 
 def _seed(seeds: BaseSeeds, stream: int) -> None:

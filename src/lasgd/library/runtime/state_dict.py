@@ -65,25 +65,27 @@ class AveragingStateSaver:
         self._averager = averager
 
     def state_dict(self, buffers: bool) -> dict[str, Any]:
-        """Returns this rank's step and sample counts, the run's progress, and copies of the averaging tensors.
+        """Returns this rank's counters, the run's progress, and copies of the averaging tensors.
 
-        These `buffers` are the residual (averaging corrections not yet applied) and the latest mean
-        of all ranks.
+        These `buffers` are the residual, which has the corrections that are not applied yet, and
+        the latest mean of all ranks.
         """
         counters = self._replica.counters
         run_state = self._run_state
         rank = self._context.group.rank
-        # Ranks have gaps after membership changes, so save the index. The leader adds the samples
-        # of departed ranks.
         members = run_state.members
+        # Ranks have gaps after membership changes, so the index is saved in place of the rank.
         index = members.index(rank) if rank in members else rank
         tensors = self._tensor_state() if buffers else self._averager.state(copies=False)
+        samples = counters.samples
+        if index == 0:  # the samples of all shards must add up to those of the run
+            samples += run_state.departed_samples
         return {
             "version": VERSION,
             "rank": index,
             "world_size": len(members),
             "local_steps": counters.local_steps,
-            "samples": counters.samples + (0 if index else run_state.departed_samples),
+            "samples": samples,
             "agreed_samples": run_state.samples,
             "elapsed_s": run_state.elapsed_s,
             "round": run_state.round,
@@ -94,13 +96,20 @@ class AveragingStateSaver:
             "added": self._replica.layout.added,
             "loader_ranks": len(members),
             "is_recovering": not self._replica.is_healthy,
-            "written": [] if self._replica.writes is None else self._replica.writes.wait_pending(),
+            "written": self._wait_pending_writes(),
             **tensors,
         }
 
+    def _wait_pending_writes(self) -> list[str]:
+        """Returns the script's writes to the weights that no round has handled yet."""
+        if self._replica.writes is None:
+            return []
+        return self._replica.writes.wait_pending()
+
     def _tensor_state(self) -> dict[str, Any]:
-        """Returns the averaging tensors in the initial layout, which a resumed run and all other ranks have too."""
+        """Returns copies of the averaging tensors."""
         state = self._replica.wait_state(self._context.timeout_s) | self._averager.state()
+        # The layout grows when parameters are unfrozen, but a resumed run has the initial one.
         initial = self._replica.initial_layout
         layout = self._replica.layout
         for name, value in state.items():
@@ -111,42 +120,19 @@ class AveragingStateSaver:
         return state
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
-        """Restores this rank's averaging state and agrees with the other ranks on the run's progress.
-
-        Collective.
-        """
+        """Restores this rank's state, and agrees on the run's progress. Collective."""
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
-        timeout_s = self._context.config.start_timeout_s
-        # saved without buffers: the first rank's weights may stand in for the latest mean
-        if "residual" not in state:
-            initial = self._replica.initial_layout
-            latest = (
-                state["latest_mean"].to("cpu", copy=True)
-                if "latest_mean" in state
-                else self._replica.parameters()
-            )
-            wait_broadcast(self._context.group, [latest], timeout_s)
-            state = state | {
-                "residual": latest.new_zeros(()).expand(initial.size),
-                "latest_mean": latest,
-            }
-        elif "latest_mean" in state:
-            state = state | {"latest_mean": state["latest_mean"].clone()}
-            wait_broadcast(self._context.group, [state["latest_mean"]], timeout_s)
-            if is_outlier(self._replica.parameters(), state["latest_mean"], self._replica.layout):
-                state = state | {"is_recovering": True}  # the rank adopts the mean of the others
-        elif stand_in := self._averager.state():  # saved in fp32, and resumed with compression
-            wait_broadcast(
-                self._context.group, [self._replica.parameters(stand_in["latest_mean"])], timeout_s
-            )
-            self._averager.load_state(stand_in)
+
+        state = self._wait_common_mean(state)
         self._averager.load_state(state)
         self._replica.load_state(state)
-        if (writes := self._replica.writes) is not None:
-            writes.accept()
+        writes = self._replica.writes
+        if writes is not None:
+            writes.accept()  # loading the model is not an external write
             writes.mark(state.get("written", ()))
+
         self._loop.load_state(state | agreed)
         elapsed_s = agreed["elapsed_s"]
         checkpoint = agreed["checkpoint"]
@@ -156,6 +142,38 @@ class AveragingStateSaver:
         self._run_state.resume(
             agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s
         )
+
+    def _wait_common_mean(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Returns `state` with the first rank's latest mean, if the run keeps one. Collective.
+
+        The latest mean must be identical on all ranks, but they have saved it in different rounds.
+        """
+        if "residual" not in state:  # it was saved without buffers
+            if "latest_mean" in state:
+                latest_mean = state["latest_mean"].to("cpu", copy=True)
+            else:  # the first rank's weights stand in for it
+                latest_mean = self._replica.parameters()
+            self._wait_broadcast(latest_mean)
+            residual = latest_mean.new_zeros(()).expand(self._replica.initial_layout.size)
+            return state | {"residual": residual, "latest_mean": latest_mean}
+
+        if "latest_mean" in state:
+            latest_mean = state["latest_mean"].clone()  # the caller's state must not change
+            self._wait_broadcast(latest_mean)
+            state = state | {"latest_mean": latest_mean}
+            if is_outlier(self._replica.parameters(), latest_mean, self._replica.layout):
+                state["is_recovering"] = True  # the rank adopts the mean of the others
+            return state
+
+        # A run that was saved in fp32 may have no mean, but needs one to resume with compression.
+        averager_state = self._averager.state()
+        if averager_state:
+            self._wait_broadcast(self._replica.parameters(averager_state["latest_mean"]))
+            self._averager.load_state(averager_state)
+        return state
+
+    def _wait_broadcast(self, vector: Tensor) -> None:
+        wait_broadcast(self._context.group, [vector], self._context.config.start_timeout_s)
 
     def _load_position(self, position: Mapping[str, Any], samples: int) -> int:
         """Restores the position in a shared dataset.
@@ -170,35 +188,39 @@ class AveragingStateSaver:
     def _wait_gather_scalars(
         self, state: dict[str, Any]
     ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """Returns the scalars in every rank's checkpoint, and the position in the shared dataset of all together.
+        """Returns the scalars of every rank's state, and their merged position in the dataset.
 
         Raises ConfigurationError on all ranks on a mismatch.
         """
         mismatch = self._describe_mismatch(state)
-        scalars = {} if mismatch else {key: state[key] for key in _Scalars.__annotations__}
+        # A rank with a mismatch takes part too, so that all ranks raise the same error.
+        scalars = {}
+        if not mismatch:
+            scalars = {key: state[key] for key in _Scalars.__annotations__}
         timeout_s = self._context.config.start_timeout_s
         return wait_loaded_states(
             self._context.group, mismatch, scalars, state.get("position", {}), timeout_s
         )
 
     def _describe_mismatch(self, state: dict[str, Any]) -> str:
+        """Returns why `state` does not fit this run, or an empty string."""
         group = self._context.group
-        for key, expected in (
-            ("version", VERSION),
-            ("world_size", group.world_size),
-            ("rank", group.members.index(group.rank)),
-            ("layout", self._replica.layout.digest()),
-        ):
-            if state.get(key) != expected:
-                remedy = (
-                    ". Use averaging.reshard_checkpoint(...)"
-                    if key in ("world_size", "rank")
-                    else ""
-                )
-                return (
-                    f"rank {group.rank}: this state cannot be resumed: its {key} is "
-                    f"{state.get(key)!r}, here it is {expected!r}{remedy}"
-                )
+        expected_values = {
+            "version": VERSION,
+            "world_size": group.world_size,
+            "rank": group.members.index(group.rank),
+            "layout": self._replica.layout.digest(),
+        }
+        for key, expected in expected_values.items():
+            if state.get(key) == expected:
+                continue
+            message = (
+                f"rank {group.rank}: this state cannot be resumed: its {key} is "
+                f"{state.get(key)!r}, here it is {expected!r}"
+            )
+            if key in ("world_size", "rank"):
+                message += ". Use averaging.reshard_checkpoint(...)"
+            return message
         return ""
 
 
@@ -220,9 +242,11 @@ def wait_loaded_states(
     mismatches, all_scalars, positions = zip(*reports, strict=True)
     if any(mismatches):
         raise ConfigurationError("; ".join(filter(None, mismatches)))
-    for rank, (_, numbers, place) in zip(group.members, reports, strict=True):
-        is_complete = numbers.keys() == _Scalars.__annotations__.keys()
-        is_complete &= "size" not in place or place.keys() == _Position.__annotations__.keys()
+    # The schema allows missing fields for the sake of mismatches and of runs without a position.
+    for rank, (_, rank_scalars, rank_position) in zip(group.members, reports, strict=True):
+        is_complete = rank_scalars.keys() == _Scalars.__annotations__.keys()
+        if "size" in rank_position:
+            is_complete &= rank_position.keys() == _Position.__annotations__.keys()
         require(is_complete, f"rank {rank}", "loaded state", "a field is missing")
     check_saved_together(all_scalars)
     return list(all_scalars), merge_positions(positions)

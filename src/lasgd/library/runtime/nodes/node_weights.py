@@ -1,4 +1,4 @@
-"""Copies weights between the leader of a multi-GPU node, which averages the whole model, and the node's ranks."""
+"""Copies weights between the ranks of a multi-GPU node and its leader, which averages them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,13 @@ from lasgd.library.core.flat_layout import local_names, local_tensor
 BUFFER_BYTES = 25 * 2**20
 """The bucket size of coalesced broadcasts."""
 
+Place = tuple[Mapping[str, Any], str]
+"""The dict of a module that holds a tensor, and its key. Modules may reassign their buffers, so a
+reference to the tensor itself could become stale."""
+
 
 class NodeWeights:
-    """The model's tensors by name, and collectives on them over the process group of DDP or fully_shard."""
+    """The model's tensors by name, and collectives on them over the node's process group."""
 
     def __init__(
         self,
@@ -30,33 +34,30 @@ class NodeWeights:
         self._is_leader = dist.get_rank(process_group) == 0
         self._local = local_names(module, broadcast_buffers)
         self._places = self._find(module)
-        self.whole = _host_copy(module, {}) if is_sharded and self._is_leader else module
-        """The model that the leader averages. With fully_shard, it is an unsharded copy on the CPU.
-        """
+        self.whole = module
+        """The model that the leader averages. With fully_shard, it is an unsharded CPU copy."""
+        if is_sharded and self._is_leader:
+            self.whole = _host_copy(module, {})
         self._whole_places = self._find(self.whole)
         self.originals = {id(self._whole(name)): tensor for name, tensor in self.tensors().items()}
         """The model's tensor for the id of each tensor of `whole`."""
         self.wait_collected()
 
-    def _find(self, module: nn.Module) -> dict[str, tuple[Mapping[str, Any], str]]:
-        """Returns the dict and the key of each persistent tensor.
-
-        Modules may reassign buffers, so these stay live.
-        """
+    def _find(self, module: nn.Module) -> dict[str, Place]:
+        """Returns the place of each persistent tensor that does not stay local."""
         places = {}
         for prefix, owner in module.named_modules():
-            # fully_shard swaps in unsharded parameters during the forward pass.
-            for tensors in (
-                dict(owner._parameters) if self.is_sharded else owner._parameters,
-                owner._buffers,
-            ):
-                keys = [key for key in tensors if key not in owner._non_persistent_buffers_set]
-                places |= {
-                    f"{prefix}.{key}".lstrip("."): (tensors, key)
-                    for key in keys
-                    if tensors[key] is not None
-                }
-        return {name: place for name, place in places.items() if name not in self._local}
+            parameters = owner._parameters
+            if self.is_sharded:
+                # fully_shard swaps in unsharded parameters during the forward pass, and this copy
+                # keeps referring to the shards.
+                parameters = dict(parameters)
+            for tensors in (parameters, owner._buffers):
+                for key in _persistent_keys(owner, tensors):
+                    name = f"{prefix}.{key}".lstrip(".")
+                    if name not in self._local:
+                        places[name] = (tensors, key)
+        return places
 
     def _whole(self, name: str) -> Tensor:
         tensors, key = self._whole_places[name]
@@ -64,14 +65,21 @@ class NodeWeights:
 
     def tensors(self, names: Iterable[str] | None = None) -> dict[str, Any]:
         """Returns this rank's parameters and buffers with these `names`, by default all."""
-        places = self._places if names is None else {name: self._places[name] for name in names}
-        return {name: tensors[key] for name, (tensors, key) in places.items()}
+        if names is None:
+            names = self._places
+        by_name = {}
+        for name in names:
+            tensors, key = self._places[name]
+            by_name[name] = tensors[key]
+        return by_name
 
     @torch.no_grad()
     def wait_collected(self, names: Iterable[str] | None = None) -> None:
         """Updates the leader's copy of a sharded model from the shards. Collective."""
-        for name, tensor in self.tensors(names).items() if self.is_sharded else ():
-            values = unsharded(tensor)
+        if not self.is_sharded:
+            return
+        for name, tensor in self.tensors(names).items():
+            values = unsharded(tensor)  # the followers must take part too
             if self._is_leader:
                 self._whole(name).copy_(values)
 
@@ -79,23 +87,32 @@ class NodeWeights:
     def wait_distributed(
         self, targets: Mapping[str, Any], values: Mapping[str, Tensor] | None = None
     ) -> None:
-        """Overwrites `targets` on all ranks with the leader's `values`, by default those of `whole`.
+        """Overwrites `targets` on all ranks with the leader's `values`. Collective.
 
-        Collective.
+        Those that are missing from `values` come from `whole`.
         """
-        plain = []
+        values = values or {}
+        replicated = []
         for name, target in targets.items():
-            source = (values or {}).get(name, self._whole(name)) if self._is_leader else None
-            if hasattr(target, "device_mesh"):
-                source = local_tensor(target).new_empty(target.shape) if source is None else source
-                local_tensor(target).copy_(
-                    local_tensor(sharded_like(target, source.to(target.dtype)))
-                )
+            source = None
+            if self._is_leader:
+                source = values.get(name, self._whole(name))
+            if hasattr(target, "device_mesh"):  # a DTensor
+                _wait_scattered(target, source)
                 continue
             if source is not None and source is not target:
                 target.copy_(source)
-            plain.append(target)
-        wait_broadcast(plain, self._process_group)
+            replicated.append(target)
+        wait_broadcast(replicated, self._process_group)
+
+
+def _wait_scattered(target: Any, source: Tensor | None) -> None:
+    """Overwrites the shards of the DTensor `target` with the leader's `source`. Collective."""
+    shard = local_tensor(target)
+    if source is None:  # a follower needs a tensor of the right shape, whose values are ignored
+        source = shard.new_empty(target.shape)
+    scattered = sharded_like(target, source.to(target.dtype))
+    shard.copy_(local_tensor(scattered))
 
 
 def wait_broadcast(tensors: Iterable[Tensor], process_group: dist.ProcessGroup) -> None:
@@ -103,7 +120,8 @@ def wait_broadcast(tensors: Iterable[Tensor], process_group: dist.ProcessGroup) 
 
     Collective, with the timeout of `process_group`.
     """
-    if detached := [tensor.detach() for tensor in tensors]:
+    detached = [tensor.detach() for tensor in tensors]
+    if detached:
         dist._broadcast_coalesced(process_group, detached, BUFFER_BYTES, 0)
 
 
@@ -124,20 +142,35 @@ def sharded_like(parameter: Any, whole: Tensor) -> Tensor:
     )
 
 
+def _persistent_keys(module: nn.Module, tensors: Mapping[str, Any]) -> list[str]:
+    """Returns the keys of a module's parameters or buffers that are part of its state dict."""
+    excluded = module._non_persistent_buffers_set
+    return [key for key, tensor in tensors.items() if tensor is not None and key not in excluded]
+
+
 def _host_copy(module: nn.Module, copies: dict[int, Any]) -> nn.Module:
-    """Returns a tree of plain modules with an unsharded, uninitialized CPU tensor for each tensor of `module`."""
+    """Returns a tree of plain modules like `module`, with unsharded, uninitialized CPU tensors.
+
+    `copies` has the copies so far by the ids of their originals, so that tied weights stay tied.
+    """
     result = nn.Module()
-    for kind in ("_parameters", "_buffers"):
-        for key, tensor in getattr(module, kind).items():
-            if tensor is not None and key not in module._non_persistent_buffers_set:
-                if id(tensor) not in copies:
-                    values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-                    copies[id(tensor)] = (
-                        values if kind == "_buffers" else nn.Parameter(values, tensor.requires_grad)
-                    )
-                getattr(result, kind)[key] = copies[id(tensor)]
+    for key in _persistent_keys(module, module._parameters):
+        parameter: Any = module._parameters[key]
+        if id(parameter) not in copies:
+            copies[id(parameter)] = nn.Parameter(_empty_on_host(parameter), parameter.requires_grad)
+        result._parameters[key] = copies[id(parameter)]
+    for key in _persistent_keys(module, module._buffers):
+        buffer: Any = module._buffers[key]
+        if id(buffer) not in copies:
+            copies[id(buffer)] = _empty_on_host(buffer)
+        result._buffers[key] = copies[id(buffer)]
     for key, child in module.named_children():
         result._modules[key] = _host_copy(child, copies)
     ignored: Any = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
     result._ddp_params_and_buffers_to_ignore = ignored
     return result
+
+
+def _empty_on_host(tensor: Tensor) -> Tensor:
+    # The shape of a DTensor is that of the whole tensor. `empty_like` would return a DTensor.
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
