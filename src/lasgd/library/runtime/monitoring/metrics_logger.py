@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -87,13 +86,13 @@ class MetricsLogger(RuntimeComponent):
         counters: RankCounters,
         stats: Callable[[], TrainingStats],
         samples: Callable[[], int],
-        warn: Callable[[str], None] | None = None,
+        warn: Callable[[str], None],
     ):
         """Creates a logger without sinks.
 
         `samples` returns the number of samples processed by all ranks together.
         """
-        self.warn = warn or logging.getLogger("lasgd").warning
+        self.warn = warn
         """The function that receives warnings, such as the first failure of each sink."""
         self._counters = counters
         self._stats = stats
