@@ -107,6 +107,14 @@ def test_a_sink_that_fails_is_noted_once_and_neither_training_nor_the_others_not
     assert len(sink.entries) >= 3
 
 
+def test_an_error_without_a_message_is_reported_by_its_type(rank):
+    *_, averaging = rank
+    averaging.runtime.metrics_logger.warn = (notes := []).append
+    averaging.runtime.metrics_logger.add_sink(ListSink(TimeoutError()))
+    averaging.runtime.metrics_logger._write()
+    assert notes == ["TimeoutError; training continues"]
+
+
 @pytest.mark.slow
 def test_a_sink_that_hangs_does_not_hold_the_training_up(rank, monkeypatch):
     monkeypatch.setattr(module, "LOG_INTERVAL_S", 0.0)

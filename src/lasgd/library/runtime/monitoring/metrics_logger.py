@@ -227,7 +227,8 @@ class MetricsLogger(RuntimeComponent):
         except Exception as error:  # a tracker may raise anything
             if id(source) not in self._failed:
                 self._failed.add(id(source))
-                self.warn(f"{error or type(error).__name__}; training continues")
+                description = str(error) or type(error).__name__
+                self.warn(f"{description}; training continues")
 
 
 def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
