@@ -31,15 +31,23 @@ ROUND_TIME_DECAY = 0.9
 class SampleCursor:
     """Draws a rank's sample positions without waiting for rounds, and tracks their training."""
 
-    def __init__(self, counters: RankCounters, schedule: Callable[[], SampleSchedule]):
-        """`schedule` returns the schedule of the latest round."""
+    def __init__(
+        self,
+        counters: RankCounters,
+        schedule: Callable[[], SampleSchedule],
+        agree: Callable[[Ranges], Ranges] = lambda ranges: ranges,
+    ):
+        """`schedule` returns the schedule of the latest round.
+
+        On the ranks of a multi-GPU node, `agree` replaces the next positions with the leader's.
+        """
         self._counters = counters
         self._rank = counters.rank
         self._latest = schedule
+        self._agree = agree
         self.trained: Ranges = ()
         """Positions that this rank has trained on, sorted. It contains all that no round has
         confirmed yet."""
-        self._agree: Callable[[Ranges], Ranges] = lambda ranges: ranges
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
