@@ -23,7 +23,6 @@ from shared.comparison_runs import (
     group_runs,
     target_accuracy,
 )
-from shared.examples import diff
 from shared.reporting import FOLDER, Result, format_value, read_results
 from shared.tables import TABLES
 
@@ -42,8 +41,6 @@ def render(page: str, results: Mapping[str, Result]) -> str:
 def _block(name: str, results: Mapping[str, Result]) -> str:
     if name in TABLES:
         return TABLES[name](results)
-    if name.startswith("diff_"):
-        return diff(name.removeprefix("diff_"))
     if name == "crossover":
         return _crossover(results["clusters"]["figures"]["crossover"])
     result = results.get(name)

@@ -9,19 +9,6 @@ from pathlib import Path
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
-def diff(name: str) -> str:
-    """Returns, as Markdown, the number of changed lines and the unified diff from the plain script
-    to the example.
-    """
-    scripts = [EXAMPLES / "plain" / f"{name}.py", EXAMPLES / f"{name}.py"]
-    before, after = (script.read_text(encoding="utf-8").splitlines() for script in scripts)
-    names = [script.relative_to(EXAMPLES.parent).as_posix() for script in scripts]
-    lines = [line.rstrip() for line in difflib.unified_diff(before, after, *names, lineterm="")]
-    return "\n".join(
-        [f"{len(changed_lines(name))} lines of code differ:", "", "```diff", *lines, "```", ""]
-    )
-
-
 def changed_lines(name: str) -> list[str]:
     """Returns the example's lines of code that are not in its plain script."""
     before, after = (_code(EXAMPLES / folder / f"{name}.py") for folder in ("plain", "."))

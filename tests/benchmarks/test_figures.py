@@ -19,6 +19,7 @@ FIGURE_DATA = {
     "ranks": lambda: RESULTS["clusters"]["figures"]["ranks"],
     "scale": lambda: RESULTS["scale"]["figures"],
     "stragglers": lambda: RESULTS["clusters"]["figures"]["stragglers"],
+    "two_machines": lambda: RESULTS["recording"]["figures"]["transcripts"],
 }
 
 

@@ -11,7 +11,7 @@ import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
 from lasgd.library.core import fragment_state
-from lasgd.library.core.fragment_state import WeightMergeMode
+from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.runtime.lifecycle import phase
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.recipe.settings import MAY_DIFFER, option
@@ -38,7 +38,7 @@ def diagram(moves: Mapping[tuple[Enum, str], Enum], first: Enum) -> str:
 def test_the_state_diagrams_match_the_transition_tables():
     drawn = [block.text for block in blocks("docs/explanation/concurrency.md", "mermaid")]
     expected = [
-        diagram(fragment_state.MOVES, WeightMergeMode.EMPTY),
+        diagram(fragment_state.MOVES, ResidualState.EMPTY),
         diagram(phase.MOVES, LifecyclePhase.READY),
     ]
     assert drawn == expected, "put these into docs/explanation/concurrency.md:\n" + "\n".join(

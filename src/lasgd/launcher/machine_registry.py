@@ -264,7 +264,7 @@ class MachineRegistry:
         reports = self._reports(now_s)
         running = [report for report in reports if report.state == "running"]
         membership = self._membership
-        membership.exited = _exited_ranks(reports)
+        membership.report_exited(_exited_ranks(reports))
 
         missing_for_start = 0
         if not membership.has_started:

@@ -9,14 +9,14 @@ import torch
 
 from lasgd.library.common.errors import InternalError
 from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.fragment_state import MOVES, FragmentState, WeightMergeMode
+from lasgd.library.core.fragment_state import MOVES, FragmentState, ResidualState
 from lasgd.library.core.fragment_views import FragmentViews
 from scripted_driver import Point
 
 EVENTS = {event for _, event in MOVES}
 
 
-def record(holds: WeightMergeMode = WeightMergeMode.EMPTY) -> FragmentState:
+def record(holds: ResidualState = ResidualState.EMPTY) -> FragmentState:
     layout = FlatLayout(Point([0.0]))
     [fragment] = layout.cut(1)
     return FragmentState(
@@ -24,7 +24,7 @@ def record(holds: WeightMergeMode = WeightMergeMode.EMPTY) -> FragmentState:
     )
 
 
-@pytest.mark.parametrize("holds, event", sorted(product(WeightMergeMode, EVENTS), key=str))
+@pytest.mark.parametrize("holds, event", sorted(product(ResidualState, EVENTS), key=str))
 def test_a_move_is_in_the_table_or_raises_and_changes_nothing(holds, event):
     one = record(holds)
     if (holds, event) in MOVES:
@@ -53,10 +53,10 @@ def test_a_correction_is_as_old_as_the_first_that_has_not_been_applied():
 @pytest.mark.parametrize(
     "before, after",
     [
-        ((WeightMergeMode.EMPTY, WeightMergeMode.EMPTY), WeightMergeMode.EMPTY),
-        ((WeightMergeMode.EMPTY, WeightMergeMode.REMAINDER), WeightMergeMode.REMAINDER),
-        ((WeightMergeMode.REMAINDER, WeightMergeMode.CORRECTION), WeightMergeMode.CORRECTION),
-        ((WeightMergeMode.REPLACEMENT, WeightMergeMode.CORRECTION), WeightMergeMode.REPLACEMENT),
+        ((ResidualState.EMPTY, ResidualState.EMPTY), ResidualState.EMPTY),
+        ((ResidualState.EMPTY, ResidualState.REMAINDER), ResidualState.REMAINDER),
+        ((ResidualState.REMAINDER, ResidualState.CORRECTION), ResidualState.CORRECTION),
+        ((ResidualState.REPLACEMENT, ResidualState.CORRECTION), ResidualState.REPLACEMENT),
     ],
 )
 def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after):
@@ -67,9 +67,9 @@ def test_a_fragment_of_a_new_partition_holds_what_it_was_cut_from(before, after)
 
 def test_a_fragment_of_a_new_partition_is_as_old_as_the_oldest_correction_within():
     old = [
-        record(WeightMergeMode.CORRECTION),
-        record(WeightMergeMode.CORRECTION),
-        record(WeightMergeMode.EMPTY),
+        record(ResidualState.CORRECTION),
+        record(ResidualState.CORRECTION),
+        record(ResidualState.EMPTY),
     ]
     for one, step in zip(old, (8, 5, 1), strict=True):
         one.pending_since_step = step

@@ -81,7 +81,13 @@ def test_repartitioning_pins_no_memory_under_the_lock(gpu, monkeypatch, offload)
 
 
 def test_outer_momentum_and_quantization_allocate_one_latest_mean(allocations):
-    replica = Replica(nn.Linear(10, 10, bias=False), RankCounters(1), fragments=2, keeps_mean=True)
+    replica = Replica(
+        nn.Linear(10, 10, bias=False),
+        RankCounters(1),
+        fragments=2,
+        keeps_mean=True,
+        sends_from_device=True,
+    )
     group = SimpleNamespace(rank=0, members=(0,), links=dict)
     CompressingAverager(group, replica, SharedRunState(1, 100))
     assert allocations.count(100) == 2, "the residual and the latest mean"

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.library.core.flat_layout import FlatLayout, TensorCategory
-from lasgd.library.core.fragment_state import WeightMergeMode
+from lasgd.library.core.flat_layout import FlatLayout, Section
+from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from scripted_driver import Point, Ranks, towards, vector
@@ -96,7 +96,7 @@ def test_small_bf16_progress_of_many_rounds_is_not_lost_to_rounding():
     ranks = Ranks(models)
     for _ in range(8):  # 8 x 1/1024 is one bf16 step at 1; each alone would be rounded away
         ranks.replicas[0].store.residual.add_(1 / 1024)
-        ranks.replicas[0].store.states[0].state = WeightMergeMode.REMAINDER
+        ranks.replicas[0].store.states[0].state = ResidualState.REMAINDER
         ranks.round()
         ranks.boundary()
     assert ranks.sum_of_z().item() == pytest.approx(2 + 8 / 1024, abs=1e-6)
@@ -507,9 +507,9 @@ def test_a_float64_buffer_does_not_double_the_vector():
     layout = FlatLayout(model)
     assert layout.dtype == torch.float32
     assert [place.section for place in layout.slots] == [
-        TensorCategory.EXACT,
-        TensorCategory.EXACT,
-        TensorCategory.BUFFER,
+        Section.EXACT,
+        Section.EXACT,
+        Section.BUFFER,
     ]
     replica = Replica(model, RankCounters(1))
     sent = replica.snapshot(replica.next_fragment(1))

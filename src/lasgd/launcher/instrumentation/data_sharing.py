@@ -244,7 +244,8 @@ class SharedEpochs:
         elif first_pass is not None:  # a resumed program has drawn all batches that it skips
             cursor.draw(first_pass.drawn * self.batch_size, self._epoch_size)
             cursor.mark_trained(first_pass.received * self.batch_size)
-        self._cursor = context.shared_data.cursor = cursor
+        self._cursor = cursor
+        context.shared_data.report_from(cursor)
         self._last_shared = first_pass
 
     def initial_order(

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lasgd.launcher.instrumentation.status_exchange import Snapshot
-from lasgd.library.core.flat_layout import FlatTensorEntry
+from lasgd.library.core.flat_layout import TensorSlot
 
 RELATIVE_TOLERANCE = 1e-3
 ABSOLUTE_TOLERANCE = 1e-7
@@ -24,7 +24,7 @@ class WeightSwap:
     def __init__(self, model: nn.Module):
         self._model = model
         # Each overwritten tensor, with the values of the replica and those of the snapshot.
-        self._replaced: list[tuple[FlatTensorEntry, Tensor, Tensor]] = []
+        self._replaced: list[tuple[TensorSlot, Tensor, Tensor]] = []
         self._counters: list[tuple[Tensor, Tensor]] = []
 
     @torch.no_grad()

@@ -32,7 +32,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import ModelFragment, TensorCategory
+from lasgd.library.core.flat_layout import ModelFragment, Section
 
 ROWS = 32
 """The number of weight matrix rows that are whitened together as one tile. Each element costs 4 *
@@ -92,7 +92,7 @@ def tile_stacks(
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
         slot = rows.slot
-        if slot.section is TensorCategory.BUFFER or not slot.is_optimized:
+        if slot.section is Section.BUFFER or not slot.is_optimized:
             continue
         if row_size < MIN_COLUMNS or slot.name in excluded:
             continue

@@ -31,7 +31,7 @@ MAX_FINITE = 1e30
 -inf."""
 
 
-class TensorCategory(IntEnum):
+class Section(IntEnum):
     """The three kinds of tensor in the flat vector, in storage order."""
 
     EXACT = 0  # parameters of the vector's precision
@@ -50,13 +50,13 @@ class _ModelTensor(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class FlatTensorEntry:
+class TensorSlot:
     """One parameter or buffer of the model and its range of offsets in the flat vector."""
 
     name: str
     owner: nn.Module
     key: str
-    section: TensorCategory
+    section: Section
     begin: int
     end: int
     # The next four describe `values` when the layout was made. They are stored, because the
@@ -90,7 +90,7 @@ class FlatTensorEntry:
         values = real_view(self.tensor())
         if values.shape == self.shape and self.name not in self.excluded:
             return values
-        if self.section is TensorCategory.BUFFER:
+        if self.section is Section.BUFFER:
             return self._placeholder
         raise ConfigurationError(
             f"{self.name!r} has changed its shape since lasgd.attach was called, from "
@@ -130,7 +130,7 @@ class FlatTensorEntry:
 class TensorRowRange:
     """The slice of one tensor, along its first dimension, that belongs to a fragment."""
 
-    slot: FlatTensorEntry
+    slot: TensorSlot
     first_row: int
     n_rows: int
     is_whole: bool
@@ -228,14 +228,14 @@ class FlatLayout:
         self.size = self.slots[-1].end
         """The number of elements in the flat vector, written D in shapes."""
 
-    def _create_slots(self, parameters: list[_ModelTensor]) -> tuple[FlatTensorEntry, ...]:
+    def _create_slots(self, parameters: list[_ModelTensor]) -> tuple[TensorSlot, ...]:
         """Assigns consecutive offsets to the `parameters` and the buffers, section by section."""
         exact = [p for p in parameters if p.tensor.dtype.to_real() == self.dtype]
         low_precision = [p for p in parameters if p.tensor.dtype.to_real() != self.dtype]
         sections = {
-            TensorCategory.EXACT: exact,
-            TensorCategory.LOW_PRECISION: low_precision,
-            TensorCategory.BUFFER: self._buffers,
+            Section.EXACT: exact,
+            Section.LOW_PRECISION: low_precision,
+            Section.BUFFER: self._buffers,
         }
         slots = []
         offset = 0
@@ -244,7 +244,7 @@ class FlatLayout:
                 values = real_view(tensor)
                 # A buffer keeps its place in a later layout, even if it has been resized since.
                 shape = self._initial_shapes.setdefault(name, values.shape)
-                slot = FlatTensorEntry(
+                slot = TensorSlot(
                     name=name,
                     owner=owner,
                     key=key,
@@ -360,7 +360,7 @@ class FlatLayout:
             state[name] = copies[key]
         return state
 
-    def names(self, model: nn.Module) -> dict[str, FlatTensorEntry]:
+    def names(self, model: nn.Module) -> dict[str, TensorSlot]:
         """Returns each averaged tensor's place in the flat vector by state dict key.
 
         Tied ones have several keys.

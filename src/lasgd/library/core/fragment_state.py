@@ -31,7 +31,7 @@ from lasgd.library.core.fragment_views import FragmentViews, add_to_buffers
 from lasgd.library.core.write_constraint import WriteConstraint
 
 
-class WeightMergeMode(Enum):
+class ResidualState(Enum):
     """What a fragment's residual holds: nothing, a correction, a remainder or new weights."""
 
     EMPTY = "r counts as 0, whatever its memory contains"
@@ -43,21 +43,21 @@ class WeightMergeMode(Enum):
     REPLACEMENT = "z = r, and x will become r"
 
 
-MOVES: dict[tuple[WeightMergeMode, str], WeightMergeMode] = {
-    (WeightMergeMode.EMPTY, "correct"): WeightMergeMode.CORRECTION,
-    (WeightMergeMode.CORRECTION, "correct"): WeightMergeMode.CORRECTION,
-    (WeightMergeMode.REMAINDER, "correct"): WeightMergeMode.CORRECTION,
-    (WeightMergeMode.REPLACEMENT, "correct"): WeightMergeMode.REPLACEMENT,
-    **{(state, "replace"): WeightMergeMode.REPLACEMENT for state in WeightMergeMode},
-    (WeightMergeMode.CORRECTION, "apply"): WeightMergeMode.EMPTY,
-    (WeightMergeMode.CORRECTION, "apply partially"): WeightMergeMode.REMAINDER,
-    (WeightMergeMode.REPLACEMENT, "apply"): WeightMergeMode.EMPTY,
-    (WeightMergeMode.EMPTY, "load"): WeightMergeMode.REMAINDER,
-    (WeightMergeMode.REMAINDER, "load"): WeightMergeMode.REMAINDER,
+MOVES: dict[tuple[ResidualState, str], ResidualState] = {
+    (ResidualState.EMPTY, "correct"): ResidualState.CORRECTION,
+    (ResidualState.CORRECTION, "correct"): ResidualState.CORRECTION,
+    (ResidualState.REMAINDER, "correct"): ResidualState.CORRECTION,
+    (ResidualState.REPLACEMENT, "correct"): ResidualState.REPLACEMENT,
+    **{(state, "replace"): ResidualState.REPLACEMENT for state in ResidualState},
+    (ResidualState.CORRECTION, "apply"): ResidualState.EMPTY,
+    (ResidualState.CORRECTION, "apply partially"): ResidualState.REMAINDER,
+    (ResidualState.REPLACEMENT, "apply"): ResidualState.EMPTY,
+    (ResidualState.EMPTY, "load"): ResidualState.REMAINDER,
+    (ResidualState.REMAINDER, "load"): ResidualState.REMAINDER,
 }
 """The legal transitions of a residual: (state, event) -> next state."""
 
-_PENDING = (WeightMergeMode.CORRECTION, WeightMergeMode.REPLACEMENT)
+_PENDING = (ResidualState.CORRECTION, ResidualState.REPLACEMENT)
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class FragmentState:
     views: FragmentViews
     copies: Mapping[str, Tensor] | None = None
     """The tensors that hold the copy of x, by name, or None if the residual's memory holds it."""
-    state: WeightMergeMode = WeightMergeMode.EMPTY
+    state: ResidualState = ResidualState.EMPTY
     copied_step: int | None = None
     """The local step count at which x was copied, or None if there is no valid copy."""
     sent_step: int = 0
@@ -92,7 +92,7 @@ class FragmentState:
     @property
     def is_readable(self) -> bool:
         """True if z can be computed without the model."""
-        return self.copied_step is not None or self.state is WeightMergeMode.REPLACEMENT
+        return self.copied_step is not None or self.state is ResidualState.REPLACEMENT
 
     def move(self, event: str) -> None:
         """Makes the state transition for `event`.
@@ -116,8 +116,8 @@ class FragmentState:
 
     def copy_model(self, step: int) -> None:
         """Copies x after `step` local steps, if there is room for it and z depends on x."""
-        is_occupied = self.copies is None and self.state is not WeightMergeMode.EMPTY
-        if is_occupied or self.state is WeightMergeMode.REPLACEMENT:
+        is_occupied = self.copies is None and self.state is not ResidualState.EMPTY
+        if is_occupied or self.state is ResidualState.REPLACEMENT:
             return
         for group in self.views.groups:
             targets = group.residual if self.copies is None else group.views_in(self.copies)
@@ -126,7 +126,7 @@ class FragmentState:
 
     def read_model(self, step: int) -> None:
         """Writes z into the send buffer after `step` local steps, reading x from the model."""
-        if self.state is not WeightMergeMode.REPLACEMENT:
+        if self.state is not ResidualState.REPLACEMENT:
             self.views.read_model(self.views.groups)
         self._add_residual()
         self.sent_step = step
@@ -137,7 +137,7 @@ class FragmentState:
         The parameters that are named in `constrained` keep their zeros and their bounds from now
         on.
         """
-        if self.state is WeightMergeMode.REPLACEMENT:
+        if self.state is ResidualState.REPLACEMENT:
             return
         for group in self.views.groups:
             is_buffer = bool(group.floors)
@@ -148,9 +148,9 @@ class FragmentState:
                     if rows.slot.name in constrained:
                         constraint = WriteConstraint(rows.slot.values(), values)
                         self.constraints.append((constraint, residual))
-                    if self.state is not WeightMergeMode.EMPTY:
+                    if self.state is not ResidualState.EMPTY:
                         values.add_(residual)
-                elif self.state is WeightMergeMode.CORRECTION:
+                elif self.state is ResidualState.CORRECTION:
                     add_to_buffers([values], [residual], [group.floors[index].to(residual)])
                 residual.copy_(values)
         self._apply_constraints()
@@ -166,7 +166,7 @@ class FragmentState:
 
         A correction omits tensors that `skips` selects.
         """
-        if self.state is WeightMergeMode.REPLACEMENT:
+        if self.state is ResidualState.REPLACEMENT:
             has_remainder = self.views.write_model(replace=True)
         else:
             has_remainder = self.views.write_model(replace=False, skips=skips)
@@ -193,11 +193,11 @@ class FragmentState:
     def _add_residual(self) -> None:
         """Turns x in the send buffer into z."""
         views = self.views
-        if self.state is WeightMergeMode.REPLACEMENT:
+        if self.state is ResidualState.REPLACEMENT:
             views.sent.copy_(views.residual)
-        elif self.state is not WeightMergeMode.EMPTY:
+        elif self.state is not ResidualState.EMPTY:
             views.sent_parameters.add_(views.residual_parameters)
-        if self.state is WeightMergeMode.CORRECTION and views.buffer_groups:
+        if self.state is ResidualState.CORRECTION and views.buffer_groups:
             # `add_to_buffers` overwrites the floors, which the merge still needs.
             floors = views.scratch_floors.copy_(views.floors)
             add_to_buffers([views.sent_buffers], [views.residual_buffers], [floors])
@@ -214,9 +214,9 @@ class FragmentState:
         end = len(mean) if has_buffers else views.parameter_end
         residual = views.residual[:end]
         sent = views.sent[:end]
-        if self.state is WeightMergeMode.EMPTY:
+        if self.state is ResidualState.EMPTY:
             torch.sub(mean[:end], sent, out=residual)
-        elif self.state is WeightMergeMode.REPLACEMENT:
+        elif self.state is ResidualState.REPLACEMENT:
             # In this order, a rank that is alone gets no rounding error.
             residual.sub_(sent.sub_(mean[:end]))
             self._apply_constraints()
@@ -254,10 +254,10 @@ class FragmentState:
         # If only some fragments hold a replacement, the rank is recovering and will receive the
         # mean of every new fragment anyway.
         order = (
-            WeightMergeMode.REPLACEMENT,
-            WeightMergeMode.CORRECTION,
-            WeightMergeMode.REMAINDER,
-            WeightMergeMode.EMPTY,
+            ResidualState.REPLACEMENT,
+            ResidualState.CORRECTION,
+            ResidualState.REMAINDER,
+            ResidualState.EMPTY,
         )
         self.state = next(state for state in order if state in states)
         self.lacks_mean = any(old.lacks_mean for old in previous)
@@ -276,5 +276,5 @@ class FragmentState:
     def clear_unused(self, within: ModelFragment) -> None:
         """Zeroes an empty residual's memory within a fragment of another partition."""
         own = self.views.fragment
-        if self.state is WeightMergeMode.EMPTY:
+        if self.state is ResidualState.EMPTY:
             self.views.residual[max(0, within.begin - own.begin) : within.end - own.begin].zero_()

@@ -21,8 +21,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, TensorCategory
-from lasgd.library.core.fragment_state import FragmentState, WeightMergeMode
+from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, Section
+from lasgd.library.core.fragment_state import FragmentState, ResidualState
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
 from lasgd.library.core.stream_fences import StagingBuffer, StreamFences
@@ -58,9 +58,9 @@ class FragmentStore:
         """The copy of each tensor of the model, or None if the residual's memory holds them."""
 
         sections = [slot.section for slot in layout.slots]
-        self._has_remainders = TensorCategory.LOW_PRECISION in sections
+        self._has_remainders = Section.LOW_PRECISION in sections
         self.residual = self.allocate(layout.size, layout.dtype).zero_()
-        buffers = [slot for slot in layout.slots if slot.section is TensorCategory.BUFFER]
+        buffers = [slot for slot in layout.slots if slot.section is Section.BUFFER]
         buffer_size = sum(slot.end - slot.begin for slot in buffers)
         self._floors = torch.zeros(buffer_size, dtype=layout.dtype, device=layout.device)
         self.latest_mean: LatestMean | None = None
@@ -143,7 +143,7 @@ class FragmentStore:
         """Applies a fragment's pending update to the model, except the tensors that it `skips`."""
         entry.apply(skips)
         # From now on, the residual's memory may not be free for a copy after a merge.
-        if entry.state is WeightMergeMode.REMAINDER:
+        if entry.state is ResidualState.REMAINDER:
             self._has_remainders = True
 
     def freeze(self) -> None:
@@ -231,8 +231,8 @@ class FragmentStore:
     def _move_to(self, layout: FlatLayout, residual: Tensor) -> None:
         """Copies the residual and the latest mean into vectors of another layout."""
         for entry in self.states:
-            if entry.state is WeightMergeMode.REPLACEMENT and not self.is_released:
-                entry.state = WeightMergeMode.EMPTY  # it lacks the new parameters
+            if entry.state is ResidualState.REPLACEMENT and not self.is_released:
+                entry.state = ResidualState.EMPTY  # it lacks the new parameters
             entry.clear_unused(entry.views.fragment)
             entry.copied_step = None
         layout.convert(self.residual, self.layout, residual, from_model=self.is_released)
@@ -275,6 +275,6 @@ def _inherit_from_overlapping(entry: FragmentState, old_states: list[FragmentSta
     overlapping = [old for old in old_states if old.views.fragment.overlaps(fragment)]
     entry.continue_from(overlapping)
     # The memory of an empty residual may hold anything, which would now count as a correction.
-    if entry.state is not WeightMergeMode.EMPTY:
+    if entry.state is not ResidualState.EMPTY:
         for old in overlapping:
             old.clear_unused(fragment)

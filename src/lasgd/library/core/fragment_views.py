@@ -12,17 +12,17 @@ import torch
 from torch import Tensor
 
 from lasgd.library.core.flat_layout import (
-    FlatTensorEntry,
     ModelFragment,
-    TensorCategory,
+    Section,
     TensorRowRange,
+    TensorSlot,
 )
 
 
 class ForeachGroup(NamedTuple):
     """The tensors of one `torch._foreach_*` call, with their views of the flat buffers."""
 
-    section: TensorCategory
+    section: Section
     rows: list[TensorRowRange]
     sent: list[Tensor]
     residual: list[Tensor]
@@ -66,11 +66,11 @@ class FragmentViews:
             self._device_residual = device_buffer[: fragment.size]
 
         # A fragment holds exact parameters, then low-precision parameters, and then buffers.
-        sizes = dict.fromkeys(TensorCategory, 0)
+        sizes = dict.fromkeys(Section, 0)
         for rows in fragment.rows:
             sizes[rows.slot.section] += rows.end - rows.begin
-        buffer_size = sizes[TensorCategory.BUFFER]
-        self._exact_end = sizes[TensorCategory.EXACT]
+        buffer_size = sizes[Section.BUFFER]
+        self._exact_end = sizes[Section.EXACT]
         self.parameter_end = fragment.size - buffer_size
         self.has_low_precision = self._exact_end < self.parameter_end
         self.residual_parameters = self.residual[: self.parameter_end]
@@ -90,11 +90,9 @@ class FragmentViews:
             grouped.setdefault(key, []).append(rows)
         self.groups = [self._create_group(rows) for rows in grouped.values()]
         self.parameter_groups = [
-            group for group in self.groups if group.section is not TensorCategory.BUFFER
+            group for group in self.groups if group.section is not Section.BUFFER
         ]
-        self.buffer_groups = [
-            group for group in self.groups if group.section is TensorCategory.BUFFER
-        ]
+        self.buffer_groups = [group for group in self.groups if group.section is Section.BUFFER]
 
     def _create_group(self, ranges: list[TensorRowRange]) -> ForeachGroup:
         def views(flat: Tensor, offset: int = self.fragment.begin) -> list[Tensor]:
@@ -108,7 +106,7 @@ class FragmentViews:
         if self._device_residual is not self.residual:
             on_device = views(self._device_residual)
         floors = []
-        if section is TensorCategory.BUFFER:
+        if section is Section.BUFFER:
             floors = views(self.floors, self.fragment.begin + self.parameter_end)
         return ForeachGroup(section, ranges, views(self.sent), residual, on_device, floors)
 
@@ -163,7 +161,7 @@ class FragmentViews:
         return True
 
 
-def _write_group(group: ForeachGroup, replace: bool, skipped: set[FlatTensorEntry] | None) -> None:
+def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | None) -> None:
     """Applies the residual to one group's tensors, except the `skipped` ones."""
     tensors = group.tensors()
     residuals = group.device_residual
@@ -178,9 +176,9 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[FlatTensorEntr
 
     if replace:
         torch._foreach_copy_(tensors, residuals)
-    elif group.section is TensorCategory.BUFFER:
+    elif group.section is Section.BUFFER:
         add_to_buffers(tensors, residuals, floors)
-    elif group.section is TensorCategory.EXACT:
+    elif group.section is Section.EXACT:
         torch._foreach_add_(tensors, residuals)
         if skipped:
             # Skipped tensors lie in between, so the caller cannot zero this section as a whole.

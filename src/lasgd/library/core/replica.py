@@ -40,9 +40,9 @@ from lasgd.library.core import replica_checkpoint
 from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
 from lasgd.library.core.flat_gradients import read_gradients, write_gradients
-from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, ModelFragment
+from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, TensorSlot
 from lasgd.library.core.fragment_cycle import FragmentCycle
-from lasgd.library.core.fragment_state import FragmentState, WeightMergeMode
+from lasgd.library.core.fragment_state import FragmentState, ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
@@ -301,9 +301,7 @@ class Replica:
         try:
             if store.is_frozen or self.is_recovering or not self.hooks.may_merge(self.pending):
                 return
-            has_recovered = all(
-                entry.state is WeightMergeMode.REPLACEMENT for entry in store.states
-            )
+            has_recovered = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
             self.fences.before_merge()
             pending = [entry for entry in store.states if entry.is_pending]
             for entry in pending:
@@ -448,7 +446,7 @@ class Replica:
         with self.store.lock:
             self.fences.before_merge()
             for entry in self.store.states:
-                if entry.state is WeightMergeMode.REPLACEMENT:
+                if entry.state is ResidualState.REPLACEMENT:
                     entry.apply()
             self.fences.after_merge()
             was_unhealthy = not self.recovery.is_healthy
@@ -486,7 +484,7 @@ class Replica:
         return self.store.read_model(flat)
 
     @torch.no_grad()
-    def restore(self, slots: Iterable[FlatTensorEntry], flat: Tensor) -> None:
+    def restore(self, slots: Iterable[TensorSlot], flat: Tensor) -> None:
         """Overwrites these tensors with their values in an earlier result of `parameters`."""
         for slot in slots:
             slot.values().copy_(flat[slot.begin : slot.end].view(slot.shape))

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.fragment_state import WeightMergeMode
+from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica_recovery import Recovery
@@ -50,7 +50,7 @@ def _copy_corrections(store: FragmentStore) -> Tensor:
     residual = store.residual.to("cpu", copy=True)
     for entry in store.states:
         fragment = entry.views.fragment
-        if entry.state in (WeightMergeMode.EMPTY, WeightMergeMode.REPLACEMENT):
+        if entry.state in (ResidualState.EMPTY, ResidualState.REPLACEMENT):
             # This memory holds weights or outdated values, which must not be added to the model.
             residual[fragment.begin : fragment.end].zero_()
         else:

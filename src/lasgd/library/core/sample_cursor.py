@@ -61,10 +61,6 @@ class SampleCursor:
 
     # Training thread
 
-    def follow_leader(self, agree: Callable[[Ranges], Ranges]) -> None:
-        """Has `agree` replace the next positions with those of the leader of a multi-GPU node."""
-        self._agree = agree
-
     @property
     def untrained(self) -> int:
         """The number of positions that were drawn and are not marked as trained yet."""

@@ -14,7 +14,7 @@ import torch
 from msgspec import Meta
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import ModelFragment, TensorCategory
+from lasgd.library.core.flat_layout import ModelFragment, Section
 
 DIGEST_BITS = 32
 
@@ -62,7 +62,7 @@ class TensorTreatment:
             return []
         runs: list[tuple[int, float]] = []
         for rows in fragment.rows:
-            if rows.slot.section is TensorCategory.BUFFER:
+            if rows.slot.section is Section.BUFFER:
                 continue
             beta = 0.0
             if rows.slot.name not in self.unamplified:

@@ -18,7 +18,7 @@ from itertools import compress
 import torch
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory
+from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
 
 RELATIVE_TOLERANCE = 1e-6
 """Smaller changes of a fingerprint, relative to the norm, are rounding errors, as from undoing a
@@ -75,7 +75,7 @@ class WriteDetector:
         self._factors = zeros.clone()
         self._applied_repeated = self.repeated
         self._is_buffer = self._mask(
-            [slot.name for slot in self.slots if slot.section is TensorCategory.BUFFER]
+            [slot.name for slot in self.slots if slot.section is Section.BUFFER]
         )
         self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
 
@@ -181,7 +181,7 @@ class WriteDetector:
         # The set is replaced instead of modified, because the training thread reads it.
         self.repeated = self.repeated.union(names)
 
-    def wait_changed(self) -> list[FlatTensorEntry]:
+    def wait_changed(self) -> list[TensorSlot]:
         """Returns the tensors that have changed since the latest `accept`, without counting that.
 
         Synchronizes.
@@ -277,7 +277,7 @@ class WriteDetector:
 
     def _exclude_masks(self) -> None:
         """Stops averaging masks that keep changing, because their mean would be fractional."""
-        if all(slot.section is not TensorCategory.BUFFER for slot in self.slots):
+        if all(slot.section is not Section.BUFFER for slot in self.slots):
             return
         running = list(compress(self.slots, self._is_running.tolist()))
         if not running:

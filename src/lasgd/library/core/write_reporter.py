@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import FlatTensorEntry, TensorCategory
+from lasgd.library.core.flat_layout import Section, TensorSlot
 from lasgd.library.core.tensor_survey import TensorReport
 from lasgd.library.core.write_detector import WriteDetector
 
@@ -34,7 +34,7 @@ class WriteReporter:
         """The tensors with pending writes, each with the local step at which the communicator has
         learned of that."""
         # those with at least REPEAT_COUNT pending writes
-        self._frequent: list[FlatTensorEntry] = []
+        self._frequent: list[TensorSlot] = []
         self._initialized: list[str] = []
         self._digest = 0
         self._averaged_steps: dict[str, int] = {}
@@ -46,7 +46,7 @@ class WriteReporter:
         """Whether the rank's weights contain writes that the other ranks may lack."""
         return bool(self.first_seen or self._initialized)
 
-    def add_initialized(self, slots: Collection[FlatTensorEntry], mean: Tensor) -> None:
+    def add_initialized(self, slots: Collection[TensorSlot], mean: Tensor) -> None:
         """Records writes to `slots` before the first step, whose result the flat `mean` holds."""
         for slot in slots:
             self._initialized.append(slot.name)
@@ -65,7 +65,7 @@ class WriteReporter:
 
         # Buffers are never amplified, so a rank can stop reporting them without the agreement of
         # the others.
-        buffers = [slot.name for slot in self._frequent if slot.section is TensorCategory.BUFFER]
+        buffers = [slot.name for slot in self._frequent if slot.section is Section.BUFFER]
         detector.add_repeated(buffers)
 
     def begin_survey(self, detector: WriteDetector) -> TensorReport:

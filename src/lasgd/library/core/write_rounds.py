@@ -16,7 +16,7 @@ import torch
 
 from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, RoundPurpose
 from lasgd.library.core.copy_schedule import CopySchedule
-from lasgd.library.core.flat_layout import FlatTensorEntry, ModelFragment, TensorCategory
+from lasgd.library.core.flat_layout import ModelFragment, Section, TensorSlot
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.rank_counters import RankCounters
@@ -60,7 +60,7 @@ class WriteRounds:
         self._fences.after_training()
 
     @torch.no_grad()
-    def take_as_mean(self, slots: Iterable[FlatTensorEntry]) -> None:
+    def take_as_mean(self, slots: Iterable[TensorSlot]) -> None:
         """Takes the values of parameters that were written before the first round as their mean.
 
         A survey then checks that all ranks have written the same values, in which case they need
@@ -186,7 +186,7 @@ class WriteRounds:
             # The send buffer keeps the unscaled snapshot, from which `reset_mean` corrects.
             values = entry.views.sent.clone()
             for rows in ranges:
-                is_copied = rows.slot.section is TensorCategory.BUFFER and rows.slot.name in copied
+                is_copied = rows.slot.section is Section.BUFFER and rows.slot.name in copied
                 factor = copied_factor if is_copied else averaged_factor
                 if factor != 1.0:
                     part = slice(rows.begin - fragment.begin, rows.end - fragment.begin)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError, format_count
-from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory, real_view
+from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot, real_view
 from lasgd.library.core.ranges import union
 from lasgd.library.runtime.data.local_loader import estimate_states
 
@@ -103,7 +103,7 @@ def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: FlatLayout) 
     if latest_mean is None or not _has_mean(latest_mean):
         return False
     # The latest mean is undefined for buffers, which follow the parameters in the layout.
-    buffer_begins = (slot.begin for slot in layout.slots if slot.section is TensorCategory.BUFFER)
+    buffer_begins = (slot.begin for slot in layout.slots if slot.section is Section.BUFFER)
     end = next(buffer_begins, layout.size)
     mean = latest_mean[:end].cpu()
     distance = (replica[:end] - mean).norm()
@@ -290,12 +290,12 @@ def _flatten(state: Mapping[str, Tensor], model: nn.Module, layout: FlatLayout) 
 
 def _averaged_slots(
     state: Mapping[str, Any], model: nn.Module, layout: FlatLayout
-) -> dict[str, FlatTensorEntry]:
+) -> dict[str, TensorSlot]:
     """Returns the places of a saved model's averaged tensors in the flat vector."""
     slots = {}
     for name, slot in layout.names(model).items():
         # A buffer that training has resized no longer fits its place.
-        is_resized = slot.section is TensorCategory.BUFFER and state[name].shape != slot.shape
+        is_resized = slot.section is Section.BUFFER and state[name].shape != slot.shape
         if not is_resized:
             slots[name] = slot
     return slots

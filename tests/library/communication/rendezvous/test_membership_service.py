@@ -468,10 +468,10 @@ def test_a_joining_rank_is_rejected_at_once_if_the_launchers_have_seen_all_membe
     for member in server.ranks:
         server.lose(member)
     joining = server.rank()
-    server.service.exited = frozenset({0, 1})
+    server.service.report_exited(frozenset({0, 1}))
     joining.ask("next_generation", is_starting=True)
     assert not joining.told
-    server.service.exited = frozenset({0, 1, 2})
+    server.service.report_exited(frozenset({0, 1, 2}))
     server.pass_s(0.1)
     assert joining.told == {"is_lost": True}
 

@@ -191,6 +191,10 @@ class MembershipService:
         else:
             self._handle_status(operation, arguments[0], answer)
 
+    def report_exited(self, ranks: frozenset[int]) -> None:
+        """Learns from the launchers which ranks' processes are gone."""
+        self.exited = ranks
+
     def tick(self, now_s: float) -> None:
         """Evicts the ranks that have been silent, and forms the next generation if it is ready."""
         self._evict_silent_processes(now_s)

@@ -126,6 +126,8 @@ class CompressingAverager(Averager):
     def __init__(self, group: RankGroup, replica: Replica, run_state: SharedRunState):
         super().__init__(group, replica)
         self._run_state = run_state
+        # Values are compressed where the residual is, so only the codes pass through the host.
+        assert replica.sends_from_device
         self._host_codes = StagingBuffer(replica.fences.host_buffer)
         latest = replica.parameters(replica.store.share_mean())
         replica.fences.after_training()  # orders the communicator's first access after that copy

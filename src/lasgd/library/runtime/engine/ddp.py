@@ -34,7 +34,7 @@ from lasgd.library.core.algorithm_requests import (
     AllReduceResult,
     FailedResponse,
 )
-from lasgd.library.core.flat_layout import TensorCategory, real_view
+from lasgd.library.core.flat_layout import Section, real_view
 from lasgd.library.core.rank_counters import IntervalCallback
 from lasgd.library.core.replica import Replica
 from lasgd.library.runtime.engine.communicator import Communicator
@@ -55,7 +55,7 @@ class GradientSyncedReplica(Replica):
         """Returns an empty all-reduce input, whose weight is 0 if any gradient is NaN or Inf."""
         gradients = []
         for slot in self.layout.slots:
-            if slot.section is TensorCategory.BUFFER:
+            if slot.section is Section.BUFFER:
                 continue
             parameter = slot.tensor()
             if parameter.grad is not None and parameter.numel():

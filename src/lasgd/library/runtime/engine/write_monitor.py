@@ -12,7 +12,7 @@ from collections.abc import Collection
 from torch import Tensor
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.flat_layout import FlatLayout, FlatTensorEntry, TensorCategory
+from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
 from lasgd.library.runtime.engine.rank_context import RankContext
 
 
@@ -123,11 +123,11 @@ class WriteMonitor:
             # Nothing has been averaged yet, so these values are simply the start of the run.
             self._replica.write_rounds.take_as_mean(parameters)
             writes.accept()
-            writes.mark([slot.name for slot in changed if slot.section is TensorCategory.BUFFER])
+            writes.mark([slot.name for slot in changed if slot.section is Section.BUFFER])
         has_changed_buffers = len(parameters) < len(changed)
         if has_changed_buffers:
             writes.hold_until_calibrated()
 
 
-def _parameters(slots: list[FlatTensorEntry]) -> list[FlatTensorEntry]:
-    return [slot for slot in slots if slot.section is not TensorCategory.BUFFER]
+def _parameters(slots: list[TensorSlot]) -> list[TensorSlot]:
+    return [slot for slot in slots if slot.section is not Section.BUFFER]

@@ -22,7 +22,7 @@ from lasgd.library.common.protocol import Count, Label, PositiveCount, decode, d
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import (
     FlatLayout,
-    TensorCategory,
+    Section,
     check_not_expanded,
     describe_tensor,
     local_tensor,
@@ -155,7 +155,7 @@ def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, in
 def sent_to_joining_ranks(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
     """Returns the frozen parameters and all buffers, which a rank receives before it joins."""
     # Averaged buffers are included, because the mean lacks those that have been resized.
-    slots = [slot for slot in layout.slots if slot.section is not TensorCategory.BUFFER]
+    slots = [slot for slot in layout.slots if slot.section is not Section.BUFFER]
     averaged_parameters = {memory_key(slot.tensor()) for slot in slots}
     state = unique_state(model, layout.local)
     return [tensor for tensor in state.values() if memory_key(tensor) not in averaged_parameters]
