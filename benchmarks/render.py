@@ -1,5 +1,4 @@
-"""Regenerates the marked blocks of the documentation: tables of stored results and diffs of the
-examples.
+"""Regenerates the marked blocks of the documentation from the stored results.
 
 python benchmarks/render.py            update the pages
 python benchmarks/render.py --check    exit with code 1 if a page is out of date

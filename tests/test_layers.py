@@ -55,7 +55,7 @@ def test_a_module_imports_only_from_lower_layers(name):
     assert {module for module in imported if layer_of(module) not in allowed} == set()
 
 
-def test_only_the_policy_compares_policies_and_no_module_tests_the_class_of_a_rendezvous_or_transport():
+def test_no_module_branches_on_the_kind_of_policy_rendezvous_or_transport():
     pattern = re.compile(
         r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b"
     )

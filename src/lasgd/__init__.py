@@ -1,4 +1,14 @@
-"""Data-parallel PyTorch training that averages model replicas in the background, for slow or unequal machines."""
+"""Trains one PyTorch model on unequal machines, and averages their replicas in the background.
+
+Each package imports only from those above it:
+
+    library     `attach`: the algorithms, their communication, checkpoints and records
+    launcher    `lasgd run`: processes, invitations, unchanged programs, and Ray Train
+    emulation   slow links, stragglers and faults, for real and simulated runs
+    recipe      `lasgd train`: image classification
+    lab         the simulator, comparisons of algorithms, and their reports
+    commands    the command line
+"""
 
 from __future__ import annotations
 

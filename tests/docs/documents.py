@@ -46,7 +46,7 @@ def blocks(document: str, language: str) -> list[Block]:
 
 
 def kinds(document: str) -> set[str]:
-    """Returns the languages of a document's code blocks, with an empty string for unlabeled blocks."""
+    """Returns the languages of a document's code blocks, which are empty for unlabeled ones."""
     return {match[1] for match in _FENCE.finditer(text_of(document))}
 
 

@@ -32,7 +32,7 @@ def test_the_guide_to_writing_an_algorithm_is_among_them():
 
 @pytest.fixture
 def ordinary_loop(monkeypatch, tmp_path):
-    """Returns the variables that the README's loop needs, for a single rank with a reduced budget."""
+    """Returns the variables that the README's loop needs, for one rank with a smaller budget."""
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     monkeypatch.chdir(tmp_path)

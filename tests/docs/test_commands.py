@@ -31,7 +31,7 @@ COMMANDS = [
 
 
 def check_lasgd(arguments: list[str]) -> None:
-    """Parses as the command does, and looks for options that cannot work together; starts nothing."""
+    """Parses and validates the options as the command does, but starts nothing."""
     if arguments[0] == "run":
         command = build_parser().parse_args(arguments[1:]).command
         if command[0] not in ("train.py", "--"):  # the reader's own program

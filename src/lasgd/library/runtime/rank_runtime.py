@@ -338,7 +338,8 @@ class RankRuntime:
 
         if self._schedule_check is not None:
             self._schedule_check.step_done()
-        self.duplicate_check.compare(self.context.peer_stats.latest)
+        members, _, latest = self.context.peer_stats.headers
+        self.duplicate_check.compare(members, latest)
         self._deliver_replica()
         self.loop.step_done()
         self._wait_enough_ranks()

@@ -107,7 +107,7 @@ class RunEnding:
             self._run_compute_to_end()
 
     def _run_compute_to_end(self) -> None:
-        """Runs the `compute` coroutine without gradients, for the ranks that communicate with it."""
+        """Runs `compute` without gradients, because other ranks depend on its communication."""
         steps = self._workers.steps
         if not steps.has_ended and not self._algorithm.supports_uneven_steps:
             raise ConfigurationError(

@@ -312,7 +312,7 @@ class RankWorkers:
             self.override.set_optimizers(optimizers)
 
     def update_unamplified(self) -> None:
-        """Gives the user's hyperparameters to the parameters that the ranks have stopped amplifying."""
+        """Tells the override which parameters are now averaged without outer momentum."""
         names = self.sync.loop_state.treatment.unamplified
         if self.override is None or names == self._unamplified:
             return

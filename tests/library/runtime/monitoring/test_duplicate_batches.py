@@ -6,6 +6,7 @@ import copy
 import pickle
 import warnings
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -13,6 +14,9 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField
+from lasgd.library.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from shared.attach_options import attach_arguments
 
 
@@ -119,3 +123,11 @@ def test_a_model_may_be_compiled_as_one_graph(way):
     x, _ = batch(0)
     torch.testing.assert_close(averaging.mean_model()(x), model(x))
     averaging.finish()
+
+
+def test_duplicates_are_named_by_their_ranks_even_if_the_members_have_gaps():
+    table = np.zeros((3, HEADER_COLUMNS))
+    table[:, RankMetricField.FIRST_BATCH] = [7, 8, 8]
+    detector = DuplicateBatchDetector(small_model(), RankCounters(1), begin=lambda: None)
+    with pytest.warns(UserWarning, match="ranks 3, 5 have begun with the same batch"):
+        detector.compare((0, 3, 5), table)

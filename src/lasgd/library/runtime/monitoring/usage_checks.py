@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -109,8 +109,8 @@ class DuplicateBatchDetector:
         if self._counters.first_batch:
             self.close()
 
-    def compare(self, table: np.ndarray) -> None:
-        """Warns once if the status `table` has equal first-batch hashes for several ranks.
+    def compare(self, members: Sequence[int], table: np.ndarray) -> None:
+        """Warns once if the `members`' `table` has equal first-batch hashes for several ranks.
 
         Called after every step.
         """
@@ -118,7 +118,7 @@ class DuplicateBatchDetector:
             return
         hashes = table[:, RankMetricField.FIRST_BATCH].tolist()
         duplicates = []
-        for rank, value in enumerate(hashes):
+        for rank, value in zip(members, hashes, strict=True):
             if value and hashes.count(value) > 1:
                 duplicates.append(rank)
         if duplicates:
