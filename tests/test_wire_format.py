@@ -22,6 +22,7 @@ from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.key_value_service import KeyValueService
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.core import status_header
+from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport
@@ -86,7 +87,7 @@ def formats_in(path: Path) -> Iterator[str]:
         if (
             isinstance(node, ast.Call)
             and ast.unparse(node.func) == "struct.Struct"
-            and "run_folder" not in parts
+            and parts[-2] not in ("run_folder", "checkpoint")
         ):
             yield f"layout {ast.unparse(node.args[0])}"
 
@@ -96,7 +97,9 @@ def wire_format() -> list[str]:
     from decoders import TARGETS
 
     lines = {line for path in SOURCES.rglob("*.py") for line in formats_in(path)}
-    lines.add(f"status header {', '.join(status_header._RANGES)}")
+    # The ranks compare the names of the shared statistics by themselves.
+    columns = [name for name in status_header._RANGES if name not in SHARED_STATISTICS]
+    lines.add(f"status header {', '.join(columns)}")
     lines.add(
         "operations "
         f"{', '.join(sorted([*KeyValueService.operations, *MembershipService.operations]))}"
@@ -118,7 +121,11 @@ def test_the_wire_format_changes_only_together_with_the_protocol_version():
 
 
 def test_the_status_header_has_a_range_for_every_column_in_its_order():
-    named = [*status_header.RankStatusField.__members__, *status_header.RankMetricField.__members__]
+    named = [
+        *status_header.RankStatusField.__members__,
+        *SHARED_STATISTICS,
+        *status_header.RankMetricField.__members__,
+    ]
     assert list(status_header._RANGES)[: len(named)] == named
     assert len(status_header._RANGES) == status_header.HEADER_COLUMNS
 

@@ -70,6 +70,12 @@ def test_pages_that_error_messages_point_to_exist():
         assert not anchor or anchor in anchors(document), f"{document}#{anchor}"
 
 
+def test_design_notes_that_the_source_cites_exist():
+    for path in SOURCES:
+        for name in re.findall(r"\b0\d{3}-[\w-]+\.md", path.read_text("utf-8")):
+            assert (ROOT / "docs/design" / name).is_file(), f"{path}: {name}"
+
+
 def test_the_messages_quoted_for_troubleshooting_are_in_the_source():
     """Numbers and `...` in a quote stand for variable text."""
     # joins split literals

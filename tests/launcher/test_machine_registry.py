@@ -31,6 +31,7 @@ class Run:
         self.membership: Any = SimpleNamespace(
             has_started=has_started, has_ended=False, exited=frozenset()
         )
+        self.membership.report_exited = lambda ranks: vars(self.membership).update(exited=ranks)
         self.registry = MachineRegistry(self.membership, machines, lambda: self.now_s)
         self.registry.set_host(host * 16)
         self.report("a")

@@ -10,6 +10,7 @@ import lasgd
 from helpers import alone, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from scripted_driver import vector
 from shared.attach_options import attach_arguments
 
@@ -174,6 +175,18 @@ def test_settings_that_differ_are_refused_on_all_ranks(option):
     for error in errors:
         assert isinstance(error, ConfigurationError)
         assert f"ranks disagree on {option}: rank 0 has 5, rank 1 has 7" in str(error)
+
+
+def test_the_names_of_the_shared_statistics_are_among_the_settings_that_must_match(monkeypatch):
+    compared = []
+
+    def compare(group, settings, *arguments, **options):
+        compared.extend(settings.values())
+        raise ConfigurationError("compared")
+
+    monkeypatch.setattr("lasgd.library.planning.wait_initial_sync", compare)
+    attach_all([nn.Linear(1, 1)])
+    assert ", ".join(SHARED_STATISTICS) in compared
 
 
 def test_settings_of_the_caller_can_be_made_to_match():

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from lasgd import MeanSnapshot, Recorder
+from lasgd import Recorder
+from lasgd.library.core.mean_collector import MeanSnapshot
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotSaver, EvalSnapshotStore
 
 

@@ -28,6 +28,7 @@ from lasgd.library.runtime.launcher_link import LauncherLink
 from lasgd.library.runtime.nodes.role_selection import wait_role
 from lasgd.library.runtime.rank_runtime import RankRuntime, close_previous_runs
 from lasgd.library.runtime.run_plan import UnchangedProgram
+from lasgd.library.runtime.stop_signals import StopSignalHandler
 
 if TYPE_CHECKING:
     from lasgd.library.recording.recorder import Recorder
@@ -195,13 +196,15 @@ def _wait_group(arguments: AttachArguments) -> RankGroup:
 
 
 def _link_to_launcher(runtime: RankRuntime) -> None:
-    """Under `lasgd run`, reports the rank's state, and makes sure that the model gets saved."""
+    """Under `lasgd run`, reports the rank's state, handles signals, and saves a lost model."""
     state_file = os.environ.get(STATE_FILE)
     if state_file and runtime.group.policy.survives_lost_rank:
         saver = FallbackSaver(
             runtime.context, runtime.leadership, runtime.role.whole, runtime.close
         )
-        runtime.add_component(LauncherLink(runtime, saver, Path(state_file)))
+        launcher = LauncherLink(runtime, Path(state_file))
+        runtime.add_component(launcher)
+        runtime.add_component(StopSignalHandler(runtime, launcher, saver))
         runtime.add_component(saver)
 
 

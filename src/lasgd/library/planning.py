@@ -15,6 +15,7 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.checks import check_budget
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
+from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from lasgd.library.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
@@ -109,7 +110,9 @@ def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> InitialState
         role.wait_members(group)
         return InitialState(batch_sizes, must_resume=False)
 
-    settings = shared_settings(plan, arguments.adapt_steps) | {"run": arguments.files.kind}
+    settings = shared_settings(plan, arguments.adapt_steps)
+    settings["run"] = arguments.files.kind
+    settings["the statistics in lasgd's status header"] = ", ".join(SHARED_STATISTICS)
     batch_sizes, must_resume = wait_initial_sync(
         group,
         settings,

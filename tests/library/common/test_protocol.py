@@ -37,7 +37,7 @@ from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
-    RankMetricField,
+    STATISTIC_COLUMNS,
     RankStatusField,
     check_header,
 )
@@ -108,7 +108,7 @@ def test_an_elastic_run_does_not_repeat_an_exchange_whose_message_was_malformed(
 )
 def test_a_status_header_that_is_out_of_range_names_the_rank_and_the_column(column, value):
     table = np.zeros((2, HEADER_COLUMNS))
-    table[:, RankMetricField.LOSS] = math.nan
+    table[:, STATISTIC_COLUMNS["loss"]] = math.nan
     check_header(table, (4, 7))
     table[1, RankStatusField[column]] = value
     with pytest.raises(MalformedMessageError, match=f"rank 7 .* {column} is"):

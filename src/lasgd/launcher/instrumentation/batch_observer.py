@@ -15,9 +15,9 @@ import torch
 from lasgd.launcher.instrumentation import messages
 from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing
+from lasgd.launcher.instrumentation.loader_sharing import LoaderSharing
 from lasgd.launcher.instrumentation.process_role import ProcessRole
 from lasgd.launcher.instrumentation.program_run import ProgramRun
-from lasgd.launcher.instrumentation.sampler_observer import SamplerObserver
 from lasgd.launcher.instrumentation.streams import SharedStream
 from lasgd.library.common.errors import ConfigurationError
 
@@ -38,7 +38,7 @@ class BatchObserver:
     def __init__(
         self,
         role: ProcessRole,
-        samplers: SamplerObserver,
+        samplers: LoaderSharing,
         tracker: PassTracker,
         pacing: SchedulerPacing,
     ):

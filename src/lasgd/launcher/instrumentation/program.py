@@ -25,13 +25,13 @@ from lasgd.launcher.instrumentation.discovery import (
 )
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing, find_undivided_length
 from lasgd.launcher.instrumentation.length_use import LengthUse
+from lasgd.launcher.instrumentation.loader_sharing import LoaderSharing
 from lasgd.launcher.instrumentation.loaders import LoaderInfo
 from lasgd.launcher.instrumentation.model_observer import ModelObserver
 from lasgd.launcher.instrumentation.process_role import START_TIMEOUT_S, ProcessRole
 from lasgd.launcher.instrumentation.program_run import ProgramRun
 from lasgd.launcher.instrumentation.reporter import Reporter
 from lasgd.launcher.instrumentation.resumption import count_earlier_steps, wait_newest_weights
-from lasgd.launcher.instrumentation.sampler_observer import SamplerObserver
 from lasgd.launcher.instrumentation.seeds import decorrelate_generators
 from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.library.arguments import unwrap_optimizers
@@ -63,7 +63,7 @@ class Program:
 
         tracker = PassTracker()
         self.role = ProcessRole(settings, on_exit=self._on_exit)
-        self.samplers = SamplerObserver(self.role, tracker, self._pacing, self._length_use)
+        self.samplers = LoaderSharing(self.role, tracker, self._pacing, self._length_use)
         self.batches = BatchObserver(self.role, self.samplers, tracker, self._pacing)
         self.model = ModelObserver(self.role, is_stepping=lambda: self._stepping is not None)
 

@@ -6,6 +6,9 @@ import math
 from array import array
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from lasgd.library.common.protocol import MAX_SECONDS
 
 RECENT_STEPS = 9
 """The step time is the median over this many recent local steps."""
@@ -155,6 +158,25 @@ class RankCounters:
         self.samples = samples
         self.saved_checkpoint = checkpoint
         self.earlier_s = elapsed_s
+
+
+class SharedStatistic(NamedTuple):
+    """A number that every round sends to all ranks, only for `averaging.stats()`."""
+
+    read: Callable[[RankCounters], float]
+    limit: float = 2**53
+    """The largest magnitude that other ranks accept. With infinity, they also accept NaN."""
+    initial: float = 0.0
+    """The value that is assumed for a rank until its first round."""
+
+
+SHARED_STATISTICS = {
+    "staleness_steps": SharedStatistic(lambda counters: counters.staleness.recent_steps),
+    "waited_s": SharedStatistic(lambda counters: counters.waited_s, limit=MAX_SECONDS),
+    "loss": SharedStatistic(lambda counters: counters.loss, limit=math.inf, initial=math.nan),
+}
+"""Each entry adds a column to the status header, and fills the field of `RankStats` with its name.
+Ranks compare these names when they connect, so a new one needs no new protocol version."""
 
 
 IntervalCallback = Callable[[str, float, float], None]

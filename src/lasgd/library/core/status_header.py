@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from enum import IntEnum, IntFlag
+from enum import IntEnum, IntFlag, auto
 from typing import NamedTuple
 
 import numpy as np
 
 from lasgd.library.common.protocol import MAX_SECONDS, malformed
 from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import SHARED_STATISTICS, RankCounters
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.sample_schedule import SamplerReport
 
@@ -58,23 +58,23 @@ class RankRequestFlags(IntFlag):
     RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
 
 
+STATISTIC_COLUMNS = {
+    name: column for column, name in enumerate(SHARED_STATISTICS, start=len(RankStatusField))
+}
+"""The column of each shared statistic. Simulated ranks omit these and all later columns."""
+
+
 class RankMetricField(IntEnum):
-    """The columns for monitoring. They never affect training, and simulated ranks omit them."""
+    """The columns for checks and for `averaging.all_reduce`. They never affect training."""
 
-    # local steps between snapshot and merge, average of the latest merges
-    STALENESS_STEPS = len(RankStatusField)
-    # seconds for which its training thread has waited since the start of the run
-    WAITED_S = len(RankStatusField) + 1
-    LOSS = len(RankStatusField) + 2  # mean of the losses that it has logged recently; NaN: none
-    FIRST_BATCH = len(RankStatusField) + 3  # hash of the rank's first batch; 0: unknown
-    # checksum of the average received in the previous round; 0: none
-    CHECKSUM = len(RankStatusField) + 4
-    # hash of the name of one scalar of `averaging.all_reduce`; 0: none
-    SCALAR_KEY = len(RankStatusField) + 5
-    SCALAR_VALUE = len(RankStatusField) + 6  # the rank's latest value of that scalar
+    # hash of the rank's first batch; 0: unknown
+    FIRST_BATCH = len(RankStatusField) + len(STATISTIC_COLUMNS)
+    CHECKSUM = auto()  # checksum of the average received in the previous round; 0: none
+    SCALAR_KEY = auto()  # hash of the name of one scalar of `averaging.all_reduce`; 0: none
+    SCALAR_VALUE = auto()  # the rank's latest value of that scalar
 
 
-SAMPLER_COLUMN = len(RankStatusField) + len(RankMetricField)
+SAMPLER_COLUMN = max(RankMetricField) + 1
 """The first of the columns with the rank's `SampleSchedule.dataset` and its `SamplerReport`."""
 
 NO_SAMPLER = (0, 0, *SamplerReport())
@@ -111,9 +111,7 @@ _RANGES = {
     "REQUESTS": _COUNT,
     "SAVED": _COUNT,
     "ELAPSED_S": _SECONDS,
-    "STALENESS_STEPS": _SIGNED_COUNT,
-    "WAITED_S": _SECONDS,
-    "LOSS": _ANY,
+    **{name: _Range(-each.limit, each.limit) for name, each in SHARED_STATISTICS.items()},
     "FIRST_BATCH": _COUNT,
     "CHECKSUM": _COUNT,
     "SCALAR_KEY": _SIGNED_COUNT,
@@ -199,16 +197,12 @@ def full_row(
 ) -> tuple[float, ...]:
     """Returns a real rank's row: `header_row`, then the monitoring, sampler and upload columns."""
     sampler = counters.sampler_report or NO_SAMPLER
-    stats = (
-        counters.staleness.recent_steps,
-        counters.waited_s,
-        counters.loss,
-        counters.first_batch,
-        counters.checksum,
-    )
+    statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
     return (
         *header_row(counters, weight, health, round_s, num_fragments),
-        *stats,
+        *statistics,
+        counters.first_batch,
+        counters.checksum,
         *counters.scalar,
         *sampler,
         counters.upload_s,

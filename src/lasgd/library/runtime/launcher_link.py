@@ -1,16 +1,11 @@
-"""Reports a rank's state to `lasgd run`, and makes it leave and exit on SIGTERM or Ctrl-C."""
+"""Reports a rank's state to `lasgd run`, which decides from it whether to replace the rank."""
 
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
 from pathlib import Path
 
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import signal_handler
 from lasgd.library.core.run_state import EndReason
-from lasgd.library.runtime.fallback_model import FallbackSaver
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
@@ -20,69 +15,31 @@ it."""
 
 
 class LauncherLink(RuntimeComponent):
-    """Writes the rank's state to a file, and handles stop signals unless the script does."""
+    """Writes the rank's state to a file that the launcher reads."""
 
-    def __init__(self, runtime: RankRuntime, saver: FallbackSaver, state_file: Path):
+    def __init__(self, runtime: RankRuntime, state_file: Path):
         self._runtime = runtime
-        self._saver = saver
         self._state_file = state_file
         self._state = ""
-        self._signal = 0  # the stop signal that has arrived, if any
-        self._pid = os.getpid()
-        self._handlers = contextlib.ExitStack()
-        signals = [signal.SIGTERM, signal.SIGINT]
-        self._handlers.enter_context(signal_handler(self._on_signal, signals, signal.SIG_DFL))
         runtime.loop.on_iteration(self._after_iteration)
 
-    def on_idle(self) -> None:
-        """Leaves on a stop signal although no iteration follows."""
-        if self._runtime.role.is_alone:
-            self._after_iteration()
+    @property
+    def has_finished(self) -> bool:
+        """Whether this rank has taken part in the run until its end."""
+        return self._state == "finished"
 
     def wait_finalized(self) -> None:
         """Reports the leader and the end of training, after which no rank is replaced."""
         self._report("finished", leader=self._runtime.run_state.members[0])
-        self.close()
 
     def close(self) -> None:
-        """Restores the signal handlers."""
+        """Reports that the rank has left the run on purpose, if it has."""
         if self._runtime.run_state.end is EndReason.DEPARTED:
             self._report("left")
-        with contextlib.suppress(ValueError):  # not on the main thread
-            self._handlers.close()
-
-    def _on_signal(self, signum: int, frame: object) -> None:
-        """Records the signal. It may interrupt a step, so the rank exits after the iteration."""
-        if os.getpid() != self._pid:  # a forked worker has inherited the handler
-            signal.signal(signum, signal.SIG_DFL)
-            signal.raise_signal(signum)
-        self._signal = signum
-        if self._runtime.role.is_alone:
-            self._runtime.workers.min_ranks.stop_pausing()
-        else:  # the ranks of a node must end a pause together
-            self._runtime.leave()
 
     def _after_iteration(self) -> None:
         if not self._state and self._runtime.counters.local_steps >= STARTUP_STEPS:
             self._report("training")
-        if not self._signal:
-            return
-        if not self._runtime.finished:
-            self._runtime.leave()
-        # A node leaves only after a few more steps. A run that has finished anyway ends normally.
-        if self._runtime.counters.is_leaving and self._runtime.finished:
-            self._exit_after_leaving()
-
-    def _exit_after_leaving(self) -> None:
-        self._runtime.wait_end()
-        if self._state == "finished":  # the run has finished before this rank could leave
-            return
-        # The rest of the script would take this replica for the trained model, so it must not run.
-        self._runtime.close()
-        if self._signal == signal.SIGINT:
-            raise SystemExit(INTERRUPTED)
-        self._saver.save_if_last_to_leave()
-        raise SystemExit(0)
 
     def _report(self, state: str, leader: int | None = None) -> None:
         self._state = state

@@ -13,10 +13,11 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, small_model, until_finished
-from lasgd import AveragingConfig, ConfigurationError, MembershipPolicy, PeerError, RankGroup
+from lasgd import AveragingConfig, ConfigurationError, PeerError, RankGroup
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
+from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 

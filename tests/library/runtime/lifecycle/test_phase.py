@@ -59,7 +59,7 @@ def test_every_phase_is_reachable_and_drawn():
 def test_the_first_failure_counts_and_keeps_its_cause():
     lifecycle, woken = running(), []
     lifecycle.call_on_failure(lambda: woken.append(lifecycle.phase))
-    lifecycle.fail(ZeroDivisionError("first"), "the exchanger")
+    lifecycle.fail(ZeroDivisionError("first"), "the p2p-worker")
     lifecycle.fail_by_peer(PeerError("second"))
     assert (woken, lifecycle.phase) == ([LifecyclePhase.FAILED], LifecyclePhase.FAILED)
     with pytest.raises(

@@ -10,7 +10,11 @@ import pytest
 import torch
 
 from helpers import alone, raise_any, run_attached, small_model, train_step
-from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
+from lasgd.library.core.status_header import (
+    HEADER_COLUMNS,
+    STATISTIC_COLUMNS,
+    RankStatusField,
+)
 from lasgd.library.run_folder.progress import progress_line
 from lasgd.library.runtime.monitoring import stats as module
 from lasgd.library.runtime.monitoring.stats import RankStatusHistory, TrainingStats
@@ -151,7 +155,7 @@ def test_a_rank_that_stalls_has_speed_zero_and_one_that_has_not_begun_has_none()
 )
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()
-    row[RankMetricField.LOSS] = math.nan
+    row[STATISTIC_COLUMNS["loss"]] = math.nan
     assert module._rank_stats(0, row, row).state == state
     assert module._rank_stats(0, row, row).loss is None
 

@@ -6,7 +6,6 @@ in it, the `RoundExecutor` adds the status header and the timeout, and the `Aver
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Hashable
 from functools import partial
@@ -15,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.library.common.errors import PeerError, format_count
+from lasgd.library.common.errors import PeerError
 from lasgd.library.core.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
@@ -29,12 +28,7 @@ from lasgd.library.core.timeouts import AdaptiveTimeout
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
-
-MIN_TRANSFERS = 0.15
-ROUNDS_BEFORE_WARNING = 10
-"""One machine alone tends to learn more if the link carries less than this part of the model during
-the whole run. That limit is an estimate. A warning is logged once it has been the forecast for this
-many rounds in a row."""
+from lasgd.library.runtime.monitoring.round_warnings import RoundWarnings
 
 
 class RoundExecutor:
@@ -59,8 +53,7 @@ class RoundExecutor:
         # link. A fragment count of 0 means that the duration does not describe it.
         self._round_s = 0.0
         self._round_fragments = 0
-        self._low_forecasts = 0  # consecutive rounds that have predicted too few transfers
-        self._reported_writes: set[str] = set()
+        self._warnings = RoundWarnings(context.group.rank, context.run_state, context.lifecycle)
 
     def schedule(self, delay_s: float) -> float:
         """Returns the `time.monotonic()` of the next round, `delay_s` after the previous one."""
@@ -113,8 +106,7 @@ class RoundExecutor:
 
         status = self._read_header(header)
         self._timeout.record(kind, arrived_s - begin_s)
-        self._warn_if_link_too_slow()
-        self._warn_of_partial_writes()
+        self._warnings.check()
         context.peer_stats.update(status)
         context.scalars.update(context.run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
@@ -209,39 +201,3 @@ class RoundExecutor:
             self._round_fragments = 0
 
     # Warnings
-
-    def _warn_of_partial_writes(self) -> None:
-        partial_writes = self._context.run_state.partial_writes
-        names = [name for name in partial_writes if name not in self._reported_writes]
-        if not names:
-            return
-        self._reported_writes.update(names)
-        tensors = repr(names[0])
-        if len(names) > 1:
-            tensors += f" and {format_count(len(names) - 1, 'other tensor')}"
-        self._warn_on_lowest_rank(
-            f"{self._context.lifecycle.where}: only some ranks have written to {tensors} outside "
-            "of optimizer.step(). Parameters continue from the mean of all ranks. If the write is "
-            "meant for the whole run, make it on every rank at the same point of training, such as "
-            "the end of an epoch"
-        )
-
-    def _warn_if_link_too_slow(self) -> None:
-        if self._low_forecasts >= ROUNDS_BEFORE_WARNING:  # the warning has been logged
-            return
-        transfers = self._context.run_state.expected_transfers
-        if transfers >= MIN_TRANSFERS:
-            self._low_forecasts = 0
-            return
-        self._low_forecasts += 1
-        if self._low_forecasts == ROUNDS_BEFORE_WARNING:
-            self._warn_on_lowest_rank(
-                f"the links can carry only {transfers:.0%} of the model's bytes during this run, "
-                "so the final model may be worse than that of one machine alone. Train for longer, "
-                "train fewer parameters (as with LoRA), or use one machine"
-            )
-
-    def _warn_on_lowest_rank(self, message: str) -> None:
-        # All ranks derive the same warning from the shared run state.
-        if self._context.group.rank == self._context.run_state.members[0]:
-            logging.getLogger("lasgd").warning(message)

@@ -3,10 +3,10 @@
 They are derived from the status header that every round already all-reduces, so they need no extra
 communication.
 
-To add a statistic, give `TrainingStats` or `RankStats` a field, and compute it in `stats` or in
-`_rank_stats`. It then appears in progress.jsonl, and in the trackers if it is a number. A value
-that only its own rank knows also needs a column in core/status_header.py, which `full_row` fills
-from core/rank_counters.py.
+To add a statistic, give `TrainingStats` or `RankStats` a field. It then appears in progress.jsonl,
+and in the trackers if it is a number. Compute it in `stats` or in `_rank_stats`, unless only its
+own rank knows it. In that case, count it in `RankCounters` and add it to `SHARED_STATISTICS`, both
+in core/rank_counters.py.
 """
 
 from __future__ import annotations
@@ -17,17 +17,18 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from numbers import Real
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
 from lasgd.library.communication.network.messenger import LinkStatus
+from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
-    RankMetricField,
+    STATISTIC_COLUMNS,
     RankStatusField,
     full_row,
 )
@@ -196,7 +197,8 @@ class RankStatusHistory:
         old_members, _, latest = self.headers
         self._last_rows.update(zip(old_members, latest, strict=True))
         new_row = np.zeros(HEADER_COLUMNS)
-        new_row[RankMetricField.LOSS] = math.nan
+        for name, statistic in SHARED_STATISTICS.items():
+            new_row[STATISTIC_COLUMNS[name]] = statistic.initial
         # A new rank's speed is measured from now, not from the start of the run.
         new_row[RankStatusField.ELAPSED_S] = latest[:, RankStatusField.ELAPSED_S].max(initial=0.0)
         table = np.stack([self._last_rows.get(rank, new_row) for rank in members])
@@ -274,7 +276,9 @@ def _rank_stats(
     link: LinkStatus | None = None,
 ) -> RankStats:
     """Builds the statistics of one rank from two of its status rows."""
-    loss = latest[RankMetricField.LOSS]
+    shared: dict[str, Any] = {}
+    for name, column in STATISTIC_COLUMNS.items():
+        shared[name] = latest[column] if math.isfinite(latest[column]) else None
     route = bytes_per_s = round_trip_s = None
     if link is not None:
         route = link.route
@@ -287,13 +291,11 @@ def _rank_stats(
         local_steps=int(latest[RankStatusField.LOCAL_STEPS]),
         steps_per_s=_speed(earlier, latest, RankStatusField.LOCAL_STEPS),
         samples=int(latest[RankStatusField.SAMPLES]),
-        staleness_steps=latest[RankMetricField.STALENESS_STEPS],
-        waited_s=latest[RankMetricField.WAITED_S],
-        loss=loss if math.isfinite(loss) else None,
         stalled_s=stalled_s,
         route=route,
         bytes_per_s=bytes_per_s,
         round_trip_s=round_trip_s,
+        **shared,
     )
 
 

@@ -35,7 +35,7 @@ nearly finished."""
 Original = Callable[..., Any]
 
 
-class SamplerObserver:
+class LoaderSharing:
     """Knows the loaders of the program, and handles the calls of their batch samplers."""
 
     def __init__(
