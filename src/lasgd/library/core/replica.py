@@ -1,10 +1,12 @@
 """One rank's copy of the model (x) and its residual (r), the corrections not yet applied to x.
 
-The rank contributes z = x + r to each mean m. Only the training thread accesses x:
+The model is treated as one flat vector, which is cut into fragments. A round averages one fragment,
+and a cycle is one round for each of them. The rank contributes z = x + r to each mean m. The
+training thread owns x, and a background thread, the communicator, runs the rounds:
 
     snapshot        s = copy of x + r          communicator, when a round begins
     correct         r <- r + (m - s)           communicator, when m arrives
-    merge           x <- x + r ;  r <- 0       training thread, at a step boundary
+    merge           x <- x + r ;  r <- 0       training thread, between two optimizer steps
     hand over       copy x for the next s      training thread, after the merge
     final average   x <- m                     both threads, once training has ended
 
@@ -12,6 +14,9 @@ Why an outdated snapshot s is harmless, even if it is just the latest mean:
  1. The correction adds m - s to r, never s itself, so z changes by exactly m - s whatever s was.
  2. With equal weights sum_i (m - s_i) = 0, so only local steps change the sum of all z. Local steps
     that are missing from s stay in x, and enter a later snapshot.
+
+A rank that has diverged, or has missed rounds, is recovering. It sends zeros of weight 0 for one
+cycle, collects the other ranks' means in r, and then merges all of them at once.
 
 The two threads share these tensors, under the lock of the replica's `FragmentStore`:
 
@@ -22,9 +27,19 @@ The two threads share these tensors, under the lock of the replica's `FragmentSt
     latest mean                communicator                             for checkpoints
     send and staging buffers   communicator                             no
 
-The lock is held for one pass over a fragment. The training thread does not wait for it at a step
-boundary: if it is taken, the merge and the hand-over happen at the next boundary instead. On a GPU
-the lock orders only the launches of kernels, and `fences` order their execution.
+The copy of a fragment usually lives in the memory of its r, which is free from a merge until the
+next correction. That correction overwrites it. Where this is not possible, the copies get their own
+memory (`store.copies`). External writes are changes of x that no optimizer has made.
+
+The lock is held for one pass over a fragment. If it is taken at a step boundary, the training
+thread leaves the merge and the hand-over to the next boundary. It waits for the lock there in only
+one case: when the ranks of a multi-GPU node finish a recovery, which they must do at the same step.
+
+On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
+they do nothing. Whatever their names suggest, they enclose every kind of access to shared tensors:
+
+    communicator      before_reading                  ...   after_residual_access
+    training thread   before_merge or before_saving   ...   after_merge
 """
 
 from __future__ import annotations
@@ -56,16 +71,23 @@ from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.core.write_rounds import WriteRounds
 
 Outcome = AllReduceResult | FailedResponse
+Momenta = list[tuple[int, float]]
+"""The end offset and the outer momentum of each range of parameters in a fragment."""
 
 
 class Replica:
     """Takes snapshots of one rank's model for averaging, and stores and applies the corrections.
 
     Args:
+        model: The module, or a layout that says which of its tensors are averaged.
+        counters: This rank's step count and status flags, which the replica reads and updates.
+        fragments: The initial number of fragments.
         keeps_mean: Whether to keep the latest mean, which outer momentum needs.
         averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
         sends_from_device: Whether snapshots and means stay on the residual's device, because the
             averager compresses them there.
+        hooks: Callbacks into the runtime. They can postpone a merge or limit the outer momentum,
+            and they learn of each mean, merge and recovery. The defaults do none of that.
     """
 
     def __init__(
@@ -105,10 +127,15 @@ class Replica:
     def snapshot_of_copy(
         self, fragment: ModelFragment, momentum: float = 0.0, treatment: TensorTreatment = UNIFORM
     ) -> AllReduceInput:
-        """Returns the handed-over copy of a fragment plus its residual, without waiting for a copy.
+        """Returns the snapshot s of a fragment, when its round begins. It never waits for a copy.
 
-        Without a usable copy it returns the latest mean, and while the rank is recovering, zeros of
-        weight 0. `momentum` is the outer momentum of the round.
+        There are three cases:
+
+            the fragment has a usable copy   s = copy of x + r
+            it has none                      s = m', the latest mean, with `has_update` False
+            the rank is recovering           s = 0, with weight 0
+
+        `momentum` and `treatment` are as in `correct`. The result is valid until the next snapshot.
         """
         store = self.store
         self._copy_schedule.count_round()
@@ -119,24 +146,30 @@ class Replica:
             with store.lock:
                 self.fences.before_reading()
                 self.write_rounds.read_writes(treatment)
-                # An external write is held back until a reset, so that it is not amplified.
-                has_update = entry.is_readable and not self.counters.has_writes
-                if has_update:
-                    entry.read_copy()
+                # Outer momentum would amplify an external write, so separate rounds average it.
+                has_copy = entry.is_readable and not self.counters.has_writes
+                if has_copy:
+                    entry.read_copy()  # s <- copy of x + r
                     self.fences.after_residual_access()
-            if has_update and not self.is_recovering:
-                has_update = self._check_copy(entry, treatment)
-            if not has_update:
-                entry.views.sent.copy_(store.latest_mean_of(fragment))
+
+            is_usable = has_copy and self._check_copy(entry, treatment)
+            if not is_usable:
+                entry.views.sent.copy_(store.latest_mean_of(fragment))  # s <- m'
                 entry.sent_step = self.counters.local_steps
-            has_update = has_update or self.is_recovering
+
+            # A recovering rank sends zeros instead of either (`_create_input`). It counts as having
+            # an update, because `correct` would otherwise leave out its outer momentum.
+            has_update = is_usable or self.is_recovering
             return self._create_input(entry.views, momentum, treatment, has_update)
 
     @torch.no_grad()
     def snapshot(
         self, fragment: ModelFragment, momentum: float = 0.0, treatment: TensorTreatment = UNIFORM
     ) -> AllReduceInput:
-        """Like `snapshot_of_copy`, but reads x. Training thread only, unless `is_released`."""
+        """Like `snapshot_of_copy`, but reads x. Training thread only, unless `is_released`.
+
+        The final average and the blocking baselines use it.
+        """
         entry = self.store.states[fragment.index]
         with self.fences.side_stream():
             with self.store.lock:
@@ -152,7 +185,9 @@ class Replica:
         return AllReduceInput(self.store.residual[:0], weight=float(not self.is_recovering))
 
     def _check_copy(self, entry: FragmentState, treatment: TensorTreatment) -> bool:
-        """Starts a recovery if the snapshot calls for one. Returns False if it is held back."""
+        """Starts a recovery if the snapshot has diverged. Returns False if it must not be used."""
+        if self.is_recovering:  # its values are not sent anyway
+            return True
         is_finite = self.store.is_finite(entry.views.sent)
         # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
         script_may_write = self.writes is not None and not self.is_released
@@ -196,13 +231,24 @@ class Replica:
         treatment: TensorTreatment = UNIFORM,
         updating_share: float = 1.0,
     ) -> None:
-        """Turns a round's mean m into a pending correction: r <- r + (m - s) + momentum (m - m').
+        """Turns a round's mean m into a pending correction, which the next `merge` applies.
 
-        s is what was `sent`, and m' the previous mean. If s had weight 0, m replaces the rank's
-        values. Momentum is skipped for buffers and while m' is unknown. Only the `updating_share`
-        of the ranks that sent new weights add it, each that much more of it. `boost` is the
-        strength of an extra whitened step, which shifts m and m' first and must be equal on all
-        ranks. A failure changes nothing.
+            r <- r + (m - s) + beta (m - m') ;  m' <- m
+
+        m' is the fragment's previous mean. The last term is left out for buffers, and while m' is
+        unknown. Call it after each round, before the next snapshot.
+
+        Args:
+            fragment: The fragment that the round has averaged.
+            sent: This rank's snapshot s. If its weight is 0, the rank recovers from m instead.
+            outcome: The round's result, which holds m. A failure changes nothing.
+            momentum: The outer momentum beta.
+            boost: The strength of an extra step that shifts both m and m' first
+                (boost_preconditioner.py). It must be equal on all ranks.
+            treatment: The exceptions for single tensors on which the ranks have agreed. It names
+                those that get no outer momentum and no boost.
+            updating_share: The fraction of the ranks that sent new weights. Only they add outer
+                momentum, with beta / updating_share, so that the mean still gets beta.
         """
         if isinstance(outcome, FailedResponse):
             return
@@ -216,26 +262,39 @@ class Replica:
         entry.lacks_mean = False
 
         with self.fences.side_stream():
-            mean = outcome.values
-            if not self.sends_from_device:
-                mean = self.store.from_host(mean)
+            received = self._to_residual_device(outcome.values)
             momenta = treatment.momenta(fragment, momentum, self.hooks.momentum_limit)
-            if sent.weight and latest is not None and outcome.is_sparse:
-                self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
-            elif sent.weight:
-                self.hooks.on_mean(views, mean.detach)
-            mean = self._apply_boost(views, mean, outcome, boost, momentum, treatment)
+            if sent.weight:
+                self._report_mean(views, received, momenta, outcome.is_sparse)
+            mean = self._apply_boost(views, received, outcome, boost, momentum, treatment)
 
             with self.store.lock:
                 self.fences.before_reading()
-                self._store_correction(entry, sent, mean, outcome.has_buffers, momentum)
-                if not self._adds_momentum(sent, outcome):
-                    momenta = []
+                if sent.weight:
+                    entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
+                else:
+                    self._recover_fragment(entry, mean, momentum)
                 if latest is not None:
-                    shares = [(end, beta / updating_share) for end, beta in momenta]
-                    latest.add_momentum(views, mean, shares)  # which also makes m the new m'
+                    betas = self._own_momenta(momenta, sent, outcome, updating_share)
+                    latest.add_momentum(views, mean, betas)  # r <- r + beta (m - m') ;  m' <- m
                 self.fences.after_residual_access()
             self.fences.wait_side_stream()  # the next round overwrites `outcome.values`
+
+    def _to_residual_device(self, mean: Tensor) -> Tensor:
+        if self.sends_from_device:
+            return mean
+        return self.store.from_host(mean)
+
+    def _report_mean(
+        self, views: FragmentViews, mean: Tensor, momenta: Momenta, is_sparse: bool
+    ) -> None:
+        """Offers the plain mean to the `on_mean` hook, as a function that it need not call."""
+        latest = self.latest_mean
+        if is_sparse and latest is not None:
+            # A sparse round has multiplied the update of the mean by the gain 1 / (1 - beta).
+            self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
+        else:
+            self.hooks.on_mean(views, mean.detach)
 
     def _apply_boost(
         self,
@@ -246,6 +305,7 @@ class Replica:
         momentum: float,
         treatment: TensorTreatment,
     ) -> Tensor:
+        """Adds the boost to both m and m', and returns m. Sparse rounds get none."""
         if outcome.is_sparse:
             boost = 0.0
         if self.latest_mean is not None:
@@ -258,68 +318,105 @@ class Replica:
             self.fences.wait_side_stream()
         return mean
 
-    def _store_correction(
-        self,
-        entry: FragmentState,
-        sent: AllReduceInput,
-        mean: Tensor,
-        has_buffers: bool,
-        momentum: float,
-    ) -> None:
-        if sent.weight:
-            entry.add_correction(mean, has_buffers)
-            return
-        # The rank is recovering. Only one that was merely disconnected has progress worth keeping.
+    def _recover_fragment(self, entry: FragmentState, mean: Tensor, momentum: float) -> None:
+        """Stores the other ranks' mean on a recovering rank. Call it under the lock."""
+        # Only a rank that was merely disconnected has progress worth keeping.
         if self.recovery.reason is Health.RETURNING and self.latest_mean is not None:
-            entry.catch_up(mean, self.latest_mean.previous(entry.views), 1.0 - momentum)
+            previous = self.latest_mean.previous(entry.views)
+            entry.catch_up(mean, previous, 1.0 - momentum)  # z <- m + (1 - beta) (z - m')
         else:
-            entry.replace(mean)
+            entry.replace(mean)  # z <- m
         entry.awaits_mean = False
 
-    def _adds_momentum(self, sent: AllReduceInput, outcome: AllReduceResult) -> bool:
+    def _own_momenta(
+        self,
+        momenta: Momenta,
+        sent: AllReduceInput,
+        outcome: AllReduceResult,
+        updating_share: float,
+    ) -> Momenta:
+        """Returns the outer momentum that this rank adds in this round, which may be none."""
         if sent.weight == 0 and self.recovery.reason.is_joining:
-            return False  # this rank's previous mean is outdated
-        # In these cases the other ranks, or the sparse gain, add all of the momentum to the mean.
-        return sent.has_update and not outcome.is_partial and not outcome.is_sparse
+            return []  # this rank's previous mean is outdated
+        if not sent.has_update or outcome.is_partial:
+            return []  # the ranks that have sent a whole update add this rank's share
+        if outcome.is_sparse:
+            return []  # the gain has taken the place of outer momentum
+        return [(end, beta / updating_share) for end, beta in momenta]
 
     # 3. Merge
 
     @torch.no_grad()
     def merge(self) -> None:
-        """Applies all pending corrections at a step boundary, without blocking or allocating."""
+        """Applies all pending corrections to the model: x <- x + r ;  r <- 0.
+
+        Call it on the training thread, between two optimizer steps. Corrections that cannot be
+        applied now stay pending for the next call. It allocates no tensors, and blocks only when a
+        multi-GPU node finishes a recovery.
+        """
         store = self.store
-        # Reading this without the lock is safe: a correction that is missed stays pending.
-        if not any(entry.is_pending for entry in store.states):
-            return
-        node_health = self.hooks.node_health()
-        if not node_health.allows_merge(self.is_healthy):
-            return
-        # The ranks of a node must finish a recovery at the same step, so only they wait.
-        if not store.lock.acquire(blocking=node_health is NodeHealth.READY):
-            self.deferred_merges += 1
+        if not self._acquire_for_merge():
             return
         try:
-            if store.is_frozen or self.is_recovering or not self.hooks.may_merge(self.pending):
+            if not self._may_merge():
                 return
-            has_recovered = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
-            self.fences.before_merge()
+            replaces_model = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
             pending = [entry for entry in store.states if entry.is_pending]
-            for entry in pending:
-                self.hooks.on_apply(entry.views.fragment)
-                self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
-                store.apply(entry, skips=self.hooks.tensors_in_use())
-            if has_recovered and self.writes is not None:
-                self.writes.discard()
-                self.writes.accept()
-            # Separate copies must stay valid, because there may be no latest mean to send instead.
+
+            self.fences.before_merge()
+            if replaces_model:
+                self._merge_recovery(pending)  # x <- r, which holds the other ranks' mean
+            else:
+                self._apply(pending)  # x <- x + r ;  r <- 0
+            # Copies with their own memory are renewed now, because there may be no latest mean to
+            # send in their place. Those in the memory of r are left to `hand_over`.
             if store.copies is not None:
                 self._copy(pending)
             self.fences.after_merge()
+
+            # Both branches can end a recovery: a returning rank gets ordinary corrections.
             self.recovery.finish()
         finally:
             store.lock.release()
-        if has_recovered:
+        if replaces_model:
             self.hooks.on_recovery()
+
+    def _acquire_for_merge(self) -> bool:
+        """Takes the lock if there is something to merge, and returns whether it has."""
+        # Reading this without the lock is safe: a correction that is missed stays pending.
+        if not any(entry.is_pending for entry in self.store.states):
+            return False
+        node_health = self.hooks.node_health()
+        if not node_health.allows_merge(self.is_healthy):
+            return False
+        # The ranks of a node must finish a recovery at the same step, so only they wait.
+        must_wait = node_health is NodeHealth.READY
+        if not self.store.lock.acquire(blocking=must_wait):
+            self.deferred_merges += 1
+            return False
+        return True
+
+    def _may_merge(self) -> bool:
+        """Returns whether the pending corrections may be applied now. Call it under the lock."""
+        if self.store.is_frozen:  # the final average will overwrite the model
+            return False
+        if self.is_recovering:  # a part of the mean would mix good weights with bad ones
+            return False
+        return self.hooks.may_merge(self.pending)
+
+    def _apply(self, entries: Iterable[FragmentState]) -> None:
+        """Moves the residuals of these fragments into the model. Call it under the lock."""
+        for entry in entries:
+            self.hooks.on_apply(entry.views.fragment)
+            self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
+            self.store.apply(entry, skips=self.hooks.tensors_in_use())
+
+    def _merge_recovery(self, entries: Iterable[FragmentState]) -> None:
+        """Overwrites the whole model with the means that a recovery has collected."""
+        self._apply(entries)
+        if self.writes is not None:
+            self.writes.discard()  # earlier external writes are gone with the old weights
+            self.writes.accept()  # and this overwrite must not count as one
 
     # 4. Hand over
 
@@ -337,7 +434,7 @@ class Replica:
             if self._copy_schedule.wants_all_since is not None or self.is_recovering:
                 count = ALL_FRAGMENTS
             due = [store.states[index] for index in self._cycle.upcoming(count)]
-            # `merge` has already renewed the copies that have their own memory.
+            # A copy with its own memory is current if `merge` has just renewed it.
             outdated = [entry for entry in due if entry.copies is None or entry.copied_step != step]
             self._copy(outdated)
         finally:
@@ -376,7 +473,15 @@ class Replica:
             writes.publish()  # so the communicator never sees a write without its report
         self.fences.after_merge()
 
-    # 5. Final average
+    # 5. Final average. algorithms/common.py and runtime/run_ending.py call, in this order:
+    #
+    #     release               training thread, after its last step: r <- x + r
+    #     release_copies        communicator, in case the training thread has not released x in time
+    #     freeze                no more merges; either release implies it
+    #     snapshot, adopt       for each fragment: s = z, and after its round r <- m
+    #     apply_final_average   training thread: x <- r
+    #
+    # Algorithms that block skip the first two, because their training thread takes the snapshots.
 
     def freeze(self) -> None:
         """Stops applying corrections to the model, because the final average will overwrite it."""
@@ -491,15 +596,6 @@ class Replica:
         for fragment in self.fragments:
             self.hooks.on_apply(fragment)
 
-    def gradient(self) -> AllReduceInput:
-        """Returns a flat copy of the gradients and the buffers, for synchronous SGD."""
-        return read_gradients(self.store)
-
-    def set_gradient(self, outcome: Outcome) -> None:
-        """Writes the mean of a `gradient` into the model. A failure changes nothing."""
-        if not isinstance(outcome, FailedResponse) and outcome.values is not None:
-            write_gradients(self.store, outcome.values)
-
     def wait_state(self, timeout_s: float) -> dict[str, Any]:
         """Returns the state for a checkpoint (replica_checkpoint.py), at a step boundary."""
         return replica_checkpoint.wait_state(self.store, self.recovery, self.counters, timeout_s)
@@ -511,6 +607,18 @@ class Replica:
         self.renew_copies()
         if state.get("is_recovering"):
             self.recovery.start(Health.DIVERGED)
+
+    # Only for baselines that average gradients. The replicas of DDP and of timing simulations have
+    # their own versions of these.
+
+    def gradient(self) -> AllReduceInput:
+        """Returns a flat copy of the gradients and the buffers, for synchronous SGD."""
+        return read_gradients(self.store)
+
+    def set_gradient(self, outcome: Outcome) -> None:
+        """Writes the mean of a `gradient` into the model. A failure changes nothing."""
+        if not isinstance(outcome, FailedResponse) and outcome.values is not None:
+            write_gradients(self.store, outcome.values)
 
     # Properties
 
