@@ -6,10 +6,11 @@ Decentralised Deep Learning", arXiv 2203.13085 (2022).
 Every rank runs two coroutines at the same time. `compute` trains on the training thread:
 
     local step   x_i <- optimizer(x_i, g_i)
-    merge        x_i <- x_i + r_i ;  r_i <- 0     at the step boundary after every local step
-    hand over    a copy of the next fragments of x_i
+    merge        x_i <- x_i + r_i ;  r_i <- 0     at the step boundary, between two local steps
+    hand over    copy the part of x_i that is averaged next
 
-`communicate` averages on the communicator thread, one fragment (slice) of the model per round:
+`communicate` averages on a background thread, the communicator. The model is cut into slices, the
+fragments. A round averages one of them, and a cycle is one round for each:
 
     snapshot     s_i = x_i + r_i                  from the copy, when a round begins
     average      m   = (1/n) sum_j s_j            all-reduce, while local steps continue
@@ -24,26 +25,10 @@ corrections of a round sum to zero over the ranks, so they do not move the mean 
     m       the mean                              `outcome.values`
     m'      the previous mean of the fragment     `replica.latest_mean`
     n       the number of ranks                   `run_state.world_size`
-    beta    the outer momentum                    `settings.outer_momentum`
-    kappa   the strength of the boost             `settings.boost`
 
-Only the abstract of the paper is available to us, so the rule above is our reading of it. The
-following parts are our additions. The first two move the mean, equally on all ranks.
-
-- Outer momentum adds beta (m - m') to the correction. It replaces most of the local momentum, which
-  would amplify one rank's noise before it is averaged (core/outer_momentum.py). Source: J. Wang,
-  V. Tantia, N. Ballas, M. Rabbat, "SlowMo", arXiv 1910.00643 (2020).
-- The boost adds kappa whitened(m - m') to both m and m' before the correction. It lengthens the
-  step of the mean in the directions in which it has moved little (core/boost_preconditioner.py).
-- In a compressed round, s_i is only the part that rank i has sent. A sparse round has no boost, and
-  multiplies the update of m by 1 / (1 - beta) instead of adding outer momentum
-  (core/compressed_all_reduce.py).
-- Changes of x_i that no optimizer has made are averaged separately (external_writes.py).
-- The ranks agree on the number of fragments, the time of the next round and the end of the run
-  (core/run_state.py).
-- A rank that diverges recovers from the other ranks' mean (core/replica_health.py).
-
-docs/explanation/algorithms.md has the details.
+Only the abstract of the paper is available to us, so the rule above is our reading of it. Outer
+momentum, the boost, compression, external writes and recovery are our additions. Each is described
+below where it is used, and in detail in docs/explanation/algorithms.md.
 """
 
 from __future__ import annotations
@@ -56,6 +41,7 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     ComputeGradient,
+    FailedResponse,
     Requests,
     StepOptimizer,
     StopResponse,
@@ -71,6 +57,15 @@ MAX_BOOST = 10
 @dataclass(frozen=True)
 class AlgorithmSettings:
     """The settings of LASGD.
+
+    Both move the mean, equally on all ranks:
+
+    - Outer momentum adds beta (m - m') to the correction. It replaces most of the local momentum,
+      which would amplify one rank's noise before it is averaged. Source: J. Wang, V. Tantia,
+      N. Ballas, M. Rabbat, "SlowMo", arXiv 1910.00643 (2020).
+    - The boost adds kappa whitened(m - m') to both m and m' before the correction. Whitening
+      equalizes the singular values of a weight matrix's update, so the boost lengthens the step of
+      the mean in the directions in which it has moved little (core/boost_preconditioner.py).
 
     The defaults give the plain update rule. `lasgd.attach` derives other values from the optimizer:
     it splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum, and from five ranks on it
@@ -99,7 +94,7 @@ class AlgorithmSettings:
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Takes local steps on the training thread, which never waits for a round or another rank.
+    """Takes local steps on the training thread, without waiting for rounds.
 
     The loop has no end of its own. The driver stops resuming it when training is over.
     """
@@ -109,7 +104,8 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
         yield ComputeGradient()
         yield StepOptimizer()
         # This is the step boundary. If the communicator is using the residual right now, both calls
-        # leave their work to the next boundary instead of waiting.
+        # leave their work to the next boundary. Only a multi-GPU node that is finishing a recovery
+        # waits for it, because all its ranks must merge at the same step.
         replica.merge()
         replica.hand_over()
 
@@ -118,18 +114,24 @@ def communicate(
     replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
 ) -> Requests:
     """Runs rounds in the background until the run ends, and then makes all replicas identical."""
-    # `run_state` depends only on what all ranks have received. They therefore take the same branch
-    # in every round, and their all-reduces match.
+    # `run_state` holds the schedule that the ranks have agreed on: the time and kind of the next
+    # round, the number of fragments and the end. All ranks therefore take the same branch in every
+    # round, and their all-reduces match.
     while run_state.end is None:
         response = yield WaitNextRound(run_state.due_s)
         if isinstance(response, StopResponse):
             return
 
+        # The first two cases are rare (external_writes.py). An external write is a change of x_i
+        # that no optimizer has made, such as loading weights, and must not be amplified.
         if run_state.survey_due:
+            # A survey is a round in which the ranks agree on the tensors that need special
+            # handling: those that were written, and those that must be rescaled for compression.
             yield from survey(replica, run_state)
         elif run_state.awaits_writes:
+            # One rank has written. Rounds carry no weights until the others have had time to.
             yield from wait_for_writes(replica, run_state)
-        else:  # the usual case; see external_writes.py for the other two
+        else:
             yield from average_fragment(replica, run_state, settings)
 
     yield from background_final_average(replica, run_state)
@@ -142,23 +144,34 @@ def average_fragment(
     fragment = replica.next_fragment(run_state.fragments)
 
     # This does not wait for a new copy, so a straggler delays no round. It sends an older copy or
-    # m' instead, which is safe because the correction is relative to what was sent.
+    # m' instead, which is safe because the correction is relative to what was sent. A rank that has
+    # diverged sends weight 0, and recovers from the other ranks' mean. The treatment is what the
+    # surveys have found: which tensors are rescaled, and which get no outer momentum or boost.
     sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.treatment)
 
-    # Local steps continue meanwhile. A failure arrives as a value, and changes nothing below.
+    # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
+    # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
+    # adding outer momentum (core/compressed_all_reduce.py).
     outcome = yield AllReduceMean(sent)
+    if isinstance(outcome, FailedResponse):
+        # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either
+        # continues with the remaining ranks or stops this coroutine.
+        return
 
     # The all-reduce also carries the status of every rank. It is read first, because the correction
     # depends on which ranks are joining and which have sent new weights.
     run_state.agree(outcome)
+
+    # r_i <- r_i + (m - s_i) + beta / p (m - m'), where p is `updating_share`: the fraction of the
+    # ranks that sent new weights and not m'. Only they add the last term, so its mean has beta.
     replica.correct(
         fragment,
         sent,
         outcome,
         momentum=settings.outer_momentum,
         boost=_current_boost(run_state, settings),
-        treatment=run_state.treatment,  # names the tensors that get no outer momentum or boost
-        updating_share=run_state.updating_share,  # ranks that sent m' leave momentum to the others
+        treatment=run_state.treatment,
+        updating_share=run_state.updating_share,
     )
 
 
