@@ -185,7 +185,7 @@ class CompressingAverager(Averager):
     ) -> tuple[float, float]:
         """Sums a fragment of the final average, which ranks with a thin uplink only receive.
 
-        Their upload in fp32 would take too long (docs/design/0031-thin-uplinks.md). A rank with
+        Their upload in fp32 would take too long (docs/design/0033-sparse-averaging.md). A rank with
         period 0 reduces a chunk, and one with a period above 1 usually sends only parts.
         """
         group = self._group

@@ -2,7 +2,7 @@
 
 The source lists the digests of its pieces, every rank answers which ones it lacks, and those travel
 in chunks. Timeouts apply to each chunk. A piece that has arrived stays, so a transfer that is
-repeated with another source continues. See docs/design/0030-transfers.md.
+repeated with another source continues.
 """
 
 from __future__ import annotations

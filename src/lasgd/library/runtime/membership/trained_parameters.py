@@ -2,7 +2,7 @@
 
 Until then they are not averaged, and need neither memory nor traffic. A parameter changes if an
 optimizer trains it, or if the script updates it, as in an exponential moving average. The latter is
-found by comparing a few of its elements now and then (docs/design/0025-unfreezing.md).
+found by comparing a few of its elements now and then (docs/design/0037-external-writes.md).
 """
 
 from __future__ import annotations
