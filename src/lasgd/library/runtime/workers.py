@@ -174,11 +174,13 @@ class RankWorkers:
         context = self.context
         group = plan.group
 
+        blocking_rounds = self.communicator.blocking_rounds
         self.ddp: DDPGradientSync | None = None
-        if plan.config.ddp:  # it comes first, to handle all-reduces in place of the communicator
-            self.ddp = DDPGradientSync(context, plan.role.model, self.communicator)
+        if plan.config.ddp:  # it comes first, to handle all-reduces in place of `blocking_rounds`
+            self.ddp = DDPGradientSync(context, plan.role.model, blocking_rounds)
             self.components.append(self.ddp)
         self.components.append(self.communicator)
+        self.components.append(blocking_rounds)
 
         leave = self.sync.request_leave if group.policy.survives_lost_rank else None
         self.components.append(ParentWatchdog(context.replica.counters, group.rank, leave))

@@ -168,8 +168,9 @@ def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algori
     waited_s = {}
 
     def loop(r, model, averaging, optimizer):
-        stands_still, communicator = threading.Event(), averaging.runtime.workers.communicator
-        wait_result, reduce = communicator.wait_result, averaging.runtime.group.wait_all_reduce
+        stands_still = threading.Event()
+        rounds = averaging.runtime.workers.communicator.blocking_rounds
+        wait_result, reduce = rounds.wait_result, averaging.runtime.group.wait_all_reduce
 
         def standing_still():
             if averaging.runtime.run_state.end is not None:
@@ -181,7 +182,7 @@ def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algori
             assert averaging.runtime.run_state.end is None or stands_still.wait(LIMIT_S)
             return reduce(*arguments)
 
-        communicator.wait_result, averaging.runtime.group.wait_all_reduce = standing_still, late
+        rounds.wait_result, averaging.runtime.group.wait_all_reduce = standing_still, late
         until_finished(r, model, averaging, optimizer)
 
     ended = raise_any(run_attached(2, algorithm, loop, steps_per_round=2))

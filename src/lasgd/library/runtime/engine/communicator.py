@@ -1,16 +1,15 @@
 """The background thread that performs a rank's averaging rounds.
 
-It serves two kinds of algorithms:
+It runs the algorithm's `communicate` coroutine and answers its requests, so that the training
+thread does not wait for the network:
 
-- A non-blocking algorithm, such as LASGD, has a `communicate` coroutine. This thread runs it and
-  answers its requests, so the training thread never waits:
+    WaitNextRound     sleep until the round is due, and apply any membership change
+    AllReduceMean     run one round (rounds.py)
+    WaitHandOver      wait for the training loop's last step, before the final average
 
-      WaitNextRound     sleep until the round is due, and apply any membership change
-      AllReduceMean     run one round (rounds.py)
-      WaitHandOver      wait for the last local step, before the final average
-
-- A blocking algorithm, such as local SGD, requests all-reduces from its `compute` coroutine. The
-  training thread puts each request in one queue, and waits for the result in another.
+A round passes through several layers, whose methods are all called `wait_mean`: each blocks until
+the mean of all ranks has arrived. Baselines that block have no such coroutine, and send their
+all-reduces here from the training thread (blocking_rounds.py).
 
 While the run lasts, only this thread uses the group, because collectives are matched by their
 order. If it fails, it stores the error in the lifecycle, and the training thread raises it at the
@@ -19,36 +18,28 @@ next step boundary.
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-from lasgd.library.common.errors import DivergenceError, InternalError, PeerError
+from lasgd.library.common.errors import DivergenceError, InternalError
 from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
-    AllReduceResult,
     Answer,
-    FailedResponse,
-    StartAllReduce,
     StopResponse,
-    WaitAllReduce,
     WaitHandOver,
     WaitNextRound,
 )
 from lasgd.library.core.run_state import EndReason
+from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor
-from lasgd.library.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
+from lasgd.library.runtime.lifecycle.component import BackgroundComponent
 from lasgd.library.runtime.membership.manager import MembershipManager
 
-POLL_INTERVAL_S = 1.0
-"""How often a thread that waits on a queue checks whether the other thread or a peer has failed."""
-
-HAND_OVER_STEPS = 3
-MIN_HAND_OVER_S = 2.0
-MAX_HAND_OVER_S = 5.0
+LOOP_END_STEPS = 3
+MIN_LOOP_END_S = 2.0
+MAX_LOOP_END_S = 5.0
 """At the end of the run, the final average waits this many steps for the training loop to end,
 within these limits."""
 
@@ -56,18 +47,23 @@ CHECKPOINT_STEPS = 2
 """The training thread saves a checkpoint within this many local steps after it has become due."""
 
 MIN_STEP_POLL_S = 0.001
-"""The shortest interval at which this thread checks whether those steps have been taken."""
-
-
-class _SubmittedRound(NamedTuple):
-    """An all-reduce that the training thread has requested."""
-
-    request: AllReduceMean
-    collects_mean: bool
+MAX_STEP_POLL_S = 1.0
+"""The limits of the interval at which this thread checks whether those steps have been taken."""
 
 
 class Communicator(BackgroundComponent):
-    """The background thread that performs all averaging rounds of one rank."""
+    """The background thread that performs all averaging rounds of one rank.
+
+    The base class owns the thread, which executes `_run`, and provides:
+
+        _drive(coroutine, handler)   the loop that answers each request with `handler(request)`
+        _wait_begun()                blocks until the first gradient, or until `close`
+        _closing                     an event that `close` sets
+        _is_active()                 False after a failure on any thread, or after `close`
+        ended                        an event that is set when `_run` has returned or raised
+
+    An exception from `_run` becomes the failure of the lifecycle (lifecycle/phase.py).
+    """
 
     def __init__(self, context: RankContext, rounds: RoundExecutor, membership: MembershipManager):
         coroutine = None
@@ -78,19 +74,22 @@ class Communicator(BackgroundComponent):
         self.end_agreed_s: float | None = None
         """The `time.monotonic()` of the round in which the ranks agreed to finish."""
         self.has_loop_ended = threading.Event()
-        """Set by the training thread when it will hand over nothing more."""
+        """Set by the training thread when it will take no more local steps."""
+        self.blocking_rounds = BlockingRounds(context, rounds, communicator_ended=self.ended)
+        """The component through which blocking baselines request all-reduces from this thread."""
 
         self._context = context
         self._run_state = context.run_state
         self._rounds = rounds
         self._membership = membership
-        self._check_peers: Callable[[], None] | None = None
         self._is_first_round = True
         self._seen_checkpoint = 0  # the newest checkpoint that was due before the previous round
 
-        # Only blocking algorithms use these queues. None marks the end of the requests.
-        self._requests: queue.SimpleQueue[_SubmittedRound | None] = queue.SimpleQueue()
-        self._results: queue.SimpleQueue[AllReduceResult | FailedResponse] = queue.SimpleQueue()
+    def close(self) -> None:
+        """Asks the background thread to exit as soon as possible. The training thread calls it."""
+        # Each of these calls ends a different wait of that thread.
+        super().close()
+        self.has_loop_ended.set()
 
     # The background thread
 
@@ -101,13 +100,13 @@ class Communicator(BackgroundComponent):
         if self._coroutine is not None:
             self._drive(self._coroutine, self._handle)
 
-        # A point-to-point algorithm is of both kinds. Its `communicate` coroutine only exchanges
-        # the status, and its `compute` coroutine requests the final average afterwards.
+        # A point-to-point baseline needs both. Its `communicate` coroutine only exchanges the
+        # status, and its `compute` coroutine requests the final average afterwards.
         if self._coroutine is None or self._context.algorithm.uses_p2p:
-            self._serve_training_thread()
+            self._serve_blocking_rounds()
 
         if self._is_active():
-            self._notice_end()
+            self._check_end()
             # The final average itself may have found that no rank has finite values.
             self._raise_if_diverged()
             self._rounds.wait_final_confirmed()
@@ -115,36 +114,40 @@ class Communicator(BackgroundComponent):
 
     def _handle(self, request: Any) -> Answer:
         """Answers one request of the `communicate` coroutine."""
-        # The coroutine updates the run state between two requests, which may end the run.
-        self._notice_end()
+        self._check_end()
         if isinstance(request, WaitNextRound):
-            return self._wait_next_round(request.not_before_s)
+            return self._wait_between_rounds(request.not_before_s)
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, collects_mean=True)
         if isinstance(request, WaitHandOver):
-            return self._wait_hand_over()
+            return self._wait_last_step()
         raise InternalError(
             f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}"
         )
 
-    def _wait_next_round(self, delay_s: float) -> StopResponse | None:
-        """Waits until the next round is due. Returns StopResponse after a failure or `close`."""
+    def _wait_between_rounds(self, pause_s: float) -> StopResponse | None:
+        """Sleeps until the next round is due, and then applies any membership change.
+
+        A failure or `close` may occur during any wait, so each is followed by a check. The result
+        is then StopResponse, which makes the coroutine return.
+        """
         if self._is_first_round:
             # Until training begins, the script may still load a checkpoint into the model.
             self._wait_begun()
             self._is_first_round = False
             self._seen_checkpoint = self._run_state.checkpoint
+        if self._lifecycle.failure is not None:  # `close` needs no check: it ends the sleep below
+            return StopResponse()
 
-        if self._lifecycle.failure is None:
-            due_s = self._rounds.schedule(delay_s)
-            self._closing.wait(max(0.0, due_s - time.monotonic()))  # a sleep that `close` ends
-            self._wait_checkpoint_saved()
+        due_at_s = self._rounds.schedule(pause_s)
+        self._closing.wait(max(0.0, due_at_s - time.monotonic()))
+        self._wait_checkpoint_saved()
+        if not self._is_active():
+            return StopResponse()
 
-        if self._is_active():
-            self._membership.wait_between_rounds()
-            # This rank may have departed, or learned that the others have ended the run.
-            self._notice_end()
-
+        # Ranks join and leave here. This one may depart, or learn that the run has ended.
+        self._membership.wait_between_rounds()
+        self._check_end()
         if not self._is_active():
             return StopResponse()
         return None
@@ -152,8 +155,8 @@ class Communicator(BackgroundComponent):
     def _wait_checkpoint_saved(self) -> None:
         """Postpones a sparse round until the training thread has saved a checkpoint that is due.
 
-        All shards then hold the same latest mean, so that resuming need not send it over the slow
-        link.
+        A sparse round sends only the largest changes, because the link is slow. If every rank saves
+        its shard of the checkpoint with the same latest mean, resuming need not send that mean.
         """
         is_newly_due = self._run_state.checkpoint > self._seen_checkpoint
         self._seen_checkpoint = self._run_state.checkpoint
@@ -168,18 +171,18 @@ class Communicator(BackgroundComponent):
         while counters.local_steps < last_step and not counters.has_left:
             if time.monotonic() >= deadline_s:
                 return
-            poll_s = min(POLL_INTERVAL_S, max(MIN_STEP_POLL_S, counters.step_s / 4))
+            poll_s = min(MAX_STEP_POLL_S, max(MIN_STEP_POLL_S, counters.step_s / 4))
             if self._closing.wait(poll_s):
                 return
 
-    def _wait_hand_over(self) -> None:
+    def _wait_last_step(self) -> None:
         """Waits for the training loop to end, so that the final average includes its last step."""
         replica = self._context.replica
         # The wait is short, because all ranks share it and this rank's script may be busy with
         # something else. If it times out, the final average uses the latest copies of the model.
         replica.request_all_copies()
-        steps_s = HAND_OVER_STEPS * replica.counters.step_s
-        timeout_s = min(max(steps_s, MIN_HAND_OVER_S), MAX_HAND_OVER_S)
+        steps_s = LOOP_END_STEPS * replica.counters.step_s
+        timeout_s = min(max(steps_s, MIN_LOOP_END_S), MAX_LOOP_END_S)
         self.has_loop_ended.wait(min(timeout_s, self._max_delay_s))
 
     @property
@@ -187,36 +190,22 @@ class Communicator(BackgroundComponent):
         """The longest delay of a round. The other ranks must not time out while they wait."""
         return self._context.timeout_s / 3
 
-    def _serve_training_thread(self) -> None:
-        """Runs the all-reduces that the training thread submits, until it calls `finish`."""
-        self._notice_end()
-        while True:
-            submitted = self._wait_submitted()
-            if submitted is None:
-                return
+    def _serve_blocking_rounds(self) -> None:
+        """Runs the all-reduces that a baseline requests on the training thread, until it ends."""
+        self._check_end()
+        for submitted in self.blocking_rounds.wait_requests():
             if self._is_active():
-                self._notice_end()
-            # Even after a failure every request gets a result, because the training thread waits.
-            result = self._rounds.wait_mean(submitted.request, submitted.collects_mean)
-            self._results.put(result)
+                self._check_end()
+            self.blocking_rounds.answer(submitted)
 
-    def _wait_submitted(self) -> _SubmittedRound | None:
-        while True:
-            try:
-                return self._requests.get(timeout=POLL_INTERVAL_S)
-            except queue.Empty:
-                self._poll_peers()
+    def _check_end(self) -> None:
+        """Moves the lifecycle to its ending phase, the first time that the run state has an end.
 
-    def _poll_peers(self) -> None:
-        if self._check_peers is None or self._lifecycle.failure is not None:
-            return
-        try:
-            self._check_peers()
-        except PeerError as error:
-            self._lifecycle.fail_by_peer(error)
+        The algorithm and the membership manager set that end without telling this class. So call
+        this whenever one of them has run, before the next round or wait.
 
-    def _notice_end(self) -> None:
-        """Moves the lifecycle to its ending phase, the first time that the run state has an end."""
+        Raises DivergenceError, which ends the thread, if the reason is that all ranks diverged.
+        """
         if self._run_state.end is None or self.end_agreed_s is not None:
             return
         self.end_agreed_s = time.monotonic()
@@ -230,71 +219,3 @@ class Communicator(BackgroundComponent):
                 "recover from. Lower the learning rate, lengthen the warm-up or clip gradients, "
                 "and resume from an earlier checkpoint"
             )
-
-    # The training thread
-
-    def watch_peers(self, check_peers: Callable[[], None]) -> None:
-        """Has the background thread call `check_peers` periodically while it awaits a request.
-
-        The function raises PeerError if another rank has failed. Call this before `start`.
-        """
-        self._check_peers = check_peers
-
-    def request_handlers(self) -> RequestHandlers:
-        """Returns the handlers for the all-reduce requests of a blocking algorithm."""
-        return {
-            # Evaluation reads this mean from the model afterwards (step_driver.py).
-            AllReduceMean: self.wait_mean,
-            # Here the model moves on during the round, so the round has to collect the mean.
-            StartAllReduce: lambda start: self.submit(start.request, collects_mean=True),
-            WaitAllReduce: lambda request: self.wait_result(),
-        }
-
-    def wait_mean(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
-        """Submits an all-reduce to the background thread and waits for its result."""
-        self.submit(request)
-        return self.wait_result()
-
-    def submit(self, request: AllReduceMean, collects_mean: bool = False) -> None:
-        """Queues an all-reduce. Only one may be pending.
-
-        With `collects_mean`, its mean is also collected for evaluation.
-        """
-        self._requests.put(_SubmittedRound(request, collects_mean))
-
-    def wait_result(self) -> AllReduceResult | FailedResponse:
-        """Waits for the result of the submitted all-reduce.
-
-        The wait is bounded, because every round has a timeout.
-        """
-        if not self._results.empty():  # the round has overlapped with training completely
-            return self._results.get()
-
-        lifecycle = self._lifecycle
-        begin_s = time.monotonic()
-        is_training = self._run_state.end is None  # the final average does not count as waiting
-        result = None
-        while result is None:
-            try:
-                result = self._results.get(timeout=POLL_INTERVAL_S)
-            except queue.Empty:
-                # The thread may have put its result and ended since the timeout, so the queue is
-                # checked again after `ended`.
-                if self.ended.is_set() and self._results.empty():
-                    ended = InternalError(f"{lifecycle.where}: the communicator has ended")
-                    return FailedResponse(lifecycle.failure or ended)
-
-        if is_training and lifecycle.failure is None:
-            self._context.step_timer.record_wait(begin_s, time.monotonic())
-        return result
-
-    def finish(self) -> None:
-        """Signals that the training thread will submit no more requests."""
-        self._requests.put(None)
-
-    def close(self) -> None:
-        """Asks the background thread to exit as soon as possible."""
-        # Each of these calls ends a different wait of that thread.
-        super().close()
-        self.has_loop_ended.set()
-        self.finish()

@@ -37,7 +37,7 @@ from lasgd.library.core.algorithm_requests import (
 from lasgd.library.core.flat_layout import Section, real_view
 from lasgd.library.core.rank_counters import IntervalCallback
 from lasgd.library.core.replica import Replica
-from lasgd.library.runtime.engine.communicator import Communicator
+from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
@@ -164,7 +164,7 @@ class BucketWaiter(threading.Thread):
 class DDPGradientSync(RuntimeComponent):
     """Wraps the model in DDP, measures its communication time and converts its errors."""
 
-    def __init__(self, context: RankContext, model: nn.Module, communicator: Communicator):
+    def __init__(self, context: RankContext, model: nn.Module, rounds: BlockingRounds):
         """Opens a process group for the gradients. Collective."""
         self._bucket_callbacks: list[Callable[[], None]] = []
         self.waited_s = 0.0
@@ -172,7 +172,7 @@ class DDPGradientSync(RuntimeComponent):
         self._context = context
         self._lifecycle = context.lifecycle
         self._model = model
-        self._communicator = communicator
+        self._rounds = rounds
         self._timeout_s = context.config.start_timeout_s  # until the first step is complete
 
         gradient_group = context.group.transport.wait_gradient_group(self._timeout_s)
@@ -181,7 +181,7 @@ class DDPGradientSync(RuntimeComponent):
         # The training thread may be blocked inside DDP when this rank or another one fails. Both
         # callbacks close the process group, which makes its pending collectives fail.
         context.lifecycle.call_on_failure(gradient_group.leave)
-        communicator.watch_peers(gradient_group.check_peers)
+        rounds.watch_peers(gradient_group.check_peers)
 
         # This request is submitted again after each optimizer step.
         self._header_request: AllReduceMean | None = None
@@ -221,14 +221,14 @@ class DDPGradientSync(RuntimeComponent):
 
     def _wait_header(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
         if self._header_request is None:  # in the first step, which no `step_done` has preceded
-            self._communicator.submit(request)
+            self._rounds.submit(request)
         self._header_request = request
-        return self._communicator.wait_result()
+        return self._rounds.wait_result()
 
     def step_done(self) -> None:
         """Starts the all-reduce of the next status header, which overlaps with the forward pass."""
         if self._header_request is not None:
-            self._communicator.submit(self._header_request)
+            self._rounds.submit(self._header_request)
 
     def gradient_done(self) -> None:
         """Records the time spent waiting for DDP.

@@ -14,24 +14,35 @@ requests until a hook reports that the script has done the work:
     hook                            gradient_done()      step_done()
     completed request              ComputeGradient      StepOptimizer
 
-Any other request, such as an all-reduce, is answered inside the hook by a runtime component, and
-may block. LASGD makes none. Its communication runs on another thread (communicator.py).
+Any other request, such as an all-reduce, is answered inside the hook by a component, and may block.
+LASGD makes none. Its communication runs on another thread (communicator.py).
+
+Components are the objects that have work to do around each step. runtime/workers.py lists them:
+
+    Communicator              begins its rounds at the first gradient
+    ParentWatchdog            checks that torchrun is still alive
+    TrainedParameterMonitor   looks for frozen parameters that have begun to change
+    LoopSync                  keeps the ranks of a multi-GPU node in step
+    BlockingRounds, DDPGradientSync and P2PWorker answer the requests of the baselines
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum
 from typing import Any
 
 from lasgd.library.common.errors import ConfigurationError, InternalError
-from lasgd.library.core.algorithm_requests import (
-    AllReduceMean,
-    Answer,
-    ComputeGradient,
-    StepOptimizer,
-)
+from lasgd.library.core.algorithm_requests import Answer, ComputeGradient, Request, StepOptimizer
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+
+
+class _NoRequest(Enum):
+    """The states in which the coroutine is not suspended at a request."""
+
+    NOT_STARTED = "`start` has not been called"
+    RETURNED = "the algorithm has ended"
 
 
 class StepDriver:
@@ -44,10 +55,8 @@ class StepDriver:
         request, the first takes precedence.
         """
         self._replica = context.replica
-        self._run_state = context.run_state
         self._lifecycle = context.lifecycle
         self._timer = context.step_timer
-        self._means = context.means
         self._components = components
 
         self._handlers: dict[type, Callable[[Any], Answer]] = {}
@@ -56,24 +65,25 @@ class StepDriver:
                 self._handlers.setdefault(request_type, handler)
 
         self._coroutine = context.algorithm.compute(context.replica, context.run_state)
-        # The ComputeGradient or StepOptimizer at which the coroutine is suspended. It is None once
-        # the coroutine has returned.
-        self._request: Any = None
-        # Whether a blocking all-reduce has just made the replica equal to the mean of all ranks.
-        self._holds_mean = False
+        # NOT_STARTED, then ComputeGradient and StepOptimizer in turn, and finally RETURNED.
+        self._request: Request | _NoRequest = _NoRequest.NOT_STARTED
 
     @property
     def has_ended(self) -> bool:
         """Whether the algorithm's coroutine has returned."""
-        return self._request is None
+        return self._request is _NoRequest.RETURNED
 
     def start(self) -> None:
         """Runs the algorithm up to its first request for a gradient."""
         self._request = next(self._coroutine)
 
     def gradient_done(self) -> None:
-        """Advances the algorithm after the backward pass, just before the optimizer steps."""
-        # A frozen replica has stored the final average, which replaces whatever later steps do.
+        """Advances the algorithm after the backward pass, just before the optimizer steps.
+
+        Raises ConfigurationError if the run has finished, and the step would spoil its result.
+        """
+        # A step after the end would make the ranks' models differ. It is harmless only if the
+        # replica is frozen, because the stored final average then overwrites it.
         if self.has_ended and not self._replica.is_frozen:
             raise ConfigurationError(
                 f"{self._lifecycle.where}: a local step after the run has finished, which this "
@@ -99,13 +109,15 @@ class StepDriver:
     def step_done(self, now_s: float, skipped: int) -> None:
         """Advances the algorithm after an optimizer step. This is the step boundary.
 
-        `skipped` counts the steps that a GradScaler has skipped.
+        `skipped` is the number of steps since the previous call that have trained on no new batch,
+        for example because a GradScaler has skipped them.
         """
         # On a GPU the step has only been enqueued. The communicator's stream waits for this fence.
         self._replica.fences.after_training()
 
         # The step is counted first, because the algorithm may send the counters in a round.
         self._timer.step_done(now_s)
+        # The timer adds one batch of samples for every step, which is too many for skipped ones.
         counters = self._replica.counters
         counters.samples -= skipped * counters.batch_size
 
@@ -125,12 +137,13 @@ class StepDriver:
                 answer = self._handle(request)
                 request = self._coroutine.send(answer)
         except StopIteration:
-            request = None
+            request = _NoRequest.RETURNED
             for component in self._components:
                 component.finish()
 
-        if self._holds_mean and isinstance(request, ComputeGradient):
-            self._collect_mean()
+        if isinstance(request, ComputeGradient):
+            for component in self._components:
+                component.gradient_requested()
         self._request = request
 
     def close(self) -> None:
@@ -148,13 +161,4 @@ class StepDriver:
         answer = handler(request)
         # After a failure the answer has no values, so the algorithm must not continue with it.
         self._lifecycle.raise_failure()
-        if isinstance(request, AllReduceMean):
-            self._holds_mean = not request.exact  # the final average is applied separately
         return answer
-
-    def _collect_mean(self) -> None:
-        """Copies the model for evaluation, before the next local step moves it off the mean."""
-        # The result of the all-reduce would not do, because it may be a mean of gradients.
-        self._holds_mean = False
-        if self._means.is_wanted(self._run_state):
-            self._means.take(0, self._replica.parameters(), self._run_state)
