@@ -65,7 +65,7 @@ def train_with_lasgd(tasks: Sequence[Task], seed: int) -> tuple[float, int]:
                 task.loss(task.model, generator).backward()
                 task.step()
                 time.sleep(PAUSE_S)
-        return len(averaging.runtime.run_state.health_incidents)
+        return len(averaging.runtime.run_state.membership.health_incidents)
 
     resets = run_ranks(len(tasks), torch.device("cpu"), train)[0]
     return tasks[0].error(), resets

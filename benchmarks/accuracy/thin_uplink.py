@@ -52,7 +52,11 @@ def train(
             task.loss(model, generator, task.batch_size).backward()
             task.update(model, optimizer, averaging.progress)
             history.append(
-                (state.round, state.fragments, max(state.shares.periods.values(), default=1))
+                (
+                    state.round,
+                    state.fragments,
+                    max(state.round_format.shares.periods.values(), default=1),
+                )
             )
             time.sleep(max(0.0, due_s - time.monotonic()))
     record = {"steps": len(history), "wall_s": time.monotonic() - begin_s}

@@ -78,7 +78,7 @@ def honest_row(number: int, has_schedule: bool) -> list[float]:
 def run_round(run_state: SharedRunState, table: np.ndarray) -> None:
     """Applies a status table, and reads what a rank derives from the result."""
     run_state.agree(AllReduceResult(None, torch.from_numpy(table)))
-    assert run_state.due_s >= 0 and 0 in run_state.periods and run_state.fragments >= 1
+    assert run_state.pause_s >= 0 and 0 in run_state.periods and run_state.fragments >= 1
     assert run_state.expected_transfers is not None
     if run_state.sample_schedule is not None:
         run_state.sample_schedule.extended(0, 8)
@@ -132,7 +132,7 @@ def member_status() -> Process:
         plan_transition([report.status])
         run_state = new_run_state(has_schedule=False)
         run_state.load_state_dict(report.run_state)
-        run_state.set_members((0, 1), has_joining_ranks=False)
+        run_state.set_members((0, 1), some_lack_mean=False)
         for _ in range(2):  # the duration of a round counts in the next one
             run_round(run_state, with_sampler if run_state.sample_schedule else table)
 
@@ -146,7 +146,7 @@ def member_status_seeds() -> list[bytes]:
         run_state = new_run_state(has_schedule)
         for number in range(1, rounds + 1):
             run_round(run_state, np.array([honest_row(number, has_schedule)] * 2))
-        run_state.set_members((1, 2), has_joining_ranks=True)
+        run_state.set_members((1, 2), some_lack_mean=True)
         status = asdict(MemberSyncState(rank=1, generation="g", round=rounds))
         report = MemberReport(status, (4, 1), run_state.state_dict(), 0, 1e6, {"bias": True}, False)
         seeds.append(encode(report))

@@ -384,7 +384,7 @@ def unhealthy_rank_recovers(device: torch.device, steps: int) -> Outcome:
                 _wait_rounds_halfway(averaging, number, steps)
             _wait(
                 lambda: (
-                    bool(averaging.runtime.run_state.health_incidents)
+                    bool(averaging.runtime.run_state.membership.health_incidents)
                     and not averaging.runtime.replica.is_recovering
                 )
             )
@@ -395,7 +395,7 @@ def unhealthy_rank_recovers(device: torch.device, steps: int) -> Outcome:
     runs = run_ranks(2, device, body)
     values = [_copies(job.model) for job in jobs]
     unhealthy_ranks = sorted(
-        {incident.rank for incident in runs[0].runtime.run_state.health_incidents}
+        {incident.rank for incident in runs[0].runtime.run_state.membership.health_incidents}
     )
     figures = {
         "reported_ranks": unhealthy_ranks,

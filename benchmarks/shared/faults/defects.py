@@ -13,7 +13,7 @@ from unittest import mock
 from lasgd.library.core import membership_transition
 from lasgd.library.core.membership_transition import MemberSyncState
 from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_membership import RunMembership
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
@@ -45,7 +45,7 @@ def leaves_after_one_cycle():
     has_sent_a_cycle = property(lambda self: self._rounds >= len(self._replica.fragments))
     with (
         mock.patch.object(Departure, "is_complete", has_sent_a_cycle),
-        mock.patch.object(SharedRunState, "_update_leaving", lambda self, table: None),
+        mock.patch.object(RunMembership, "_find_leaving", lambda self, table: frozenset()),
     ):
         yield
 

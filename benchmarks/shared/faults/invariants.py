@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from lasgd.library.core.run_state import MAX_DEPARTURE_S
+from lasgd.library.core.round_format import MAX_DEPARTURE_S
 from shared.faults.schedule import Schedule
 from shared.faults.workload import MAX_PROCESSES
 

@@ -161,7 +161,7 @@ def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) ->
                 averaging.runtime.run_state.has_final_average,
             )
             record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
-            if averaging.runtime.run_state.flush_cycles:
+            if averaging.runtime.run_state.end_plan.flush_cycles:
                 record("flushing")
 
     record(

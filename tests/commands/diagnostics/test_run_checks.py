@@ -57,7 +57,7 @@ def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkey
             assert [row.route for row in stats.ranks] == [None, route] and stats.ranks[
                 1
             ].round_trip_s > 0
-            assert stats.lost == [] and runs[0].runtime.run_state.changes == []
+            assert stats.lost == [] and runs[0].runtime.run_state.membership.changes == []
             inbox = runs[0].runtime.group.rendezvous.messenger._inbox.copy()
             assert all(channel != run_checks.DISCARDED_CHANNEL for channel, _ in inbox)
             has_failed.set()

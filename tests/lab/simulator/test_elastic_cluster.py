@@ -101,7 +101,7 @@ class Run:
         assert self.missed_faults == []
         present = [rank.counters.rank for rank in self.cluster.present]
         assert len({tuple(self.works[rank].model.x.tolist()) for rank in present}) == 1
-        counted = self.run_state.samples_by_rank
+        counted = self.run_state.membership.samples_by_rank
         assert sum(counted.values()) == self.run_state.samples
         for rank, samples in counted.items():
             assert samples <= self.steps[rank]
@@ -117,7 +117,7 @@ def test_without_faults_nothing_changes():
 def test_a_dead_rank_costs_its_steps_since_the_last_round_and_nothing_else():
     run = Run("kill=2@10s").check()
     assert [rank.counters.rank for rank in run.cluster.present] == [0, 1, 3]
-    assert 0 <= run.steps[2] - run.run_state.samples_by_rank[2] <= 2
+    assert 0 <= run.steps[2] - run.run_state.membership.samples_by_rank[2] <= 2
     assert run.steps[2] in (99, 100)
     assert min(run.steps[rank] for rank in (0, 1, 3)) >= 300  # no rank has waited
 
@@ -133,14 +133,14 @@ def test_a_rank_that_hangs_loses_its_time_and_is_in_again():
     assert len(run.cluster.present) == 4
     assert run.steps[1] == pytest.approx(250, abs=2)
     assert run.steps[0] == run.steps[2] >= 300
-    assert run.run_state.samples_by_rank[1] == pytest.approx(250, abs=3)
+    assert run.run_state.membership.samples_by_rank[1] == pytest.approx(250, abs=3)
 
 
 def test_a_short_hang_only_makes_a_round_late():
     run = Run("hang=1@10s:500ms").check()
     assert run.steps[1] == pytest.approx(295, abs=2)
     assert run.steps[0] >= 300
-    assert run.run_state.health_incidents == []
+    assert run.run_state.membership.health_incidents == []
 
 
 @pytest.mark.timeout(30)  # where it fails, the run never ends
@@ -148,7 +148,7 @@ def test_a_short_hang_only_makes_a_round_late():
 def test_ranks_that_were_all_away_at_once_continue_together(faults):
     run = Run(faults, initial_ranks=2).check()
     assert run.steps[1] == pytest.approx(260, abs=3)
-    assert run.run_state.samples_by_rank[1] == pytest.approx(260, abs=3)
+    assert run.run_state.membership.samples_by_rank[1] == pytest.approx(260, abs=3)
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def test_a_rank_that_dies_in_its_first_step_is_not_waited_for():
 def test_ranks_that_are_cut_off_train_on_alone_and_all_of_it_counts():
     run = Run("cut=0,1|2,3@10s:5s").check()
     assert min(run.steps) >= 300
-    assert sum(run.run_state.samples_by_rank.values()) >= 4 * 299
+    assert sum(run.run_state.membership.samples_by_rank.values()) >= 4 * 299
 
 
 def test_what_a_rank_has_learned_alone_is_merged():
@@ -192,16 +192,16 @@ def test_a_joining_rank_takes_the_mean_recovers_for_a_cycle_and_counts():
     run = Run("join=@10s", fragments=2).check()
     assert [rank.counters.rank for rank in run.cluster.present] == [0, 1, 2, 3, 4]
     assert 190 <= run.steps[4] <= 200
-    assert run.run_state.samples_by_rank[4] >= run.steps[4] - 2
+    assert run.run_state.membership.samples_by_rank[4] >= run.steps[4] - 2
     assert run.works[4].first_point > 1.0  # it begins where the others are, not at 0
     assert min(run.steps[:4]) >= 300
 
 
 def test_a_rank_that_becomes_nan_takes_the_others_mean():
     run = Run("nan=3@round50").check()
-    assert [(event.rank, event.health.name) for event in run.run_state.health_incidents] == [
-        (3, "NOT_FINITE")
-    ]
+    assert [
+        (event.rank, event.health.name) for event in run.run_state.membership.health_incidents
+    ] == [(3, "NOT_FINITE")]
     assert torch.isfinite(run.works[3].model.x).all()
 
 

@@ -66,7 +66,9 @@ def test_a_rank_that_held_nan_has_the_same_mean_as_the_others():
     ranks = descend(ranks_with("auto"), 8)
     ranks.models[1].weight.data.fill_(math.nan)
     common_mean(descend(ranks, 8).replicas)
-    assert ranks.run_states[0].health_incidents and ranks.models[1].weight.isfinite().all()
+    assert (
+        ranks.run_states[0].membership.health_incidents and ranks.models[1].weight.isfinite().all()
+    )
 
 
 @pytest.mark.parametrize("health, known", [(Health.JOINING, 0), (Health.RETURNING, 6)])

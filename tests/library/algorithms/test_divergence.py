@@ -7,7 +7,7 @@ import torch
 
 from lasgd.library.core.replica_health import MAX_DRIFT_GROWTH, Health
 from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_state import HealthIncident
+from lasgd.library.core.run_membership import HealthIncident
 from scripted_driver import Point, Ranks, vector
 
 BETA = 0.5
@@ -41,7 +41,7 @@ def started(**options) -> Ranks:
     ranks = ranks_of(**options)
     for _ in range(6):
         cycle(ranks, [1 + 0.1 * rank for rank in range(ranks.n)])
-    assert ranks.run_states[0].health_incidents == []
+    assert ranks.run_states[0].membership.health_incidents == []
     return ranks
 
 
@@ -52,7 +52,7 @@ def test_a_rank_that_diverges_contributes_nothing_from_the_round_on_in_which_it_
     ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
-    assert ranks.run_states[0].health_incidents == [
+    assert ranks.run_states[0].membership.health_incidents == [
         HealthIncident(1, ranks.run_states[0].round - 3, Health.DIVERGED)
     ]
     assert all(ranks.replicas[rank].health is Health.HEALTHY for rank in (0, 2, 3))
@@ -70,7 +70,7 @@ def test_it_is_judged_again_after_that_and_the_others_continue_together():
         move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
         for _ in range(6):
             cycle(ranks, [1.0] * 4)
-    assert [incident.rank for incident in ranks.run_states[2].health_incidents] == [1, 1]
+    assert [incident.rank for incident in ranks.run_states[2].membership.health_incidents] == [1, 1]
     ranks.cycle()
     ranks.boundary()
     assert max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models) < 20
@@ -81,7 +81,7 @@ def test_a_step_that_is_merely_large_takes_part():
     move(ranks, 1, 0.5 * MAX_DRIFT_GROWTH)
     sum_before = ranks.sum_of_z()
     ranks.round()
-    assert ranks.run_states[0].health_incidents == []
+    assert ranks.run_states[0].membership.health_incidents == []
     fragment = ranks.replicas[0].fragments[0]
     others = [element for element in range(8) if not fragment.begin <= element < fragment.end]
     assert torch.allclose(ranks.sum_of_z()[others], sum_before[others])
@@ -98,7 +98,12 @@ def test_where_all_ranks_steps_grow_at_once_nobody_ends_and_nobody_loses_a_step(
     before = [ranks.z(rank) for rank in range(4)]
     ranks.round()
     assert ranks.run_states[0].end is None
-    assert [incident.rank for incident in ranks.run_states[0].health_incidents] == [0, 1, 2, 3]
+    assert [incident.rank for incident in ranks.run_states[0].membership.health_incidents] == [
+        0,
+        1,
+        2,
+        3,
+    ]
     assert all(replica.health is Health.HEALTHY for replica in ranks.replicas)
     assert all(torch.equal(ranks.z(rank), before[rank]) for rank in range(4))
     ranks.boundary()
@@ -136,7 +141,7 @@ def test_nan_on_all_ranks_after_that_is_still_the_end():
     ranks.boundary()
     ranks.round()
     assert ranks.run_states[0].end is not None
-    assert {incident.health for incident in ranks.run_states[0].health_incidents} == {
+    assert {incident.health for incident in ranks.run_states[0].membership.health_incidents} == {
         Health.NOT_FINITE
     }
 
@@ -179,7 +184,7 @@ def test_without_outer_momentum_there_is_no_mean_to_measure_by():
         cycle(ranks, [1.0] * 4)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
-    assert ranks.run_states[0].health_incidents == []
+    assert ranks.run_states[0].membership.health_incidents == []
 
 
 def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
@@ -195,7 +200,7 @@ def test_one_that_was_recovering_when_it_was_stored_recovers_when_it_continues()
     ranks.boundary()
     ranks.replicas[1].load_state(ranks.replicas[1].wait_state(1.0) | {"is_recovering": True})
     ranks.round()
-    assert [incident.rank for incident in ranks.run_states[0].health_incidents] == [1]
+    assert [incident.rank for incident in ranks.run_states[0].membership.health_incidents] == [1]
     for _ in range(3):
         ranks.round()
     assert not ranks.replicas[1].is_recovering
@@ -204,7 +209,7 @@ def test_one_that_was_recovering_when_it_was_stored_recovers_when_it_continues()
 def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
     ranks = started(fragments=4)
     for run_state in ranks.run_states:
-        run_state.controller.fragments = 8
+        run_state.round_format.controller.fragments = 8
     for _ in range(5):
         ranks.round()
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
@@ -218,5 +223,7 @@ def test_a_rank_whose_steps_are_larger_from_now_on_recovers_once():
     for _ in range(8):
         cycle(ranks, [1.0, 30 * MAX_DRIFT_GROWTH, 1.0, 1.0])
     assert [
-        incident.rank for incident in ranks.run_states[0].health_incidents if incident.rank == 1
+        incident.rank
+        for incident in ranks.run_states[0].membership.health_incidents
+        if incident.rank == 1
     ] == [1]

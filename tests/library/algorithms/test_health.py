@@ -7,7 +7,8 @@ import torch
 from torch import nn
 
 from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_state import EndReason, HealthIncident
+from lasgd.library.core.run_membership import HealthIncident
+from lasgd.library.core.run_state import EndReason
 from scripted_driver import Point, Ranks, towards, vector
 
 
@@ -37,8 +38,11 @@ def test_a_rank_with_nan_or_inf_contributes_nothing_and_takes_the_others_mean(va
     healthy = at < 6 // fragments  # where fragment 0 is unhealthy, rank 1 has never contributed
     if healthy:
         assert all(vector(m).tolist() == [1.0] * 6 for m in ranks.models)  # the mean of 0 and 2
-    assert [s.rank for s in ranks.run_states[0].health_incidents] == [1]
-    assert ranks.run_states[0].health_incidents == ranks.run_states[2].health_incidents
+    assert [s.rank for s in ranks.run_states[0].membership.health_incidents] == [1]
+    assert (
+        ranks.run_states[0].membership.health_incidents
+        == ranks.run_states[2].membership.health_incidents
+    )
 
 
 def test_an_unhealthy_rank_applies_nothing_until_it_has_adopted_a_whole_cycle():
@@ -74,7 +78,7 @@ def test_the_incident_is_reported_once_with_rank_and_round():
     for _ in range(6):
         ranks.round()
         ranks.boundary()
-    assert ranks.run_states[1].health_incidents == [HealthIncident(rank=0, round=2)]
+    assert ranks.run_states[1].membership.health_incidents == [HealthIncident(rank=0, round=2)]
 
 
 def test_a_rank_that_becomes_unhealthy_twice_is_reported_twice():
@@ -84,7 +88,7 @@ def test_a_rank_that_becomes_unhealthy_twice_is_reported_twice():
         for _ in range(3):
             ranks.round()
             ranks.boundary()
-    assert [s.rank for s in ranks.run_states[0].health_incidents] == [0, 0]
+    assert [s.rank for s in ranks.run_states[0].membership.health_incidents] == [0, 0]
 
 
 def test_nan_on_all_ranks_is_the_end_on_all_in_the_same_round():
@@ -129,7 +133,7 @@ def test_a_repartition_while_a_rank_recovers_makes_it_take_a_whole_new_cycle(to)
     ranks.round()
     spoil(ranks, 1, at=3)
     for run_state in ranks.run_states:
-        run_state.controller.fragments = to
+        run_state.round_format.controller.fragments = to
     for _ in range(2 + 2 * to):
         ranks.round()
         ranks.boundary()
@@ -143,7 +147,7 @@ def test_a_repartition_before_the_recovered_rank_has_applied_anything_loses_noth
     spoil(ranks, 1)
     ranks.cycle()  # adopted, but rank 1 is in the middle of a long step
     for run_state in ranks.run_states:
-        run_state.controller.fragments = 3
+        run_state.round_format.controller.fragments = 3
     ranks.round()
     recovered = []
     ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
@@ -189,7 +193,7 @@ def test_nan_in_a_batchnorm_buffer_heals_like_one_in_a_parameter():
     ranks.round()
     ranks.boundary()
     assert [m.running_mean.tolist() for m in ranks.models] == [[2.0] * 3] * 3
-    assert ranks.run_states[0].health_incidents == [HealthIncident(rank=1, round=1)]
+    assert ranks.run_states[0].membership.health_incidents == [HealthIncident(rank=1, round=1)]
 
 
 def test_nan_is_found_wherever_it_is_in_a_large_vector():

@@ -109,7 +109,7 @@ def test_a_straggler_changes_others_staleness_but_not_their_steps_nor_the_round_
     assert [t.local_steps for t in even.tallies] == [12, 12, 12]
     assert [t.local_steps for t in uneven.tallies] == [12, 12, 3]
     assert uneven.run_states[0].round == even.run_states[0].round == 12
-    assert uneven.run_states[0].due_s == even.run_states[0].due_s == 1.0
+    assert uneven.run_states[0].pause_s == even.run_states[0].pause_s == 1.0
     # The straggler's own steps are long, so it counts fewer of them per round; the sum is untouched
     # by its absence.
     assert uneven.tallies[0].staleness.max_steps == even.tallies[0].staleness.max_steps
@@ -218,7 +218,7 @@ def play(ranks: Ranks, schedule, check) -> None:
             under_way = False
         elif what == "recut":
             for run_state in ranks.run_states:
-                run_state.controller.fragments = number
+                run_state.round_format.controller.fragments = number
         check()
 
 

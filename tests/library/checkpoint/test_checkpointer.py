@@ -56,7 +56,7 @@ class Rank:
 
     def save(self, number: int) -> None:
         """Makes checkpoint `number` due, as a round would, and waits until it is written."""
-        self.averaging.runtime.run_state.checkpoint = number
+        self.averaging.runtime.run_state.milestones.checkpoint = number
         self.checkpointer.save_if_due()
         written = threading.Event()
         self.checkpointer._saver._writer.submit(written.set)
@@ -93,7 +93,7 @@ def folder(tmp_path, start):
             rank.averaging.runtime.counters.samples = 100 * number + index
             run_state = rank.averaging.runtime.run_state
             run_state.round = run_state.elapsed_s = 10 * number + index
-            run_state.evaluation, run_state.samples = number, 200 * number + 1
+            run_state.milestones.evaluation, run_state.samples = number, 200 * number + 1
             rank.save(number)
     return tmp_path
 
@@ -101,7 +101,7 @@ def folder(tmp_path, start):
 def resume(ranks: list[Rank]) -> list[int]:
     """Resumes all ranks and returns the checkpoint number of each."""
     assert all(raise_any(wait_all([rank.checkpointer.resume for rank in ranks])))
-    return [rank.averaging.runtime.loop_state.durable_checkpoint for rank in ranks]
+    return [rank.averaging.runtime.loop_state.milestones.durable_checkpoint for rank in ranks]
 
 
 def damage(folder: Path, number: int, index: int, how: str) -> None:
@@ -324,7 +324,7 @@ def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(
     for number, bias in enumerate([0.5, torch.nan, torch.nan, 0.5, 0.5], start=1):
         rank.model[0].bias.data.fill_(bias)
         # as a round would
-        rank.averaging.runtime.run_state.durable_checkpoint = (
+        rank.averaging.runtime.run_state.milestones.durable_checkpoint = (
             rank.averaging.runtime.counters.saved_checkpoint
         )
         rank.save(number)
@@ -345,7 +345,7 @@ def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_pat
     assert disk_is_busy.wait(LIMIT_S)
     for number in range(1, 7):
         rank.model[0].bias.data.fill_(number)
-        rank.averaging.runtime.run_state.checkpoint = number
+        rank.averaging.runtime.run_state.milestones.checkpoint = number
         rank.checkpointer.save_if_due()
     disk_is_free.set()
     rank.checkpointer.close()
@@ -393,7 +393,7 @@ def test_a_model_with_an_infinite_mask_resumes(tmp_path):
         averaging = alone(model, torch.optim.SGD(model.parameters()))
         with lasgd.Checkpointer(tmp_path, averaging, {"model": model}) as checkpointer:
             assert checkpointer.resume() == resumes
-            averaging.runtime.run_state.checkpoint = 1
+            averaging.runtime.run_state.milestones.checkpoint = 1
         averaging.close()
 
 

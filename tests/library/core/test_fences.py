@@ -369,7 +369,7 @@ def test_averages_in_a_wire_format_lose_no_step_wherever_they_are_quantized(kind
                 fragment = one.replica.next_fragment(2)
                 sent = one.replica.snapshot_of_copy(fragment)
                 if gpu.random.random() < 0.2:
-                    run_state.controller.wire = "fp32"
+                    run_state.round_format.controller.wire = "fp32"
                 with one.replica.fences.side_stream():
                     mean, _ = averager.wait_mean(AllReduceMean(sent), header, 1.0)
                 one.replica.correct(fragment, sent, mean, momentum=0.0)

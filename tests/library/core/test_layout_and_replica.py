@@ -215,7 +215,7 @@ def test_batchnorm_variance_is_never_negative(schedule, seed):
             under_way = False
         elif what == "recut":
             for run_state in ranks.run_states:
-                run_state.controller.fragments = rank + 1
+                run_state.round_format.controller.fragments = rank + 1
         assert all((m.running_var >= 0).all() for m in models)
 
 
@@ -314,7 +314,7 @@ def test_a_repartition_counts_no_staleness_for_what_has_been_applied_already():
         ranks.boundary()
     assert ranks.tallies[0].staleness.merges == 8
     for run_state in ranks.run_states:
-        run_state.controller.fragments = 2
+        run_state.round_format.controller.fragments = 2
     ranks.round()
     ranks.boundary()
     assert (ranks.tallies[0].staleness.merges, ranks.tallies[0].staleness.max_steps) == (9, 1)
@@ -326,7 +326,7 @@ def test_a_repartition_joins_what_is_applied_and_what_is_not_without_applying_an
     ranks.boundary()  # the first half is applied, its residual is spent
     ranks.round()  # the second half is not
     for run_state in ranks.run_states:
-        run_state.controller.fragments = 1
+        run_state.round_format.controller.fragments = 1
     total = ranks.sum_of_z()
     ranks.begin_round()
     assert [s.tolist() for s in ranks.sent] == [[4.0] * 4] * 2
@@ -348,7 +348,7 @@ def test_a_repartition_sends_the_buffers_own_values_where_no_mean_is_to_be_appli
     ranks.begin_round()
     ranks.fail(RuntimeError("lost"))
     for run_state in ranks.run_states:
-        run_state.controller.fragments = 1
+        run_state.round_format.controller.fragments = 1
     ranks.begin_round()
     assert ranks.sent[0].tolist() == [1.0, 1.0, 0.0, 0.0, 5.0, 5.0, 1.0, 1.0]
 

@@ -14,16 +14,17 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_state import EndReason, HealthIncident, MembershipChange, SharedRunState
+from lasgd.library.core.run_membership import HealthIncident, MembershipChange
+from lasgd.library.core.run_state import EndReason, SharedRunState
 
 # The agreement
 
 
 def set_members(
-    run_states: list[SharedRunState], members: tuple[int, ...], has_joining_ranks: bool = False
+    run_states: list[SharedRunState], members: tuple[int, ...], some_lack_mean: bool = False
 ) -> None:
     for run_state in run_states:
-        run_state.set_members(members, has_joining_ranks)
+        run_state.set_members(members, some_lack_mean)
 
 
 def round_of(
@@ -63,7 +64,7 @@ def test_one_that_comes_back_is_counted_once():
     set_members(run_states[:1], (0,))
     round_of(run_states[:1], (0,), (15,))
     run_states[1].load_state_dict(run_states[0].state_dict())
-    set_members(run_states, (0, 1), has_joining_ranks=True)
+    set_members(run_states, (0, 1), some_lack_mean=True)
     round_of(run_states, (0, 1), (16, 29))
     assert [run_state.samples for run_state in run_states] == [45, 45]
 
@@ -85,8 +86,8 @@ def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
         round_of(members, (0, 1), (done, done))
     newcomer.load_state_dict(json.loads(json.dumps(members[0].state_dict())))
     everybody = [*members, newcomer]
-    set_members(everybody, (0, 1, 7), has_joining_ranks=True)
-    assert newcomer.changes == [MembershipChange(19, joined=(7,), lost=())]
+    set_members(everybody, (0, 1, 7), some_lack_mean=True)
+    assert newcomer.membership.changes == [MembershipChange(19, joined=(7,), lost=())]
     for done in range(200, 400, 10):
         round_of(everybody, (0, 1, 7), (done, done, done - 200))
         clocks = [run_state.state_dict() for run_state in everybody]
@@ -97,7 +98,7 @@ def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
 
 def test_averages_are_sent_in_fp32_while_a_joining_rank_recovers():
     run_states = [SharedRunState(2, samples=1000, wire="int8") for _ in range(2)]
-    set_members(run_states, (0, 1), has_joining_ranks=True)
+    set_members(run_states, (0, 1), some_lack_mean=True)
     assert run_states[0].wire == "fp32"
     round_of(run_states, (0, 1), (1, 1), unhealthy={1: Health.JOINING})
     assert run_states[0].wire == "fp32"
@@ -109,7 +110,7 @@ def test_ranks_keep_their_numbers_in_health_incidents():
     run_states = [SharedRunState(2, samples=1000) for _ in range(2)]
     set_members(run_states, (3, 8))
     round_of(run_states, (3, 8), (1, 1), unhealthy={8: Health.JOINING})
-    assert run_states[0].health_incidents == [HealthIncident(8, 1, Health.JOINING)]
+    assert run_states[0].membership.health_incidents == [HealthIncident(8, 1, Health.JOINING)]
 
 
 # The replica

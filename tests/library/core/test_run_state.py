@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 
 import pytest
@@ -13,13 +14,9 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.library.core.communication_controller import MAX_FRAGMENTS, CommunicationController
 from lasgd.library.core.rank_counters import RankCounters, StalenessStats
-from lasgd.library.core.run_state import (
-    INITIAL_ROUND_INTERVAL_S,
-    MAX_ROUND_INTERVAL_S,
-    EndReason,
-    HealthIncident,
-    SharedRunState,
-)
+from lasgd.library.core.round_pace import INITIAL_ROUND_INTERVAL_S, MAX_ROUND_INTERVAL_S
+from lasgd.library.core.run_membership import HealthIncident
+from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import MAX_FIRST_STEP_S
 
@@ -56,45 +53,45 @@ def run_states(n: int, samples: int = 100, **options) -> list[SharedRunState]:
 def test_the_next_round_is_due_after_the_median_ranks_step_not_after_the_stragglers():
     ranks = run_states(4, steps_per_round=2.0)
     agree(ranks, [counters(step_s=s) for s in (0.1, 0.1, 0.2, 9.0)])
-    assert {p.due_s for p in ranks} == {0.2}
+    assert {p.pause_s for p in ranks} == {0.2}
 
 
 def test_a_first_step_that_has_compiled_the_model_does_not_put_off_the_next_round_for_as_long():
     ranks = run_states(2)
     agree(ranks, [counters(1, step_s=60.0)] * 2)
-    assert ranks[0].due_s == MAX_FIRST_STEP_S
+    assert ranks[0].pause_s == MAX_FIRST_STEP_S
     agree(ranks, [counters(2, step_s=0.1)] * 2)
-    assert ranks[0].due_s == 0.1
+    assert ranks[0].pause_s == 0.1
 
 
 def test_rounds_far_apart_come_sooner_where_a_milestone_or_the_end_is_near():
     ranks = run_states(2, samples=1000, steps_per_round=1e6, evaluations=4)
     # 15 samples a second, the next mark at 250
     agree(ranks, [counters(100, step_s=0.1), counters(50, step_s=0.2)])
-    assert ranks[0].due_s == pytest.approx(100 / 15)
+    assert ranks[0].pause_s == pytest.approx(100 / 15)
     agree(ranks, [counters(125, step_s=0.1), counters(124, step_s=0.2)])  # one sample short
-    assert ranks[0].due_s == pytest.approx(0.1), "but never oftener than every local step"
+    assert ranks[0].pause_s == pytest.approx(0.1), "but never oftener than every local step"
 
 
-@pytest.mark.parametrize("step_s, due_s", [(0.1, MAX_ROUND_INTERVAL_S), (100.0, 100.0)])
-def test_ranks_run_a_round_after_a_while_whatever_the_round_interval(step_s, due_s):
+@pytest.mark.parametrize("step_s, pause_s", [(0.1, MAX_ROUND_INTERVAL_S), (100.0, 100.0)])
+def test_ranks_run_a_round_after_a_while_whatever_the_round_interval(step_s, pause_s):
     ranks = run_states(2, samples=10**9, steps_per_round=1e6)
     agree(ranks, [counters(10, step_s=step_s)] * 2)
-    assert ranks[0].due_s == due_s
+    assert ranks[0].pause_s == pause_s
 
 
 def test_of_two_ranks_the_faster_one_is_the_median():
     ranks = run_states(2)
     agree(ranks, [counters(step_s=0.4), counters(step_s=0.1)])
-    assert ranks[0].due_s == 0.1
+    assert ranks[0].pause_s == 0.1
 
 
 def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
     ranks = run_states(3)
     agree(ranks, [counters(), counters(), counters()])
-    assert ranks[0].due_s == INITIAL_ROUND_INTERVAL_S
+    assert ranks[0].pause_s == INITIAL_ROUND_INTERVAL_S
     agree(ranks, [counters(step_s=3.0), counters(), counters()])
-    assert ranks[0].due_s == 3.0
+    assert ranks[0].pause_s == 3.0
 
 
 @given(
@@ -137,7 +134,7 @@ def test_without_milestones_none_is_ever_reached():
 def test_a_checkpoint_is_durable_when_the_last_rank_has_it():
     ranks = run_states(2)
     agree(ranks, [counters(saved_checkpoint=3), counters(saved_checkpoint=2)])
-    assert ranks[0].durable_checkpoint == 2
+    assert ranks[0].milestones.durable_checkpoint == 2
 
 
 def test_one_rank_that_asks_to_stop_ends_all_with_one_more_checkpoint():
@@ -181,7 +178,7 @@ def test_no_weight_at_all_is_divergence():
     ranks = run_states(2)
     agree(ranks, [counters(), counters()], weights=[0.0, 0.0], unhealthy=(0, 1))
     assert ranks[1].end is EndReason.DIVERGED
-    assert ranks[1].health_incidents == [HealthIncident(0, 1), HealthIncident(1, 1)]
+    assert ranks[1].membership.health_incidents == [HealthIncident(0, 1), HealthIncident(1, 1)]
 
 
 def test_sample_counts_above_two_to_the_24_are_exact():
@@ -195,9 +192,16 @@ def test_sample_counts_above_two_to_the_24_are_exact():
 def test_a_failed_round_changes_nothing():
     (run_state,) = run_states(1)
     agree([run_state], [counters(3, step_s=1.0)])
-    before = {k: v for k, v in vars(run_state).items() if k != "_header"}
+    before = pickle.dumps(run_state)
     run_state.agree(FailedResponse(RuntimeError()))
-    assert {k: v for k, v in vars(run_state).items() if k != "_header"} == before
+    assert pickle.dumps(run_state) == before
+
+
+@pytest.mark.parametrize("name", ["end", "checkpoint", "flush_cycles"])
+def test_assigning_an_attribute_of_a_part_to_the_run_state_fails(name):
+    (run_state,) = run_states(1)
+    with pytest.raises(AttributeError):
+        setattr(run_state, name, 1)
 
 
 def test_resume_resumes_from_the_agreement_of_the_checkpoint():
@@ -207,7 +211,7 @@ def test_resume_resumes_from_the_agreement_of_the_checkpoint():
         run_state.round,
         run_state.progress,
         run_state.checkpoint,
-        run_state.durable_checkpoint,
+        run_state.milestones.durable_checkpoint,
     ) == (7, 0.4, 4, 4)
     agree([run_state], [counters(41, saved_checkpoint=4)])
     assert (run_state.round, run_state.checkpoint, run_state.evaluation) == (8, 4, 2)
@@ -469,7 +473,7 @@ def test_a_round_comes_sooner_where_the_time_is_nearly_up():
     assert outcome.header is not None
     outcome.header[:, RankStatusField.STEP_S] = 0.1
     run_state.agree(outcome)
-    assert run_state.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
+    assert run_state.pace.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
 
 
 def test_ranks_that_agree_on_nothing_end_by_their_own_clock():

@@ -23,7 +23,7 @@ from lasgd.library.common.errors import (
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
@@ -934,7 +934,9 @@ def test_independent_ranks_never_exchange_a_vector():
     assert vector(models[0]).item() == 0.0
 
 
-def test_waking_up_and_the_snapshot_count_as_part_of_a_round_so_rounds_keep_the_agreed_pace():
+def test_waking_up_and_the_snapshot_count_as_part_of_a_round_so_rounds_keep_the_agreed_pace(
+    monkeypatch,
+):
     network = ScriptedNetwork(1, deliver_at_once=True)
     model = Point([0.0])
     averaging, optimizer = attach(model, network.group(0))
@@ -946,11 +948,14 @@ def test_waking_up_and_the_snapshot_count_as_part_of_a_round_so_rounds_keep_the_
 
     averaging.runtime.replica.snapshot_of_copy = slow_snapshot
     headers = []
-    agree = averaging.runtime.run_state.agree
-    averaging.runtime.run_state.agree = lambda outcome: (
-        headers.append(outcome.header.clone()),
-        agree(outcome),
-    )
+    agree = SharedRunState.agree
+
+    def recording_agree(run_state, outcome):
+        if run_state is averaging.runtime.run_state:
+            headers.append(outcome.header.clone())
+        agree(run_state, outcome)
+
+    monkeypatch.setattr(SharedRunState, "agree", recording_agree)
     averaging.start()
     for _ in range(3):
         step(model, optimizer)

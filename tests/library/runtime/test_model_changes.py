@@ -109,7 +109,7 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
     assert torch.equal(values(models[0]), values(models[1]))
     assert not torch.equal(values(models[0][0]), start)
     assert all(not torch.equal(mean["0.bias"], start[-6:]) for mean in means)
-    assert not averagings[0].runtime.run_state.health_incidents
+    assert not averagings[0].runtime.run_state.membership.health_incidents
     # differences from the latest mean are sent, so that it must be the same everywhere
     if wire == "int8":
         assert averagings[0].runtime.run_state.wire == "int8"
@@ -149,7 +149,7 @@ def test_a_rank_joins_and_another_is_lost_after_unfreezing():
             if (
                 r == 2
                 and averaging.world_size == 2
-                and not averaging.runtime.run_state.has_joining_ranks
+                and not averaging.runtime.run_state.membership.some_lack_mean
             ):
                 averaging.stop(final_average=True)
         averaging.finish()

@@ -141,7 +141,7 @@ def test_members_that_are_left_save_a_whole_checkpoint_with_the_samples_of_those
         averaging.runtime.run_state.load_state_dict(
             averaging.runtime.run_state.state_dict() | {"counted": list(counts.items())}
         )
-        averaging.runtime.run_state.set_members([1, 2], has_joining_ranks=False)
+        averaging.runtime.run_state.set_members([1, 2], some_lack_mean=False)
     states = [averaging.state_dict() for averaging in averagings[1:]]
     assert [(state["rank"], state["world_size"], state["samples"]) for state in states] == [
         (0, 2, 80),

@@ -34,7 +34,7 @@ class InMemoryAllReduce:
         self._members = run_state.members
         # Each rank's compression state. It is empty without compression or without gradients.
         self._by_rank: list[CompressedAllReduce] = []
-        if run_state.may_compress and ranks[0].work is not None:
+        if run_state.round_format.may_compress and ranks[0].work is not None:
             initial = ranks[0].replica.parameters()  # all ranks start with rank 0's values
             self._by_rank = [
                 CompressedAllReduce(rank, self._members, initial.clone())
@@ -52,7 +52,7 @@ class InMemoryAllReduce:
         values = request.sent.values
         codec = self._run_state.codec
         n = len(self._members)
-        if request.exact and self._run_state.flush_cycles:
+        if request.exact and self._run_state.end_plan.flush_cycles:
             # After a flush, the final average is the latest mean, which every rank already has.
             return 0
         if request.exact or codec is None or request.sent.purpose is not RoundPurpose.ORDINARY:
@@ -78,7 +78,7 @@ class InMemoryAllReduce:
         codec = None
         if self._by_rank and purpose is RoundPurpose.ORDINARY:
             codec = self._run_state.codec
-        if codec is not None and (not first.exact or self._run_state.flush_cycles):
+        if codec is not None and (not first.exact or self._run_state.end_plan.flush_cycles):
             mean = self._compressed_mean(codec, contributions, is_final=first.exact)
             return AllReduceResult(mean, header, shared={}, is_sparse=codec.name == "sparse")
 

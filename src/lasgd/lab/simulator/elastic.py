@@ -14,13 +14,12 @@ shared progress is never rolled back.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from lasgd.emulation.cluster.faults import Fault, FaultPlan
 from lasgd.lab.simulator.cluster import SimulatedCluster
-from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
+from lasgd.lab.simulator.rank_state import PENDING, PerRankRunState, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.library.communication.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S
@@ -155,7 +154,7 @@ class ElasticCluster(SimulatedCluster):
             return
         for rank in ranks:
             # With a copy of the run state, the rank misses all further updates.
-            self._compute[rank].run_state = copy.copy(self._run_state)
+            self._compute[rank].run_state = PerRankRunState(self._run_state)
             self._disconnected.add(rank)
             self._evict(rank)
         self._call_later(duration_s, self._reconnect, ranks)
@@ -259,7 +258,7 @@ class ElasticCluster(SimulatedCluster):
                 self.ranks[rank].replica.rejoin(position, transition.health[rank])
             elif self._run_state.end is None:
                 self.ranks[rank].replica.resume_from(position)
-        self._run_state.set_members(self._members, transition.has_joining_ranks)
+        self._run_state.set_members(self._members, transition.some_lack_mean)
 
     # Rounds
 
@@ -291,7 +290,7 @@ class ElasticCluster(SimulatedCluster):
         self._inject_round_faults()
         if self._has_lost_member or self._run_state.end is not None:
             return
-        if self._entering or self._run_state.change_due:
+        if self._entering or self._run_state.membership.change_due:
             self._start_generation()
 
     def _start_joined_ranks(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from lasgd.library.core.algorithm_requests import (
     Request,
 )
 from lasgd.library.core.rank_counters import IntervalCallback, RankCounters, StepTimer
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state import PARTS, SharedRunState
 
 TimelineCallback = Callable[[int, str, float, float], None]
 """Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`,
@@ -127,14 +128,25 @@ class PerRankRunState(SharedRunState):
 
     def __init__(self, shared: SharedRunState):
         self._shared = shared
-        vars(self).update(vars(shared))
+        for name in PARTS:
+            setattr(self, name, copy.copy(getattr(shared, name)))
+        self._refresh()
+
+    def _refresh(self) -> None:
+        for name in SharedRunState.__slots__:
+            value = getattr(self._shared, name)
+            if name in PARTS:
+                # Rounds change the shared parts in place, so this copy keeps parts of its own.
+                vars(getattr(self, name)).update(vars(value))
+            else:
+                setattr(self, name, value)
 
     def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Applies a round's result to the shared run state, only once, and refreshes this copy."""
         self._shared.agree(outcome)
-        vars(self).update(vars(self._shared))
+        self._refresh()
 
     def diverge(self) -> None:
         """Marks the run as diverged, both in the shared run state and in this copy."""
         self._shared.diverge()
-        self.end = self._shared.end
+        super().diverge()

@@ -40,7 +40,7 @@ from lasgd.library.common.extras import require
 from lasgd.library.common.rank_state_file import STATE_FILE
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.run_state import UNLIMITED_SAMPLES
+from lasgd.library.core.run_budget import UNLIMITED_SAMPLES
 from lasgd.library.core.timeouts import NoProgressTimeout
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
@@ -146,7 +146,7 @@ class ProgramRun:
         """The samples of all ranks over those in the epochs of this rank's program, or else 1."""
         if self._data is None or self.averaging.has_joined:
             return 1.0
-        samples_by_rank = self.averaging.runtime.run_state.samples_by_rank
+        samples_by_rank = self.averaging.runtime.run_state.membership.samples_by_rank
         own = samples_by_rank.get(self.averaging.rank, 0)
         if own < MIN_COVERAGE_BATCHES * self._data.batch_size or self.exchange.is_flexible:
             return 1.0
@@ -264,7 +264,7 @@ class ProgramRun:
             self._say_once(FOREIGN_WEIGHTS)
             return
         run_state = self.averaging.runtime.run_state
-        if run_state.treatment.unamplified and len(run_state.members) > 1:
+        if run_state.surveys.treatment.unamplified and len(run_state.members) > 1:
             self._say_once(WRITTEN_WEIGHTS)
         snapshot = self._final or self._wait_snapshot()
         self._swap.swap_in(snapshot, keeps_replica=self.over_since_s is None)
@@ -286,7 +286,7 @@ class ProgramRun:
         An example is a moving average that it loads for evaluation.
         """
         runtime = self.averaging.runtime
-        repeatedly_written = runtime.run_state.treatment.unamplified
+        repeatedly_written = runtime.run_state.surveys.treatment.unamplified
         return bool(runtime.workers.write_monitor.changed_parameters(repeatedly_written))
 
     def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:
@@ -337,7 +337,7 @@ class ProgramRun:
         """
         runtime = self.averaging.runtime
         run_state = runtime.run_state
-        timeout_s = SNAPSHOT_TIMEOUT_S + 2 * run_state.round_interval_s
+        timeout_s = SNAPSHOT_TIMEOUT_S + 2 * run_state.pace.round_interval_s
         stall = NoProgressTimeout(timeout_s, run_state.round)
         while not stall.has_expired(run_state.round):
             # The event is cleared before the caller checks, so that no change is missed.

@@ -39,7 +39,9 @@ class Reporter:
         averaging = self._run.averaging
         self._store_speed()
         messages.say(
-            messages.describe_contributions(averaging.runtime.run_state.samples_by_rank, self._unit)
+            messages.describe_contributions(
+                averaging.runtime.run_state.membership.samples_by_rank, self._unit
+            )
         )
         self._warn_of_coverage()
 
@@ -55,7 +57,8 @@ class Reporter:
             self._has_warned_of_coverage = True
             messages.say(
                 messages.describe_coverage(
-                    self._run.coverage, self._run.averaging.runtime.run_state.samples_by_rank
+                    self._run.coverage,
+                    self._run.averaging.runtime.run_state.membership.samples_by_rank,
                 )
             )
 

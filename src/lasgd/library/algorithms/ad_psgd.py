@@ -90,7 +90,7 @@ def _initiate(replica: Replica, run_state: SharedRunState, partners: tuple[int, 
     """Runs an active rank: averages with random `partners` until the run ends."""
     rng = random.Random(replica.counters.rank)
     while True:
-        response = yield WaitNextGossip(run_state.round_interval_s)
+        response = yield WaitNextGossip(run_state.pace.round_interval_s)
         if isinstance(response, StopResponse):
             break
         peer = rng.choice(partners)

@@ -51,7 +51,8 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
     # Pending external writes are averaged first. A few sparse rounds would send only a part of a
     # write, and an exact average would dilute it with the ranks that were not there to make it.
-    if replica.writes is not None and (run_state.flush_cycles or run_state.awaits_writes):
+    needs_survey = run_state.end_plan.flush_cycles or run_state.surveys.awaits_writes
+    if replica.writes is not None and needs_survey:
         yield from survey(replica, run_state)
 
     yield from _sparse_cycles(replica, run_state)
@@ -69,9 +70,9 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
 def _sparse_cycles(replica: Replica, run_state: SharedRunState) -> Requests:
     """Sends the largest part of the remaining progress, if an exact average would take too long."""
-    fragments = replica.fragments * run_state.flush_cycles  # empty if there is enough time
+    fragments = replica.fragments * run_state.end_plan.flush_cycles  # empty if there is enough time
     for fragment in fragments:
-        sent = replica.snapshot(fragment, treatment=run_state.treatment)
+        sent = replica.snapshot(fragment, treatment=run_state.surveys.treatment)
         outcome = yield AllReduceMean(sent)
         if isinstance(outcome, FailedResponse):
             return
@@ -94,7 +95,7 @@ def header_rounds(replica: Replica, run_state: SharedRunState) -> Requests:
     This is how the ranks of a point-to-point algorithm agree on the progress and the end of a run.
     """
     while run_state.end is None:
-        response = yield WaitNextRound(run_state.due_s)
+        response = yield WaitNextRound(run_state.pause_s)
         if isinstance(response, StopResponse):
             return
         outcome = yield AllReduceMean(replica.empty_contribution())

@@ -27,7 +27,9 @@ from lasgd.library.core.algorithm_requests import (
 )
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.status_header import RankRequestFlags, RankStatusField, flags_by_rank
 from lasgd.library.core.tensor_survey import SurveyResult
+from lasgd.library.core.write_rounds import ResetFactors
 
 
 def wait_for_writes(replica: Replica, run_state: SharedRunState) -> Requests:
@@ -44,26 +46,52 @@ def survey(replica: Replica, run_state: SharedRunState) -> Requests:
     """
     # Both are read before the first round, which updates the run state.
     is_final = run_state.end is not None
-    includes_writes = is_final or run_state.awaits_writes
+    includes_writes = is_final or run_state.surveys.awaits_writes
 
     outcome = yield AllReduceMean(replica.write_rounds.survey_input(includes_writes))
     if not is_final:
         run_state.agree(outcome)
     if not _has_mean(outcome):
         return
-    result = SurveyResult.decode(outcome.values, replica.layout.slot_names, run_state.treatment)
-    run_state.record_survey(result)
+    result = SurveyResult.decode(
+        outcome.values, replica.layout.slot_names, run_state.surveys.treatment
+    )
+    run_state.surveys.record(result, run_state.round_format.updating_share)
 
     if includes_writes:
-        factors = run_state.reset_factors(replica.counters.rank, outcome)
+        row = run_state.members.index(replica.counters.rank)
+        factors = _reset_factors(outcome, row)
         yield from _reset(replica, run_state, result, factors, is_final)
+
+
+def _reset_factors(survey: AllReduceResult, row: int) -> ResetFactors:
+    """Returns the factors of the rank that has `row` in the status table of the `survey`.
+
+    They turn the weighted mean into the mean of the parameters over the ranks that have an update,
+    and into the buffers of the first rank that has written.
+    """
+    assert survey.header is not None
+    table = survey.header.numpy()
+    weights = table[:, RankStatusField.WEIGHT]
+    updating_weights = weights * ~flags_by_rank(table, RankRequestFlags.NO_UPDATE)
+    is_writer = flags_by_rank(table, RankRequestFlags.WRITES) & (weights > 0)
+    if not (is_writer.any() and updating_weights.any()):
+        return ResetFactors(averaged=1.0, copied=1.0)
+
+    total_weight = float(weights.sum())
+    averaged = 0.0
+    if updating_weights[row]:
+        averaged = total_weight / float(updating_weights.sum())
+    first_writer = is_writer.argmax().item()
+    copied = total_weight if row == first_writer else 0.0
+    return ResetFactors(averaged, copied)
 
 
 def _reset(
     replica: Replica,
     run_state: SharedRunState,
     result: SurveyResult,
-    factors: tuple[float, float],
+    factors: ResetFactors,
     is_final: bool,
 ) -> Requests:
     """Replaces the latest mean of the written tensors with their uncompressed average."""
@@ -85,7 +113,7 @@ def _reset(
         replica.write_rounds.reset_mean(fragment, sent, outcome)
 
     replica.write_rounds.finish_reset(written, result.treatment)
-    run_state.finish_reset()
+    run_state.surveys.resume_ordinary_rounds()
 
 
 def _has_mean(outcome: AllReduceResult | FailedResponse) -> bool:

@@ -16,7 +16,8 @@ from lasgd.library.core.algorithm_requests import (
     WaitNextRound,
 )
 from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import INITIAL_ROUND_INTERVAL_S, SharedRunState
+from lasgd.library.core.round_pace import INITIAL_ROUND_INTERVAL_S
+from lasgd.library.core.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

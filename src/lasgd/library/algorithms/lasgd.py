@@ -121,13 +121,13 @@ def communicate(
     # `run_state` depends only on what all ranks have received. They therefore take the same branch
     # in every round, and their all-reduces match.
     while run_state.end is None:
-        response = yield WaitNextRound(run_state.due_s)
+        response = yield WaitNextRound(run_state.pause_s)
         if isinstance(response, StopResponse):
             return
 
-        if run_state.survey_due:
+        if run_state.surveys.is_due:
             yield from survey(replica, run_state)
-        elif run_state.awaits_writes:
+        elif run_state.surveys.awaits_writes:
             yield from wait_for_writes(replica, run_state)
         else:  # the usual case; see external_writes.py for the other two
             yield from average_fragment(replica, run_state, settings)
@@ -143,7 +143,7 @@ def average_fragment(
 
     # This does not wait for a new copy, so a straggler delays no round. It sends an older copy or
     # m' instead, which is safe because the correction is relative to what was sent.
-    sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.treatment)
+    sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.surveys.treatment)
 
     # Local steps continue meanwhile. A failure arrives as a value, and changes nothing below.
     outcome = yield AllReduceMean(sent)
@@ -157,14 +157,15 @@ def average_fragment(
         outcome,
         momentum=settings.outer_momentum,
         boost=_current_boost(run_state, settings),
-        treatment=run_state.treatment,  # names the tensors that get no outer momentum or boost
-        updating_share=run_state.updating_share,  # ranks that sent m' leave momentum to the others
+        treatment=run_state.surveys.treatment,  # names the tensors without outer momentum or boost
+        # ranks that sent m' leave momentum to the others
+        updating_share=run_state.round_format.updating_share,
     )
 
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
     """Returns kappa for the current members of the run."""
-    if run_state.has_joining_ranks:
+    if run_state.membership.some_lack_mean:
         # The boost must be equal on all ranks, and a joining rank lacks its statistics. The pause
         # resets them everywhere, so they need not be transferred.
         return 0.0

@@ -55,7 +55,7 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
     (fragment,) = replica.fragments
     w = 1.0
     for round in count():
-        response = yield WaitNextGossip(run_state.round_interval_s)
+        response = yield WaitNextGossip(run_state.pace.round_interval_s)
         if isinstance(response, StopResponse):
             return
         sent = replica.snapshot_of_copy(fragment)

@@ -50,7 +50,7 @@ class RunOrigin:
 
 def run_budget(runtime: RankRuntime) -> list[float | None]:
     """Returns the run's budget in samples and in seconds, as a checkpoint stores it."""
-    return [runtime.run_state.budget, runtime.run_state.budget_s]
+    return [runtime.run_state.budget.samples, runtime.run_state.budget.seconds]
 
 
 class CheckpointSaver:
@@ -87,7 +87,7 @@ class CheckpointSaver:
         self._last_saved = number
         # The run continues with the highest number on any disk, but that checkpoint may be
         # unusable. The loaded one must be kept until all ranks have saved a newer one.
-        runtime.run_state.set_durable_checkpoint(self._last_saved)
+        runtime.run_state.milestones.set_durable_checkpoint(self._last_saved)
         runtime.counters.saved_checkpoint = self._last_saved
         self._last_trigger = self._trigger()
 
@@ -114,7 +114,7 @@ class CheckpointSaver:
         """Implements `Checkpointer.save_final`."""
         run_state = self._runtime.run_state
         # An aborted run has saved when it stopped.
-        if run_state.has_final_average and not run_state.is_aborted:
+        if run_state.has_final_average and not run_state.end_plan.is_aborted:
             self._save(self._runtime.loop_state.checkpoint + 1, is_final=True)
 
     def close(self) -> None:
@@ -170,7 +170,7 @@ class CheckpointSaver:
         states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
         states.update(collected)
         copies = cpu_bytes(states) <= MAX_COPIED_BYTES
-        durable = runtime.loop_state.durable_checkpoint
+        durable = runtime.loop_state.milestones.durable_checkpoint
         shard = self._build_shard(states, number, copies, is_final)
 
         def record_saved(is_usable: bool) -> None:

@@ -90,7 +90,7 @@ class CheckpointSelector:
         def select() -> tuple[int, dict[str, Any]] | None:
             # a rank was lost, and its files with it
             if generation != self._group.rendezvous.generation:
-                self._runtime.run_state.require_membership_change()
+                self._runtime.run_state.membership.require_change()
                 if not self._wait_listed():
                     return None
             return self._wait_usable()

@@ -10,6 +10,8 @@ The other modules serve those, and can be read by topic:
 
     parts of a replica   fragment_store, fragment_cycle, copy_schedule, replica_hooks,
                          replica_checkpoint, flat_gradients
+    run state parts      run_budget, run_membership, round_pace, round_format, survey_plan,
+                         milestones, end_plan, run_state_schema
     the flat vector      flat_layout, fragment_views, fragment_state, stream_fences
     a round's status     rank_counters, status_header, status_table, timeouts
     the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector

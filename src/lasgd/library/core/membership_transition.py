@@ -76,7 +76,7 @@ class MembershipTransition:
     is the source."""
 
     @property
-    def has_joining_ranks(self) -> bool:
+    def some_lack_mean(self) -> bool:
         """Whether any member lacks the latest mean."""
         return bool(self.health)
 

@@ -43,7 +43,7 @@ class RankRequestFlags(IntFlag):
 
     END = 1  # stop the run early
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
-    NO_PAUSE = 4  # run rounds back to back, because this rank is about to leave
+    LEAVING = 4  # this rank is about to leave, so rounds run back to back
     ABORT = 8  # stop the run early because of an error in the script, but with a final average
     FINISH = 16  # end the run as if its budget were used
     WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
@@ -169,7 +169,7 @@ def _request_flags(counters: RankCounters) -> int:
         (RankRequestFlags.SURVEY, counters.wants_survey),
         (RankRequestFlags.WRITES, counters.has_writes),
         (RankRequestFlags.RESET, counters.is_ready_for_reset),
-        (RankRequestFlags.NO_PAUSE, counters.is_leaving),
+        (RankRequestFlags.LEAVING, counters.is_leaving),
         (RankRequestFlags.ABORT, counters.wants_abort),
     )
     return sum(flag for flag, is_set in requests if is_set)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
@@ -26,6 +27,13 @@ from lasgd.library.core.tensor_survey import TensorReport, TensorTreatment
 from lasgd.library.core.update_scales import UpdateScales
 from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.core.write_reporter import MAX_WAITED_STEPS, WriteReporter
+
+
+class ResetFactors(NamedTuple):
+    """The factors of one rank's difference from the latest mean in a reset."""
+
+    averaged: float
+    copied: float  # for the written buffers, which all ranks take from one of them
 
 
 class WriteRounds:
@@ -156,7 +164,7 @@ class WriteRounds:
         fragment: ModelFragment,
         names: Container[str],
         copied: Container[str],
-        factors: tuple[float, float],
+        factors: ResetFactors,
     ) -> AllReduceInput | None:
         """Returns the shortest range of a fragment that covers the tensors `names`, if it has any.
 

@@ -124,7 +124,7 @@ def build_record(
     if run_state is None:
         return record
     record.wire = run_state.wire
-    record.counted = dict(run_state.samples_by_rank)
+    record.counted = dict(run_state.membership.samples_by_rank)
     record.health = health_events(run_state)
     record.members = member_events(run_state)
     if record.algorithm != "independent":  # whose ranks do not exchange their sample counts
@@ -135,7 +135,7 @@ def build_record(
 def health_events(run_state: SharedRunState) -> list[HealthEvent]:
     """Returns an event for each time that a rank diverged or had non-finite parameters."""
     events = []
-    for incident in run_state.health_incidents:
+    for incident in run_state.membership.health_incidents:
         if incident.health.is_joining:
             continue
         found = incident.health.name.lower()
@@ -148,7 +148,7 @@ def member_events(run_state: SharedRunState) -> list[MemberEvent]:
     """Returns an event for each time that a rank joined, left or returned to the run."""
     events = []
     lost = set()
-    for change in run_state.changes:
+    for change in run_state.membership.changes:
         for rank in change.lost:
             lost.add(rank)
             events.append(MemberEvent(rank=rank, round=change.round, what="gone"))

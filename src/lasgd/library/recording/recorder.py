@@ -372,7 +372,7 @@ class Recorder(RuntimeComponent):
         runtime = self._runtime
         reports = {report.record.rank: report for report in [*gathered, self._report()]}
         # A lost rank has left its latest report in the run folder, if it shared this one.
-        for rank in runtime.run_state.samples_by_rank.keys() - reports.keys():
+        for rank in runtime.run_state.membership.samples_by_rank.keys() - reports.keys():
             with contextlib.suppress(OSError, ValueError):
                 reports[rank] = RankReport.model_validate_json(self._registration.read_report(rank))
         # The header of the latest round has fewer details, but may be newer than that file.
@@ -430,7 +430,7 @@ class Recorder(RuntimeComponent):
         # complete. A failure to write one file does not prevent the others.
         with self._write_lock:
             num_warnings = len(self.warnings.messages)
-            if record.status == "finished" or self._runtime.run_state.is_aborted:
+            if record.status == "finished" or self._runtime.run_state.end_plan.is_aborted:
                 with self._warn_on_error():
                     self._save_model()
             with self._warn_on_error():

@@ -227,7 +227,7 @@ class CollectiveGuard:
         self.close()
         context = self._context
         problems = self._wait_gathered("unmatched collectives", self._problem)
-        if not problems and not context.run_state.is_aborted:
+        if not problems and not context.run_state.end_plan.is_aborted:
             return
 
         saved_copy = self._wait_model_saved()

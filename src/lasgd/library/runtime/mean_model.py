@@ -120,7 +120,7 @@ class MeanModelProvider:
 
         def is_over() -> bool:
             # After external writes, rounds wait for this thread to take a step.
-            return communicator.ended.is_set() or context.run_state.awaits_writes
+            return communicator.ended.is_set() or context.run_state.surveys.awaits_writes
 
         # If the algorithm averages within a step, no mean can arrive while this thread waits.
         timeout_s = 0 if algorithm.communicate is None else context.timeout_s

@@ -285,7 +285,7 @@ class RankRuntime:
         # that writes. A joining rank repeats the ends of epochs that the others have completed.
         if not self.has_joined:
             self.workers.write_monitor.undo_initial_writes()
-        return self.loop.epochs(n, self.run_state.budget)
+        return self.loop.epochs(n, self.run_state.budget.samples)
 
     def step_boundary(self) -> None:
         """Implements `Averaging.step_boundary`."""

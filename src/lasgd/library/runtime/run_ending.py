@@ -172,10 +172,10 @@ class RunEnding:
         # An unchanged program has no budget, and always ends in this way.
         if end is not EndReason.LEFT or self._plan.program is not None:
             return
-        if state.budget is None:
-            used = f"{state.elapsed_s:,.0f} of {state.budget_s:,.0f} seconds"
+        if state.budget.samples is None:
+            used = f"{state.elapsed_s:,.0f} of {state.budget.seconds:,.0f} seconds"
         else:
-            used = f"{state.samples:,} of {state.budget:,} samples"
+            used = f"{state.samples:,} of {state.budget.samples:,} samples"
         warnings.warn(
             f"the run has ended after {used} ({state.progress:.1%} of the budget), because every "
             f"rank's loop had ended. {LOOP_ADVICE}",

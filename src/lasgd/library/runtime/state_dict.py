@@ -79,7 +79,7 @@ class AveragingStateSaver:
         tensors = self._tensor_state() if buffers else self._averager.state(copies=False)
         samples = counters.samples
         if index == 0:  # the samples of all shards must add up to those of the run
-            samples += run_state.departed_samples
+            samples += run_state.membership.departed_samples
         return {
             "version": VERSION,
             "rank": index,

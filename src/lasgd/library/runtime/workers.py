@@ -75,7 +75,7 @@ class RankWorkers:
         self.context = self._create_context(batch_sizes, tensors_in_use)
         callbacks = LoopCallbacks(self._set_loop_members, reset_optimizers)
         self.sync = plan.role.create_sync(self.context, callbacks)
-        self._unamplified = self.context.run_state.treatment.unamplified
+        self._unamplified = self.context.run_state.surveys.treatment.unamplified
         self._create_rounds()
         self._create_step_components()
         # Components that are added from here on do nothing at step boundaries.
@@ -106,7 +106,9 @@ class RankWorkers:
             lr_scale=self._lr_scale,
             training_stage=self._training_stage,
         )
-        replica = _create_replica(plan, hooks, sends_from_device=run_state.may_compress)
+        replica = _create_replica(
+            plan, hooks, sends_from_device=run_state.round_format.may_compress
+        )
 
         shared_data = None
         can_rebalance = plan.algorithm.supports_elastic and plan.role.has_whole_model
@@ -141,7 +143,7 @@ class RankWorkers:
             # A copy changes whenever it is updated, so only its first state can be checked.
             checks_steps=not plan.role.averages_a_copy,
         )
-        if context.run_state.may_compress:
+        if context.run_state.round_format.may_compress:
             self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
         else:
             self.averager = Averager(plan.group, replica)
@@ -313,7 +315,7 @@ class RankWorkers:
 
     def update_unamplified(self) -> None:
         """Tells the override which parameters are now averaged without outer momentum."""
-        names = self.sync.loop_state.treatment.unamplified
+        names = self.sync.loop_state.surveys.treatment.unamplified
         if self.override is None or names == self._unamplified:
             return
         self._unamplified = names

@@ -33,8 +33,8 @@ class Run:
 
     def advance(self, samples: int) -> None:
         self.run_state.samples += samples
-        if self.run_state.samples >= self.run_state.budget:
-            self.run_state.end = EndReason.SAMPLES
+        if self.run_state.samples >= self.run_state.budget.samples:
+            self.run_state.end_plan.reason = EndReason.SAMPLES
 
 
 def test_batches_begin_the_data_anew_until_the_end_and_then_wait_for_the_last_average():
@@ -83,7 +83,7 @@ def test_after_an_early_end_all_ranks_have_had_the_same_epochs_however_far_each_
         for _ in run.loop.batches([0]):
             run.advance(10)
             if epoch == epoch_of_the_stop:
-                run.run_state.samples, run.run_state.end = 35, EndReason.STOP
+                run.run_state.samples, run.run_state.end_plan.reason = 35, EndReason.STOP
     assert had == [0, 1, 2, 3]
 
 
@@ -198,7 +198,7 @@ def test_a_loop_that_never_steps_or_no_longer_does_is_told_so(steps):
     with pytest.warns(UserWarning, match="1,000 batches without a step of the optimizer"):
         for _ in run.loop.batches([0]):
             run.counters.local_steps += run.counters.local_steps < steps
-            run.run_state.end = (
+            run.run_state.end_plan.reason = (
                 EndReason.STOP if len(run.begun) > steps + WARN_AFTER_BATCHES else None
             )
 

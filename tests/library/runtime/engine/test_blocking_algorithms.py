@@ -202,7 +202,9 @@ def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     ended = raise_any(run_attached(3, "local_sgd", loop, steps_per_round=2, samples=36))
     assert all(values(model).isfinite().all() for model, _ in ended)
     assert all(torch.equal(values(model), values(ended[0][0])) for model, _ in ended)
-    assert [incident.rank for incident in ended[0][1].runtime.run_state.health_incidents] == [1]
+    assert [
+        incident.rank for incident in ended[0][1].runtime.run_state.membership.health_incidents
+    ] == [1]
 
 
 @pytest.mark.parametrize("algorithm", WAITING)

@@ -312,7 +312,7 @@ def test_a_write_just_before_the_end_survives_a_link_that_is_too_slow_for_an_exa
 
     def write(rank: Rank) -> None:
         if rank.averaging.finished:
-            assert rank.averaging.runtime.run_state.flush_cycles
+            assert rank.averaging.runtime.run_state.end_plan.flush_cycles
             rank.model.weight.fill_(7.0)
 
     model, _ = train(

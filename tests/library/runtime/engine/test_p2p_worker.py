@@ -281,7 +281,7 @@ def test_a_silent_peer_is_named_after_the_time_out():
 def test_after_the_end_only_what_is_there_is_received():
     network = ScriptedNetwork(2)
     worker, run_state = make_worker(network)
-    run_state.end = EndReason.SAMPLES
+    run_state.end_plan.reason = EndReason.SAMPLES
     network.group(1).wait_p2p(LIMIT_S).send(0, MessageChannel.COMPUTE, torch.ones(1), 1.0, 4)
     assert worker.wait_receive(Receive(1, until_end=True)).tag == 4
     assert isinstance(worker.wait_receive(Receive(1, until_end=True)), StopResponse)

@@ -15,7 +15,7 @@ import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
-from lasgd.library.core import run_state
+from lasgd.library.core import end_plan, run_state
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedSegment
 
@@ -24,8 +24,8 @@ RANKS, WIDTH, ROUNDS = 3, 200, 40
 
 @pytest.fixture(autouse=True)
 def no_time_for_an_exact_end(monkeypatch):
-    monkeypatch.setattr(run_state, "MIN_END_S", 0.0)
-    monkeypatch.setattr(run_state, "END_SHARE", 0.0)
+    monkeypatch.setattr(end_plan, "MIN_END_S", 0.0)
+    monkeypatch.setattr(end_plan, "END_SHARE", 0.0)
     # it would not end on a busy machine
     monkeypatch.setattr(CommunicationController, "probe", lambda self: None)
 
@@ -103,7 +103,7 @@ def assert_identical(models: list[nn.Module]) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompressed(dtype, dense):
     models, initial = [create_model(dtype) for _ in range(RANKS)], create_model(dtype)
-    assert raise_any(train(models))[0].runtime.run_state.flush_cycles
+    assert raise_any(train(models))[0].runtime.run_state.end_plan.flush_cycles
     assert_identical(models)
     assert 2 * WIDTH <= max(dense) < 3000, "one block of buffers, of 140,000 elements in all"
     torch.testing.assert_close(models[0].mask, initial.mask)
@@ -123,7 +123,7 @@ def test_without_any_update_the_model_keeps_its_bits():
 
 @pytest.mark.slow
 def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense):
-    monkeypatch.setattr(run_state, "MIN_END_S", math.inf)
+    monkeypatch.setattr(end_plan, "MIN_END_S", math.inf)
     raise_any(train(models := [create_model() for _ in range(RANKS)]))
     assert_identical(models)
     assert max(dense) > 30_000
@@ -136,7 +136,7 @@ def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
             latest[5] += 1e-3
 
     models = [create_model() for _ in range(RANKS)]
-    assert raise_any(train(models, corrupt))[0].runtime.run_state.flush_cycles
+    assert raise_any(train(models, corrupt))[0].runtime.run_state.end_plan.flush_cycles
     assert_identical(models)
     assert sum(size > 30_000 for size in dense) == RANKS, "only that fragment is averaged exactly"
 
@@ -146,7 +146,7 @@ def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
     models, periods = [create_model() for _ in range(RANKS)], set()
 
     def poison(rank: int, averaging: lasgd.Averaging) -> None:
-        if 1 in averaging.runtime.run_state._unhealthy:
+        if 1 in averaging.runtime.run_state.membership.unhealthy:
             periods.add(averaging.runtime.run_state.periods[1])
         if rank == 1 and averaging.runtime.counters.local_steps == 10:
             models[1][0].weight.data[0, 0] = math.nan
@@ -180,7 +180,7 @@ def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypa
     )
 
     def crash(rank: int, averaging: lasgd.Averaging) -> None:
-        if averaging.runtime.loop_state.durable_checkpoint:
+        if averaging.runtime.loop_state.milestones.durable_checkpoint:
             raise KeyError
 
     options = {"run": tmp_path, "config": {"checkpoints": 50}, "samples": 50 * RANKS * 15}

@@ -75,7 +75,7 @@ def run_rounds(starts: list[float], rounds: int, exact: bool, allows_parts: bool
 
     def run(rank: int) -> tuple[torch.Tensor, int]:
         model, state = nn.ParameterList([torch.zeros(SIZE)]), SharedRunState(3, 10**9, wire="int8")
-        state.shares.periods, state.allows_parts = {2: 4}, allows_parts
+        state.round_format.shares.periods, state.round_format.allows_parts = {2: 4}, allows_parts
         replica = Replica(model, RankCounters(1, rank), keeps_mean=True, sends_from_device=True)
         group = network.group(rank)
         averager = CompressingAverager(RankGroup.from_transport(group), replica, state)

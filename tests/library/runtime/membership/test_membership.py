@@ -135,7 +135,7 @@ class Member:
             model.weight = nn.Parameter(values)
         self.replica = Replica(model, RankCounters(1, rank), fragments)
         self.run_state = SharedRunState(len(hub.members), samples=10)
-        self.run_state.end = EndReason.SAMPLES
+        self.run_state.end_plan.reason = EndReason.SAMPLES
         self.group = FakeGroup(hub, rank, is_joining)
         self.membership = MembershipManager(self.group, self.replica, self.run_state, 120.0)  # pyright: ignore
         self.rounds = 0
@@ -271,7 +271,7 @@ def test_after_a_membership_change_all_average_the_parameters_that_the_source_ha
     hub = Hub((0, 1, 2))
     members = [Member(hub, rank, fragments=2, is_joining=rank == 2) for rank in hub.members]
     for member in members:
-        member.run_state.end = None
+        member.run_state.end_plan.reason = None
         if member.rank in extended:
             member.replica.extend({"late": True})
     with ThreadPoolExecutor(3) as threads:

@@ -236,7 +236,8 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
             rank.wait_training(15)
         ranks = run.finish()
     assert {
-        (each.rank, each.health) for each in ranks[0].averaging.runtime.run_state.health_incidents
+        (each.rank, each.health)
+        for each in ranks[0].averaging.runtime.run_state.membership.health_incidents
     } == {(2, Health.RETURNING)}
     assert 3 <= max(counts) <= 4, "a third of nine pieces"
     assert fp32_rounds == []
@@ -252,7 +253,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
         if self._group.rank != 1 or self._run_state.round != 10 or events:
             return mean
         events.append("missed")
-        self._run_state.require_membership_change()
+        self._run_state.membership.require_change()
         return FailedResponse(PeerError("the round has failed on this rank only"))
 
     def poisoning(self, *arguments):
@@ -272,7 +273,8 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
             rank.wait_training(30)
         ranks = run.finish()
     incidents = {
-        (each.rank, each.health) for each in ranks[0].averaging.runtime.run_state.health_incidents
+        (each.rank, each.health)
+        for each in ranks[0].averaging.runtime.run_state.membership.health_incidents
     }
     assert {(0, Health.NOT_FINITE), (1, Health.RETURNING)} <= incidents
     assert values(ranks[0].model).isfinite().all()
@@ -288,7 +290,8 @@ def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypat
         # The output layer is in the last fragment. Its updates are so large that they are rescaled
         # for compression.
         is_rescaled = (
-            self._run_state.treatment.exponents and begin == self._replica.fragments[-1].begin
+            self._run_state.surveys.treatment.exponents
+            and begin == self._replica.fragments[-1].begin
         )
         if self._group.rank in behind - failed and self._run_state.round >= 10 and is_rescaled:
             failed.add(self._group.rank)
@@ -307,14 +310,16 @@ def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypat
         for rank in run.ranks:
             rank.wait_training(10)
         ranks = run.finish()
-    assert {each.rank for each in ranks[0].averaging.runtime.run_state.health_incidents} <= behind
+    assert {
+        each.rank for each in ranks[0].averaging.runtime.run_state.membership.health_incidents
+    } <= behind
     assert pieces == []
 
 
 @pytest.mark.slow
 def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch, fp32_rounds):
-    monkeypatch.setattr("lasgd.library.core.run_state.MIN_END_S", 0.0)
-    monkeypatch.setattr("lasgd.library.core.run_state.END_SHARE", 0.0)
+    monkeypatch.setattr("lasgd.library.core.end_plan.MIN_END_S", 0.0)
+    monkeypatch.setattr("lasgd.library.core.end_plan.END_SHARE", 0.0)
     with elastic_run(monkeypatch, 2) as run:
         for rank in run.start(0, 0, wire="sparse"):
             rank.wait_training()

@@ -54,10 +54,10 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
     from torch.nn.parallel import DistributedDataParallel
 
     import lasgd
-    from lasgd.library.core import run_state
+    from lasgd.library.core import end_plan
 
     # as on a slow link, sparse rounds end without an exact average
-    run_state.MIN_END_S = run_state.END_SHARE = 0.0
+    end_plan.MIN_END_S = end_plan.END_SHARE = 0.0
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
@@ -87,7 +87,7 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         after.append(digest(model.parameters()) if kind == "whole" else "")
     averaging.runtime.wait_end()
     own = [getattr(p, "_local_tensor", p) for p in model.parameters()]
-    incidents = averaging.runtime.run_state.health_incidents
+    incidents = averaging.runtime.run_state.membership.health_incidents
     told = {
         "after": after,
         "end": digest(own),
@@ -102,7 +102,7 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         "members": averaging.runtime.group.members,
         "sent": averaging.runtime.bytes_sent,
         "rounds": averaging.runtime.run_state.round,
-        "flush_cycles": averaging.runtime.run_state.flush_cycles,
+        "flush_cycles": averaging.runtime.run_state.end_plan.flush_cycles,
         "unhealthy": [incident.rank for incident in incidents],
         "not finite": [
             incident.rank for incident in incidents if incident.health is Health.NOT_FINITE

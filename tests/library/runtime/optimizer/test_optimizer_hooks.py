@@ -491,7 +491,7 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
             for _ in range(3):
                 train_step(model, optimizer, step)
             averaging.stop()
-        return averaging.runtime.run_state.health_incidents, torch.isfinite(
+        return averaging.runtime.run_state.membership.health_incidents, torch.isfinite(
             vector(model)
         ).all().item()
 

@@ -118,7 +118,7 @@ class SharedData:
                 schedule = SampleSchedule.create(
                     dataset,
                     epoch or (loader.size or window, 1),
-                    run_state.budget,
+                    run_state.budget.samples,
                     self._batch_sizes,
                     self._saved_positions(),
                     window,
@@ -317,7 +317,7 @@ class SharedData:
         Without a record of them, they are the first ones.
         """
         trained = union(self._saved.get("trained", [(0, self._run_state.samples)]))
-        beyond_budget: Any = (self._run_state.budget or math.inf, math.inf)
+        beyond_budget: Any = (self._run_state.budget.samples or math.inf, math.inf)
         return subtract(trained, (beyond_budget,))
 
     def _check_saved(self, loader: SharedLoader) -> None:

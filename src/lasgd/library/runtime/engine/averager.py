@@ -141,7 +141,7 @@ class CompressingAverager(Averager):
         """Runs one round and returns the mean and its arrival time. Raises PeerError."""
         sent = request.sent
         codec = self._run_state.codec
-        if request.exact and self._run_state.flush_cycles:
+        if request.exact and self._run_state.end_plan.flush_cycles:
             # The link is too slow for an exact final average, so the latest mean replaces it.
             verified = self._wait_verified(sent, header, timeout_s)
             if verified is not None:
@@ -242,13 +242,13 @@ class CompressingAverager(Averager):
         buffers = None
         if is_sparse:
             buffer_bytes = 0
-            if sent.buffers and run_state.sends_buffers:
+            if sent.buffers and run_state.round_format.sends_buffers:
                 buffers = self._wait_buffers(sent, header, timeout_s)
                 buffer_bytes = buffers.sent_bytes
                 arrived_s = buffers.arrived_s
             payload_bytes = group.world_size * self._row_bytes(codec)
             ends_cycle = end == self._replica.layout.size
-            run_state.count_sparse_round(payload_bytes, buffer_bytes, ends_cycle)
+            run_state.round_format.count_sparse_round(payload_bytes, buffer_bytes, ends_cycle)
 
         # The latest mean changes only after the last communication that can fail, so that a failed
         # round leaves it as it was.
@@ -402,7 +402,7 @@ class CompressingAverager(Averager):
             return 0.0
 
         # Thin ranks reduce nothing, so the links to the other ranks carry most of the data.
-        thin_ranks = self._run_state.shares.periods
+        thin_ranks = self._run_state.round_format.shares.periods
         peers = [rank for rank in links if rank not in thin_ranks]
         if not peers:
             peers = list(links)

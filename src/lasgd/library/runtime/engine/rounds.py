@@ -211,7 +211,7 @@ class RoundExecutor:
     # Warnings
 
     def _warn_of_partial_writes(self) -> None:
-        partial_writes = self._context.run_state.partial_writes
+        partial_writes = self._context.run_state.surveys.partial_writes
         names = [name for name in partial_writes if name not in self._reported_writes]
         if not names:
             return

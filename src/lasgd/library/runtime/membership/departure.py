@@ -2,7 +2,7 @@
 
 A dense round sends all that a rank has of one fragment. A sparse round sends one element in seven
 or fewer, and the rest stays on the rank. So while a rank leaves, the run uses dense rounds if the
-link allows it (`SharedRunState.codec`). Otherwise the rank keeps sending the largest part of what
+link allows it (`RoundFormat.codec`). Otherwise the rank keeps sending the largest part of what
 is left until a deadline.
 """
 
@@ -15,7 +15,8 @@ from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResul
 from lasgd.library.core.ranges import Ranges, count, union
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.run_state import MAX_DEPARTURE_S, SharedRunState
+from lasgd.library.core.round_format import MAX_DEPARTURE_S
+from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankRequestFlags, flags_by_rank
 
 MAX_CYCLES_WITHOUT_UPDATES = 3
@@ -56,7 +57,8 @@ class Departure:
         assert mean.header is not None
         lacks_updates = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
         may_repeat = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
-        if lacks_updates and may_repeat and self._run_state.controller.wire == "sparse":
+        is_sparse = self._run_state.round_format.controller.wire == "sparse"
+        if lacks_updates and may_repeat and is_sparse:
             return
         if self._has_sent_everything(sent, mean):
             end = sent.begin + sent.values.numel()
@@ -80,7 +82,7 @@ class Departure:
     def is_complete(self) -> bool:
         """Whether the other ranks have all of this rank's progress."""
         has_sent_all = count(self._sent) == self._replica.layout.size
-        return has_sent_all and not self._run_state.needs_leaving_ranks
+        return has_sent_all and not self._run_state.membership.needs_leaving_ranks
 
     @property
     def is_due(self) -> bool:

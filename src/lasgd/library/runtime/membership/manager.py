@@ -41,12 +41,9 @@ from lasgd.library.core.membership_transition import (
 )
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.run_state import (
-    MAX_DEPARTURE_S,
-    RunStateDict,
-    SharedRunState,
-    check_run_state,
-)
+from lasgd.library.core.round_format import MAX_DEPARTURE_S
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state_schema import RunStateDict, check_run_state
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
@@ -179,12 +176,12 @@ class MembershipManager:
         Raises PeerError if this rank cannot continue.
         """
         run_state = self._run_state
-        if self._group.is_connected and run_state.extension_due:
+        if self._group.is_connected and run_state.membership.extension_due:
             self._wait_extended()
 
-        if run_state.change_due and self._departure.is_due:
+        if run_state.membership.change_due and self._departure.is_due:
             self._depart(f"the link is too slow to carry it within {MAX_DEPARTURE_S:g} s")
-        elif run_state.change_due or not self._group.is_connected:
+        elif run_state.membership.change_due or not self._group.is_connected:
             try:
                 self.wait_reconfigured()
             except PeerError as error:
@@ -240,8 +237,8 @@ class MembershipManager:
 
         # Ranks that have added parameters may have no common mean of them yet.
         has_additions = any(report.added for report in reports)
-        has_joining_ranks = transition.has_joining_ranks or has_additions
-        run_state.set_members(group.members, has_joining_ranks, group.is_local)
+        some_lack_mean = transition.some_lack_mean or has_additions
+        run_state.set_members(group.members, some_lack_mean, group.is_local)
         if self._mean_transfer is not None:
             senders, receivers = _plan_mean_transfer(reports, source, transition)
             self._mean_transfer.begin(senders, receivers)
@@ -344,7 +341,7 @@ class MembershipManager:
             # No rank has a mean of the new parameters to send, so rounds have to use fp32.
             self._mean_transfer.begin(senders=[], receivers={})
         self._extend(added)
-        self._run_state.finish_extension()
+        self._run_state.membership.finish_extension()
 
     def _extend(self, added: Mapping[str, bool]) -> None:
         if added != self._replica.layout.added:

@@ -98,9 +98,11 @@ class MeanTransfer:
         """
         group = self._group
         has_messenger = group.rendezvous.messenger is not None
-        self._run_state.plan_mean_transfer(has_senders=bool(senders) and has_messenger)
+        has_senders = bool(senders) and has_messenger
+        has_ended = self._run_state.end is not None
+        self._run_state.round_format.plan_mean_transfer(has_senders, has_ended)
         peers = []
-        if self._run_state.transfers_mean:
+        if self._run_state.round_format.transfers_mean:
             peers = _assigned_peers(group.rank, senders, list(receivers))
         receives = bool(peers) and group.rank in receivers
         self.end(keeps_copy=receives)
@@ -123,7 +125,7 @@ class MeanTransfer:
 
     def _current_scales(self) -> list[tuple[int, int, float]]:
         # Only a survey changes the scales, and no rounds are replayed if one of them was a survey.
-        exponents = self._run_state.treatment.exponents
+        exponents = self._run_state.surveys.treatment.exponents
         scales = []
         for slot in self._replica.layout.slots:
             if slot.name in exponents:
@@ -134,7 +136,7 @@ class MeanTransfer:
         """Keeps the gathered `rows` of the current sparse round, for ranks that may miss it."""
         if not self._group.policy.survives_lost_rank:
             return
-        prefix = _UPDATE.pack(begin, elements, self._run_state.controller.index_bits)
+        prefix = _UPDATE.pack(begin, elements, self._run_state.round_format.controller.index_bits)
         codes = b"".join(row.cpu().numpy().data for row in rows)
         number = self._run_state.round + 1  # the run state has not counted this round yet
         self._updates.append((number, prefix + codes))

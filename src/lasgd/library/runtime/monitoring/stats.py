@@ -352,8 +352,8 @@ def _left_s(
 ) -> float | None:
     if run_state.end is not None:
         return 0.0
-    if run_state.budget_s is not None:
-        return max(0.0, run_state.budget_s - elapsed_s)
+    if run_state.budget.seconds is not None:
+        return max(0.0, run_state.budget.seconds - elapsed_s)
     if samples_per_s is None or not run_state.expected_samples:
         return None
     return max(0, run_state.expected_samples - run_state.samples) / samples_per_s
@@ -367,9 +367,9 @@ def _mean_loss(ranks: Sequence[RankStats]) -> float | None:
 
 
 def _lost_ranks(run_state: SharedRunState, members: Sequence[int]) -> list[LostRank]:
-    samples_by_rank = run_state.samples_by_rank
+    samples_by_rank = run_state.membership.samples_by_rank
     lost: dict[int, LostRank] = {}  # a rank that was lost several times keeps the last one
-    for change in run_state.changes:
+    for change in run_state.membership.changes:
         for rank in change.lost:
             if rank not in members:
                 lost[rank] = LostRank(rank, change.round, samples_by_rank.get(rank, 0))

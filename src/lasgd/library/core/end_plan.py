@@ -1,0 +1,130 @@
+"""Decides why a run ends, and how its replicas become equal. It is a part of `SharedRunState`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Any
+
+import numpy as np
+
+from lasgd.library.core.milestones import Milestones
+from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.status_header import RankRequestFlags, RankStatusField
+from lasgd.library.core.status_table import has_health, has_mean, is_requested
+
+END_SHARE = 0.04
+"""The end of a run with sparse rounds may take this share of the run's duration."""
+
+MIN_END_S = 2.0
+"""It may always take this many seconds, however short the run is."""
+
+MAX_FLUSH_CYCLES = 16
+"""If an exact final average would take longer, up to this many sparse cycles replace it."""
+
+
+class EndReason(Enum):
+    """The reason why a training run ended."""
+
+    SAMPLES = "the budget of samples or seconds is reached"
+    LEFT = "every rank has left"
+    STOP = "a rank requested an early stop"
+    DIVERGED = "every rank holds NaN or Inf"
+    DEPARTED = "this rank has left, and the others continue"
+    EARLY = "a rank requested an early stop with a final average"
+
+
+class EndPlan:
+    """Whether and why the run has ended, and which final average follows."""
+
+    def __init__(self) -> None:
+        self.reason: EndReason | None = None
+        """Why the run has ended, or None while it continues."""
+        self.is_aborted = False
+        """True if a rank has stopped the run because of an error in its script."""
+        self.flush_cycles = 0
+        """If not 0, this many sparse cycles and the latest mean replace the exact final average."""
+
+    @property
+    def has_final_average(self) -> bool:
+        """Whether the run has ended in a way after which all ranks compute the final average."""
+        is_complete = self.reason in (EndReason.SAMPLES, EndReason.LEFT, EndReason.EARLY)
+        return is_complete or self.is_aborted
+
+    def decide(self, table: np.ndarray, is_budget_used: bool, milestones: Milestones) -> None:
+        """Ends the run if a round's status `table` calls for it. A stop makes a checkpoint due."""
+        # The samples of a returning rank count already, but the final average would leave its
+        # progress out.
+        awaits_progress = has_health(table, Health.RETURNING)
+
+        # Every branch sets `reason` last, because other threads act as soon as they see it.
+        if _is_model_lost(table):
+            self.reason = EndReason.DIVERGED
+        elif is_requested(table, RankRequestFlags.END):
+            milestones.add_checkpoint()
+            self.reason = EndReason.STOP
+        elif is_budget_used and not awaits_progress:
+            self.reason = EndReason.SAMPLES
+        elif is_requested(table, RankRequestFlags.ABORT):
+            milestones.add_checkpoint()
+            self.is_aborted = True
+            self.reason = EndReason.STOP
+        elif is_requested(table, RankRequestFlags.FINISH) and not awaits_progress:
+            self.reason = EndReason.EARLY
+        elif _have_all_finished(table) and not awaits_progress:
+            self.reason = EndReason.LEFT
+
+    def decide_locally(
+        self, counters: RankCounters, is_budget_used: bool, milestones: Milestones
+    ) -> None:
+        """Replaces `decide` for ranks that never communicate, and know only their `counters`."""
+        if counters.wants_stop:
+            milestones.add_checkpoint()
+            self.reason = EndReason.STOP
+        elif counters.has_left:
+            self.reason = EndReason.LEFT
+        elif is_budget_used:
+            self.reason = EndReason.SAMPLES
+        elif counters.wants_finish:
+            self.reason = EndReason.EARLY
+
+    def end_now(self, reason: EndReason) -> None:
+        """Ends the run for a reason that no status table shows."""
+        self.reason = reason
+
+    def plan_flush(self, elapsed_s: float, exact_average_s: float, sparse_cycle_s: float) -> None:
+        """Replaces the exact final average with sparse cycles if it would take too long."""
+        available_s = max(MIN_END_S, END_SHARE * elapsed_s)
+        if exact_average_s > available_s:
+            cycles = int(available_s / sparse_cycle_s)
+            self.flush_cycles = min(MAX_FLUSH_CYCLES, max(1, cycles))
+
+    def cancel_flush(self) -> None:
+        """Returns to the exact final average."""
+        self.flush_cycles = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this part's entries of a `RunStateDict`."""
+        # `flush_cycles` is left out, because the membership change that follows cancels the flush.
+        return {
+            "is_aborted": self.is_aborted,
+            "end": None if self.reason is None else self.reason.name,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads this part's entries of a `RunStateDict`."""
+        self.is_aborted = state["is_aborted"]
+        self.reason = EndReason[state["end"]] if state["end"] else None
+
+
+def _is_model_lost(table: np.ndarray) -> bool:
+    # Diverged and returning ranks contribute nothing, but their weights are still finite.
+    return not has_mean(table) and not has_health(table, Health.DIVERGED, Health.RETURNING)
+
+
+def _have_all_finished(table: np.ndarray) -> bool:
+    # Preempted ranks depart instead of finishing the run, even the last one, so that it can be
+    # resumed.
+    have_all_left = bool(table[:, RankStatusField.LEFT].all())
+    return have_all_left and not is_requested(table, RankRequestFlags.LEAVING)

@@ -1,0 +1,253 @@
+"""Decides what the next round sends: its codec, each rank's share, and whether it has the buffers.
+
+It is a part of `SharedRunState`. communication_controller.py chooses the codec that suits the link,
+and upload_shares.py finds the ranks with a thin uplink. This module adds the exceptions for ranks
+that join, leave or recover.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from lasgd.library.core.codecs import Codec, find_codec
+from lasgd.library.core.communication_controller import QUANTIZE_STEPS, CommunicationController
+from lasgd.library.core.run_membership import RunMembership
+from lasgd.library.core.status_header import RankRequestFlags, RankStatusField, flags_by_rank
+from lasgd.library.core.status_table import is_requested, upload_times_s
+from lasgd.library.core.upload_shares import UploadShares
+
+MAX_DEPARTURE_S = 20.0
+"""The time in which a rank that leaves a run with sparse rounds sends the rest of its progress.
+Most clouds announce a preemption at least 30 seconds ahead."""
+
+BUFFER_SHARE = 0.2
+"""Sparse rounds spend this share of their payload on the model's uncompressed buffers."""
+
+MIN_BUFFER_COST_ROUNDS = 3
+"""Buffers take two more collectives, so even small ones count as the payload of this many
+rounds."""
+
+# The two periods with a special meaning; see `RoundFormat.periods`.
+OWNS_CHUNK = 0
+SENDS_EVERYTHING = 1
+
+
+class RoundFormat:
+    """The format of the next round, and the measurements of the link from which it follows."""
+
+    def __init__(self, controller: CommunicationController, may_compress: bool, is_local: bool):
+        """`is_local` means that all ranks share a host, in which case the link is not probed."""
+        self.controller = controller
+        self.may_compress = may_compress
+        """False if every round of the run is fp32."""
+        self.transfers_mean = False
+        """True if members that lack the latest mean receive it outside the rounds, which can then
+        stay compressed."""
+        self._has_time_for_dense_cycle = False  # before the leaving ranks must be gone
+        # The compression of the round whose duration the next header reports. It is 0 if that
+        # duration says nothing about the current group.
+        self._size_ratio = 0.0
+
+        self.shares = UploadShares()
+        """The ranks with a thin uplink."""
+        self.allows_parts = True
+        """Whether they may send only parts of their update, which would bias weighting by shard."""
+        self.updating_share = 1.0
+        """The fraction of the ranks that sent new weights in the latest round."""
+        self._without_update: frozenset[int] = frozenset()  # they sent the latest mean instead
+
+        self.sends_buffers = True
+        """Whether the current sparse cycle includes the buffers."""
+        self._buffer_debt_bytes = 0.0  # by how much the buffers have exceeded BUFFER_SHARE
+
+        self._is_local = is_local
+        if not is_local:
+            controller.probe()
+
+    # The next round
+
+    def codec(self, some_lack_mean: bool, some_leave: bool) -> Codec | None:
+        """Returns the codec of a round among such members, or None for fp32."""
+        if some_lack_mean and not self.transfers_mean:
+            # Compressed rounds send differences from the latest mean, which these ranks lack.
+            return None
+        if some_leave and self._has_time_for_dense_cycle and self.controller.wire == "sparse":
+            # Sparse rounds would leave most of the progress of the leaving ranks behind.
+            return find_codec("int8")
+        return self.controller.codec
+
+    def periods(self, membership: RunMembership, is_sparse: bool) -> list[int]:
+        """Returns each member's role in a compressed round, as `RoundShares.periods`.
+
+        A fragment is divided into chunks, each of which one member reduces. A member's period is
+
+            OWNS_CHUNK (0)         if it reduces a chunk, and sends all of the other chunks
+            SENDS_EVERYTHING (1)   if it reduces none, and sends all of every chunk
+            P > 1                  if it reduces none, and sends one of P parts of every chunk
+
+        For example, [0, 0, 4] describes three ranks of which the last has a quarter of the uplink.
+        """
+        members = membership.members
+        periods = [self.shares.periods.get(rank, OWNS_CHUNK) for rank in members]
+
+        # The compression error of a chunk's mean stays with the chunk's owner. These ranks would
+        # lose it or hold it back, so they own no chunk.
+        without_chunk = set(membership.leaving)
+        if is_sparse:
+            without_chunk |= membership.unhealthy | self._without_update
+        if without_chunk:
+            adjusted = list(periods)
+            for row, rank in enumerate(members):
+                if rank in membership.leaving:
+                    adjusted[row] = SENDS_EVERYTHING  # even over a thin uplink
+                elif rank in without_chunk:
+                    adjusted[row] = max(SENDS_EVERYTHING, periods[row])
+            # At least one member has to reduce.
+            if OWNS_CHUNK in adjusted:
+                periods = adjusted
+
+        if not self.allows_parts:
+            return [min(SENDS_EVERYTHING, period) for period in periods]
+        return periods
+
+    @property
+    def is_measuring_link(self) -> bool:
+        """Whether the controller is still finding out how fast the link is."""
+        return self.controller.is_probing or bool(self.controller.burst_bytes)
+
+    def cycle_s(self, codec: Codec | None, step_s: float) -> float:
+        """Returns the expected seconds in which all fragments are averaged once with `codec`."""
+        controller = self.controller
+        load = controller.size_ratio(codec) / controller.fragments
+        return controller.fragments * controller.times.duration(load) * step_s
+
+    # After a round
+
+    def adapt_to_link(
+        self,
+        table: np.ndarray,
+        finished_codec: Codec | None,
+        some_lacked_mean: bool,
+        round_s: float,
+        step_s: float,
+        steps_per_round: float,
+    ) -> None:
+        """Gives the controller the duration of a round, if that describes the link.
+
+        `finished_codec` and `some_lacked_mean` describe the round that has carried `table`.
+        """
+        # A header is filled before its round, so `round_s` is the duration of the round before. The
+        # compression that belongs to a duration therefore has to be remembered for one round.
+        size_ratio = self._size_ratio
+        self._size_ratio = self.controller.size_ratio(finished_codec)
+
+        # A rank that does not know the fragment count reports 0. All others report the same.
+        fragments = int(table[:, RankStatusField.FRAGMENTS].max())
+        if not step_s or not size_ratio or not fragments:
+            return
+        if wire_name(finished_codec) != "sparse":
+            shares_link_with_transfer = some_lacked_mean and self.transfers_mean
+            if not round_s or shares_link_with_transfer:
+                return
+        steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
+        self.controller.record(size_ratio, fragments, steps, max(1.0, steps_per_round))
+
+    def update_shares(
+        self, table: np.ndarray, members: Sequence[int], round_interval_s: float, elapsed_s: float
+    ) -> None:
+        """Finds the ranks with a thin uplink, and those that had no new weights."""
+        uploads_s = upload_times_s(table, members)
+        if uploads_s:
+            self.allows_parts = not is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
+            # An upload that is too short to be worth quantizing does not make a rank thin either.
+            harmless_s = QUANTIZE_STEPS * round_interval_s
+            self.shares.update(uploads_s, harmless_s, elapsed_s)
+            self.controller.require_codec(bool(self.shares.periods))
+        self._update_senders(table, members)
+
+    def _update_senders(self, table: np.ndarray, members: Sequence[int]) -> None:
+        """Finds the ranks that had no new weights. The others carry their outer momentum."""
+        lacks_update = flags_by_rank(table, RankRequestFlags.NO_UPDATE)
+        rows = lacks_update.nonzero()[0].tolist()
+        self._without_update = frozenset(members[row] for row in rows)
+        self.updating_share = 1.0
+        if not self._without_update:
+            return
+
+        # Ranks that send only parts never carry outer momentum, so they do not count.
+        sends_parts = [self.allows_parts and rank in self.shares.periods for rank in members]
+        weights = table[:, RankStatusField.WEIGHT] * ~np.array(sends_parts)
+        updating_weight = float(weights[~lacks_update].sum())
+        if updating_weight:
+            self.updating_share = updating_weight / float(weights.sum())
+
+    def plan_departure(self, step_s: float) -> None:
+        """Decides whether the link allows dense rounds while ranks leave."""
+        # A sparse round may be too short to tell latency from bandwidth, so all its time counts as
+        # transfer time.
+        controller = self.controller
+        growth = controller.size_ratio(find_codec("int8")) / controller.size_ratio(controller.codec)
+        dense_cycle_s = growth * self.cycle_s(controller.codec, step_s)
+        self._has_time_for_dense_cycle = 0 < dense_cycle_s <= MAX_DEPARTURE_S
+
+    def count_sparse_round(self, payload_bytes: int, buffer_bytes: int, ends_cycle: bool) -> None:
+        """Counts a completed sparse round, and decides whether the next cycle includes buffers."""
+        cost_bytes = 0
+        if buffer_bytes:
+            cost_bytes = max(buffer_bytes, MIN_BUFFER_COST_ROUNDS * payload_bytes)
+        debt_bytes = self._buffer_debt_bytes + cost_bytes - BUFFER_SHARE * payload_bytes
+        self._buffer_debt_bytes = max(0.0, debt_bytes)
+        if ends_cycle:
+            self.sends_buffers = not self._buffer_debt_bytes
+
+    # Membership changes
+
+    def set_members(self, members: Sequence[int], is_local: bool) -> None:
+        """Forgets the measurements that describe only the previous group."""
+        # Rounds within one host have not measured the link that the run uses from now on.
+        if self._is_local and not is_local:
+            self.controller.probe()
+        self._is_local = is_local
+        self._size_ratio = 0.0
+        self._without_update = frozenset()
+        self.shares.set_members(members)
+
+    def plan_mean_transfer(self, has_senders: bool, has_ended: bool) -> None:
+        """Decides whether the ranks that lack the latest mean receive it outside the rounds.
+
+        `has_senders` means that some members have that mean, and a connection to send it over.
+        """
+        # Rounds in fp32 carry the whole mean themselves, and so does the final average.
+        is_compressed = self.controller.codec is not None
+        self.transfers_mean = has_senders and is_compressed and not has_ended
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this part's entries of a `RunStateDict`."""
+        # What is left out is set by the membership change that follows, or by the next round.
+        return {
+            "allows_parts": self.allows_parts,
+            "buffer_debt_bytes": self._buffer_debt_bytes,
+            "sends_buffers": self.sends_buffers,
+            "_is_local": self._is_local,
+            "_has_time_for_dense_cycle": self._has_time_for_dense_cycle,
+            "controller": self.controller.state_dict(),
+            "shares": self.shares.state_dict(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads this part's entries of a `RunStateDict`."""
+        self.allows_parts = state["allows_parts"]
+        self._buffer_debt_bytes = state["buffer_debt_bytes"]
+        self.sends_buffers = state["sends_buffers"]
+        self._is_local = state["_is_local"]
+        self._has_time_for_dense_cycle = state["_has_time_for_dense_cycle"]
+        self.controller.load_state_dict(state["controller"])
+        self.shares = UploadShares(state["shares"])
+
+
+def wire_name(codec: Codec | None) -> str:
+    """Returns the name of the wire format that uses `codec`."""
+    return "fp32" if codec is None else codec.name

@@ -1,0 +1,59 @@
+"""Decides when the next round is due. It is a part of `SharedRunState`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+INITIAL_ROUND_INTERVAL_S = 0.05
+"""The seconds between rounds until some rank has measured its step time."""
+
+MAX_ROUND_INTERVAL_S = 30.0
+"""The maximum seconds between rounds, unless one local step takes longer. Lost ranks, stop requests
+and the end of the run are only detected in rounds."""
+
+
+class RoundPace:
+    """Converts the local steps between two rounds to seconds.
+
+    Rounds follow the clock instead of a step count, so that a slow rank does not delay them.
+    """
+
+    def __init__(self, steps_per_round: float):
+        self.steps_per_round = steps_per_round
+        self.step_s = 0.0
+        """The seconds of a typical rank's local step; 0 until some rank has measured one."""
+        self.round_interval_s = INITIAL_ROUND_INTERVAL_S
+        """The target time in seconds between the starts of two consecutive rounds."""
+        self.pause_s = 0.0
+        """The minimum pause in seconds between the end of the latest round and the next round."""
+
+    def update(self, step_s: float, round_s: float, milestone_s: float, may_pause: bool) -> None:
+        """Sets the interval and the pause after a round.
+
+        Args:
+            step_s: The seconds of a typical local step, or 0 if no rank knows them.
+            round_s: The seconds that a round takes, which count towards the interval.
+            milestone_s: The seconds until the next checkpoint or evaluation, or the end.
+            may_pause: If False, the next round starts at once.
+        """
+        if step_s:
+            self.step_s = step_s
+            # Milestones are only noticed in a round, so one is due by then.
+            longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, milestone_s))
+            self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
+            pause_s = max(0.0, self.round_interval_s - round_s)
+        else:
+            self.round_interval_s = INITIAL_ROUND_INTERVAL_S
+            pause_s = INITIAL_ROUND_INTERVAL_S
+        self.pause_s = pause_s if may_pause else 0.0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this part's entries of a `RunStateDict`."""
+        # `step_s` is left out, because every status table has it anew.
+        return {"due_s": self.pause_s, "round_interval_s": self.round_interval_s}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads this part's entries of a `RunStateDict`."""
+        self.pause_s = state["due_s"]
+        self.round_interval_s = state["round_interval_s"]

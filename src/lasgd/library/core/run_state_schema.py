@@ -1,0 +1,63 @@
+"""The message in which a member sends its `SharedRunState` to a rank that has missed rounds."""
+
+from __future__ import annotations
+
+from typing import Annotated, TypedDict
+
+from msgspec import Meta
+
+from lasgd.library.common.protocol import Amount, Count, Rank, Seconds, require
+from lasgd.library.core.communication_controller import ControllerState, find_controller_defect
+from lasgd.library.core.end_plan import EndReason
+from lasgd.library.core.sample_schedule import SampleSchedule, ScheduleState
+from lasgd.library.core.tensor_survey import TreatmentState
+from lasgd.library.core.upload_shares import MAX_PERIOD
+
+# It may be negative, like the SAMPLES column of the status header.
+_SampleCount = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+class RunStateDict(TypedDict):
+    """The result of `SharedRunState.state_dict`, to which each of its parts adds entries.
+
+    One from another rank must also pass `check_run_state`. The keys belong to the wire format, so
+    changing one requires a new PROTOCOL_VERSION.
+    """
+
+    round: Count
+    elapsed_s: Seconds
+    due_s: Amount  # `RoundPace.pause_s`
+    round_interval_s: Amount
+    checkpoint: Count
+    durable_checkpoint: Count
+    evaluation: Count
+    samples: _SampleCount
+    is_aborted: bool
+    allows_parts: bool
+    _passed_checkpoints: Count
+    _checkpoint_due_s: Annotated[float, Meta(ge=0)]  # infinite without time-based checkpoints
+    buffer_debt_bytes: Amount
+    sends_buffers: bool
+    _is_local: bool
+    _has_time_for_dense_cycle: bool
+    members: list[Rank]
+    counted: list[tuple[Rank, _SampleCount]]
+    changes: list[tuple[Count, list[Rank], list[Rank]]]
+    controller: ControllerState
+    shares: list[tuple[Rank, Annotated[int, Meta(ge=1, le=MAX_PERIOD)], Seconds]]
+    unhealthy: list[Rank]
+    leaving: list[Rank]
+    treatment: TreatmentState
+    sample_schedule: ScheduleState | None
+    end: str | None
+
+
+def check_run_state(state: RunStateDict, sender: str) -> None:
+    """Raises MalformedMessageError unless the fields of a `state` from `sender` are consistent."""
+    has_valid_end = state["end"] is None or state["end"] in EndReason.__members__
+    require(has_valid_end, sender, "the run state", "an unknown end")
+
+    defect = find_controller_defect(state["controller"])
+    if defect is None and state["sample_schedule"] is not None:
+        defect = SampleSchedule.from_state_dict(state["sample_schedule"]).find_defect()
+    require(defect is None, sender, "the run state", str(defect))
