@@ -118,17 +118,17 @@ def communicate(
     # round, the number of fragments and the end. All ranks therefore take the same branch in every
     # round, and their all-reduces match.
     while run_state.end is None:
-        response = yield WaitNextRound(run_state.due_s)
+        response = yield WaitNextRound(run_state.pause_s)
         if isinstance(response, StopResponse):
             return
 
         # The first two cases are rare (external_writes.py). An external write is a change of x_i
         # that no optimizer has made, such as loading weights, and must not be amplified.
-        if run_state.survey_due:
+        if run_state.surveys.is_due:
             # A survey is a round in which the ranks agree on the tensors that need special
             # handling: those that were written, and those that must be rescaled for compression.
             yield from survey(replica, run_state)
-        elif run_state.awaits_writes:
+        elif run_state.surveys.awaits_writes:
             # One rank has written. Rounds carry no weights until the others have had time to.
             yield from wait_for_writes(replica, run_state)
         else:
@@ -147,7 +147,7 @@ def average_fragment(
     # m' instead, which is safe because the correction is relative to what was sent. A rank that has
     # diverged sends weight 0, and recovers from the other ranks' mean. The treatment is what the
     # surveys have found: which tensors are rescaled, and which get no outer momentum or boost.
-    sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.treatment)
+    sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.surveys.treatment)
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
     # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
@@ -170,14 +170,14 @@ def average_fragment(
         outcome,
         momentum=settings.outer_momentum,
         boost=_current_boost(run_state, settings),
-        treatment=run_state.treatment,
-        updating_share=run_state.updating_share,
+        treatment=run_state.surveys.treatment,
+        updating_share=run_state.round_format.updating_share,
     )
 
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
     """Returns kappa for the current members of the run."""
-    if run_state.has_joining_ranks:
+    if run_state.membership.some_lack_mean:
         # The boost must be equal on all ranks, and a joining rank lacks its statistics. The pause
         # resets them everywhere, so they need not be transferred.
         return 0.0

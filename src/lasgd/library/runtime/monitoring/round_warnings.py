@@ -31,7 +31,7 @@ class RoundWarnings:
         self._warn_of_partial_writes()
 
     def _warn_of_partial_writes(self) -> None:
-        partial_writes = self._run_state.partial_writes
+        partial_writes = self._run_state.surveys.partial_writes
         names = [name for name in partial_writes if name not in self._reported_writes]
         if not names:
             return
