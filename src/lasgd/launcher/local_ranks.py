@@ -269,9 +269,9 @@ class RankLauncher:
     def _replace(self, status: RankExit, state: str) -> int | None:
         """Replaces a failed rank's node if that may help, and returns the first new rank.
 
-        A rank that was lost during training is always replaced. So is one that was lost earlier, or
-        whose program raised an exception during training, unless its predecessor failed in the same
-        way.
+        As long as restarts are left, a rank that was lost during training is replaced. So is one
+        that was lost earlier, or whose program raised an exception during training, unless its
+        predecessor failed in the same way.
         """
         first = self.local_ranks[self._nodes[status.rank][0]]
         failure = f"{state} {status.description}"

@@ -62,7 +62,11 @@ class Codec(Protocol):
     block_bytes: int
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
-        """Compresses `values` into `codes`, and overwrites `values` with the decoded result."""
+        """Compresses `values` into `codes`, and overwrites `values` with the decoded result.
+
+        Finite values must give finite codes. Clamp those that are too large for the format; error
+        feedback sends the rest later.
+        """
         ...
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:

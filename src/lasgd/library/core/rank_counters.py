@@ -175,8 +175,9 @@ SHARED_STATISTICS = {
     "waited_s": SharedStatistic(lambda counters: counters.waited_s, limit=MAX_SECONDS),
     "loss": SharedStatistic(lambda counters: counters.loss, limit=math.inf, initial=math.nan),
 }
-"""Each entry adds a column to the status header, and fills the field of `RankStats` with its name.
-Ranks compare these names when they connect, so a new one needs no new protocol version."""
+"""Each entry adds a column to the status header, and fills the field of `RankStats` with its name
+with a float. Ranks compare these names when they connect, so a new one needs no new protocol
+version."""
 
 
 IntervalCallback = Callable[[str, float, float], None]

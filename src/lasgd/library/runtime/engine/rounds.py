@@ -199,5 +199,3 @@ class RoundExecutor:
             self._round_fragments = len(self._context.replica.fragments)
         else:
             self._round_fragments = 0
-
-    # Warnings
