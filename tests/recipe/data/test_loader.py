@@ -43,8 +43,18 @@ class Pids:
         return os.getpid(), torch.get_num_threads()
 
 
+_other_children: set[multiprocessing.Process] = set()
+
+
+@pytest.fixture(autouse=True)
+def ignore_other_children() -> None:
+    """Keeps the processes that earlier tests have left from counting as workers."""
+    _other_children.update(multiprocessing.active_children())
+
+
 def workers_alive() -> list[int]:
-    return [child.pid for child in multiprocessing.active_children()]
+    children = multiprocessing.active_children()
+    return [child.pid for child in children if child not in _other_children]
 
 
 @pytest.mark.parametrize("number", [0, 1, 3])

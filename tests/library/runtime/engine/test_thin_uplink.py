@@ -63,7 +63,7 @@ def test_shares_follow_the_link_and_the_ranks_end_identical(monkeypatch, weighti
 
     results = raise_any(run_attached(3, "lasgd", loop, network, samples=10**9, weighting=weighting))
     assert all(torch.equal(values(model), values(results[0][0])) for model, _ in results)
-    assert results[0][1].run_state.wire == "int8"
+    assert results[0][1].runtime.run_state.wire == "int8"
     assert not [note for note in notes if "corrupted" in note]
 
 
