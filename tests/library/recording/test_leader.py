@@ -151,7 +151,8 @@ def test_a_returning_rank_is_distinguished_from_a_joining_one():
         MembershipChange(5, joined=(), lost=(1,)),
         MembershipChange(9, joined=(1, 4), lost=()),
     ]
-    events = member_events(SimpleNamespace(changes=changes))  # type: ignore[arg-type]
+    run_state: Any = SimpleNamespace(membership=SimpleNamespace(changes=changes))
+    events = member_events(run_state)
     assert [(e.rank, e.round, e.what) for e in events] == [
         (1, 5, "gone"),
         (1, 9, "returned"),
