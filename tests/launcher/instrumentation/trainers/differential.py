@@ -35,8 +35,6 @@ PAGE = HERE.parents[3] / "docs/reference/compatibility.md"
 REFERENCE, MACHINES = "reference", ("first", "second")
 BATCH_SIZE = 4
 """The batch size of a rank. The reference has the joint batch of both."""
-STEP_S = 0.02
-"""The duration of an optimizer step on the faster machine."""
 TIMEOUT_S = 90
 """The time for all launches of one scenario."""
 MIN_COVERAGE, MAX_VOLUME = 0.85, 1.3
@@ -152,7 +150,7 @@ class Launch:
         script = [
             *self._script,
             f"--batch-size={BATCH_SIZE}",
-            f"--step-s={STEP_S * max(speeds) / speeds[index]}",
+            f"--step-s={self._scenario.step_s * max(speeds) / speeds[index]}",
         ]
         if killed_at_step is None or index == 0:
             options += ("--max-restarts=0",)

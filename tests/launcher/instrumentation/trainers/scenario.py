@@ -19,6 +19,9 @@ from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 SAMPLES = 192
+LONG_STEP_S = 0.15
+"""For scenarios whose result depends on the faster machine staying ahead. On a busy computer, its
+wait for the mean before a checkpoint lasts longer than the other machine's short steps."""
 LOSS = {"loss": 0.05}
 """The tolerance of the loss on `dataset()`, which is about 4 at the start and about 0 after 50
 steps."""
@@ -98,6 +101,8 @@ class Scenario:
     """A regular expression for the error with which both commands fail."""
     warning: str = ""
     """A regular expression for the warning that a rank prints. Any other one fails the scenario."""
+    step_s: float = 0.02
+    """The duration of a step on the faster machine."""
     speeds: tuple[float, float] = (3, 1)
     """The relative speeds of the machines."""
     estimates: tuple[float, float] | None = None

@@ -13,6 +13,7 @@ from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import Logger
 from lightning.pytorch.tuner import Tuner
 from scenario import (
+    LONG_STEP_S,
     LOSS,
     SAMPLES,
     Job,
@@ -228,6 +229,7 @@ def wrong_estimate(job: Job) -> dict[str, Any]:
     },
     tolerance=SCHEDULE,
     identical=["weights", "last"],
+    step_s=LONG_STEP_S,
 )
 def steps(job: Job) -> dict[str, Any]:
     saver = callbacks.ModelCheckpoint("saved", every_n_train_steps=6, save_top_k=-1, save_last=True)
@@ -248,7 +250,10 @@ def steps(job: Job) -> dict[str, Any]:
     values = {
         "saved_steps": sorted(torch.load(f"saved/{name}")["global_step"] for name in files("saved"))
     }
-    values |= {"rates": module.counters()["rates"], "validations": len(module.validations)}
+    values["rates"] = module.counters()["rates"]
+    # After the end of the run, a step of the slower rank has one batch, so its total varies.
+    batches = trainer.fit_loop.epoch_loop.batch_progress.total.completed
+    values["other_validations"] = len(module.validations) - batches // 25
     return (
         values
         | module.result()

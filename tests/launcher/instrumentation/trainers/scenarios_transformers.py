@@ -13,6 +13,7 @@ import transformers
 from peft import LoraConfig
 from safetensors.torch import load_file
 from scenario import (
+    LONG_STEP_S,
     LOSS,
     SAMPLES,
     Job,
@@ -569,12 +570,18 @@ def optimize_preferences(job: Job, **settings):
     return values | {"reference": weights(reference)}
 
 
-@scenario({"TRL's `DPOTrainer`": works()}, tolerance={"loss": 0.2, "reference": 1e-6})
+@scenario(
+    {"TRL's `DPOTrainer`": works()}, tolerance={"loss": 0.2, "reference": 1e-6}, step_s=LONG_STEP_S
+)
 def preferences(job: Job):
     return optimize_preferences(job)
 
 
-@scenario({"TRL's `precompute_ref_log_probs`": works()}, tolerance={"loss": 0.2, "reference": 1e-6})
+@scenario(
+    {"TRL's `precompute_ref_log_probs`": works()},
+    tolerance={"loss": 0.2, "reference": 1e-6},
+    step_s=LONG_STEP_S,
+)
 def precomputed_reference(job: Job):
     return optimize_preferences(job, precompute_ref_log_probs=True)
 
