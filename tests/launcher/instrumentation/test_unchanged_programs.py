@@ -183,9 +183,11 @@ save()
 
 @pytest.mark.slow
 def test_machines_with_different_batch_sizes_cover_each_epoch_together(machines):
-    body = "loader = DataLoader(data, int(os.environ['BATCH']), shuffle=True)\n" + TWO_EPOCHS
+    # Without drop_last, the last batch would have one sample, which BatchNorm rejects.
+    loader = "DataLoader(data, int(os.environ['BATCH']), shuffle=True, drop_last=True)"
+    body = f"loader = {loader}\n{TWO_EPOCHS}"
     large, small = machines.train(
-        body, {"BATCH": "7", "STEP_S": "0.07"}, {"BATCH": "3", "STEP_S": "0.03"}
+        body, {"BATCH": "7", "STEP_S": "0.07"}, {"BATCH": "4", "STEP_S": "0.04"}
     )
     assert all(len(seen) % 7 == 0 for seen in large["seen"])
     assert len(set(large["seen"][0] + small["seen"][0])) >= 370

@@ -533,11 +533,22 @@ def pruning(job: Job) -> None:
     new_trainer(max_epochs=3, callbacks=[pruner]).fit(module, train_loader(job))
 
 
-@scenario({"`max_time`, `Timer`, `ModelCheckpoint(train_time_interval=...)`": works()})
+@scenario(
+    {
+        "`max_time`, `Timer`, `ModelCheckpoint(train_time_interval=...)`": works(
+            "If two machines reach their limits at the same moment, their last checkpoints can "
+            "differ, with a warning."
+        )
+    }
+)
 def time_limit(job: Job) -> dict[str, Any]:
     saver = callbacks.ModelCheckpoint("saved", train_time_interval=timedelta(seconds=0.2))
     module = Regression()
-    new_trainer(max_time=timedelta(seconds=2), callbacks=[saver]).fit(module, train_loader(job))
+    # Equal limits would leave it to chance whether the programs end at the same moment.
+    limit_s = 6 if Path.cwd().name == "second" else 2
+    new_trainer(max_time=timedelta(seconds=limit_s), callbacks=[saver]).fit(
+        module, train_loader(job)
+    )
     return {"weights": module.result()["weights"]}
 
 
