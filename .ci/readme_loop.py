@@ -52,7 +52,7 @@ def main() -> None:
     assert (replica - torch.tensor([1.0, 1, 1, 1, 0])).abs().max() < 1e-3, (
         f"has not learnt the sum: {replica}"
     )
-    steps = names["averaging"].counters.local_steps
+    steps = names["averaging"].stats().own.local_steps
     print(
         f"rank {os.environ['RANK']} of {len(replicas)}: {steps:,} local steps, replicas are "
         "identical",
