@@ -58,6 +58,22 @@ def test_becoming_nan_is_no_write_because_the_rank_recovers_from_the_mean():
     assert detected(lambda weight: weight[0].fill_(float("nan"))) == []
 
 
+def test_running_statistics_need_no_full_comparison_and_hide_no_write(monkeypatch):
+    model = nn.BatchNorm1d(4)
+    detector = WriteDetector(FlatLayout(model))
+    for step in range(4):
+        if step == 3:
+            monkeypatch.delattr(WriteDetector, "_compare")
+        model(torch.randn(8, 4))
+        detector.check()
+        detector.count_step()
+    monkeypatch.undo()
+    model(torch.randn(8, 4))
+    model.bias.data.add_(1)
+    detector.check()
+    assert detector.wait_pending() == ["bias"]
+
+
 def survey(*reports: TensorReport) -> SurveyResult:
     names = ["a", "b"]
     mean = torch.stack([report.encode(names, torch.float32) for report in reports]).mean(0)

@@ -90,6 +90,7 @@ class WriteDetector:
         self._accepted = torch.empty_like(self._weights)
         self._current = torch.empty_like(self._weights)
         self._tolerances = torch.empty_like(self._weights)
+        self._is_ignored = self._is_running[self._owners]  # for each number in a fingerprint
 
         # Intermediate results, which a step boundary must not allocate.
         self._differences = torch.empty_like(self._weights)
@@ -125,14 +126,14 @@ class WriteDetector:
         self._apply_repeated()
         self._fingerprint(self._current)
         # Most steps follow no write. On a GPU, finding that out would synchronize.
-        if self.layout.device.type == "cpu" and torch.equal(self._current, self._accepted):
+        if self.layout.device.type == "cpu" and self._is_unchanged():
             self._has_checked = True
             return
         change, has_changed = self._compare()
         self._accepted, self._current = self._current, self._accepted
         # A change before the first check may be a load. Only later ones show a running statistic.
         if self._steps < CALIBRATION_STEPS and self._has_checked:
-            self._is_running |= has_changed & self._is_buffer
+            self._add_running(has_changed)
         self._has_checked = True
 
         # The factor is 0 unless the tensor is written repeatedly, so usually every change counts.
@@ -141,6 +142,11 @@ class WriteDetector:
         self._unreported.add_(is_counted.logical_and_(has_changed))
         decayed = torch.mul(self._recent, RECENT_DECAY, out=self._threshold)
         torch.where(has_changed, change.clamp_(min=decayed), self._recent, out=self._recent)
+
+    def _is_unchanged(self) -> bool:
+        """Returns whether only running statistics differ from the accepted fingerprint."""
+        torch.where(self._is_ignored, self._current, self._accepted, out=self._accepted)
+        return torch.equal(self._current, self._accepted)
 
     def count_step(self) -> None:
         """Counts a completed step boundary."""
@@ -272,8 +278,13 @@ class WriteDetector:
             self._applied_repeated = repeated
             is_repeated = self._mask(repeated)
             self._factors.masked_fill_(is_repeated, LARGE_WRITE_FACTOR)
-            self._is_running |= is_repeated & self._is_buffer
+            self._add_running(is_repeated)
             self._exclude_masks()
+
+    def _add_running(self, keeps_changing: Tensor) -> None:
+        """Takes the buffers in the mask `keeps_changing`, (T,), for running statistics."""
+        self._is_running |= keeps_changing & self._is_buffer
+        torch.index_select(self._is_running, 0, self._owners, out=self._is_ignored)
 
     def _exclude_masks(self) -> None:
         """Stops averaging masks that keep changing, because their mean would be fractional."""
