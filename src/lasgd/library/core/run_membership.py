@@ -50,6 +50,8 @@ class RunMembership:
         """True if the group must be reconfigured before the next round, as ranks join or leave."""
         self.extension_due = False
         """True if unfrozen parameters must be added to the flat vector before the next round."""
+        self.all_update_frozen = False
+        """True if the script of every member has changed a frozen parameter."""
         self.changes: list[MembershipChange] = []
         self.health_incidents: list[HealthIncident] = []
         self.departed_samples = 0
@@ -99,6 +101,7 @@ class RunMembership:
             return
         self.leaving = self._find_leaving(table)
         self.extension_due = is_requested(table, RankRequestFlags.EXTEND)
+        self.all_update_frozen = bool(flags_by_rank(table, RankRequestFlags.UPDATES_FROZEN).all())
         # Without a mean, a membership change makes a returning rank the source for the others.
         needs_source = not has_mean(table) and has_health(table, Health.RETURNING)
         self.change_due = needs_source or is_requested(table, RankRequestFlags.CHANGE)

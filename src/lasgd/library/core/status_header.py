@@ -56,6 +56,7 @@ class RankRequestFlags(IntFlag):
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
     WRITES = 2048  # pause averaging, because the script has written to this rank's weights
     RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
+    UPDATES_FROZEN = 8192  # average frozen parameters that change. Only if all ranks set it
 
 
 STATISTIC_COLUMNS = {
@@ -160,6 +161,7 @@ def _request_flags(counters: RankCounters) -> int:
         (RankRequestFlags.FINISH, counters.wants_finish),
         (RankRequestFlags.CHANGE, counters.wants_change),
         (RankRequestFlags.EXTEND, counters.wants_extension),
+        (RankRequestFlags.UPDATES_FROZEN, counters.updates_frozen),
         (RankRequestFlags.FULL_PRECISION, counters.lacks_mean),
         (RankRequestFlags.WEIGHT_BY_SHARD, counters.wants_weighting),
         (RankRequestFlags.CORRECT_DRIFT, counters.can_correct_drift),

@@ -153,8 +153,8 @@ class RunEnding:
     def _warn_of_late_parameters(self) -> None:
         if names := list(self._workers.trained_parameters.find(is_last=True)):
             self._workers.warn(
-                f"{names[0]!r} changed too late in the run to be averaged, and differs between "
-                "ranks"
+                f"{names[0]!r} differs between ranks. It was not averaged, because some rank "
+                "changed it too late in the run or never"
             )
 
     def _wait_equal_buffers(self) -> None:

@@ -151,6 +151,7 @@ class RankWorkers:
             plan.role.model,
             self.optimizers,
             replica,
+            context.run_state,
             context.lifecycle,
             extends=plan.algorithm.supports_fragments and plan.role.is_alone,
         )

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.replica import Replica
+from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.write_detector import sampling_stride
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
@@ -47,6 +48,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         model: nn.Module,
         optimizers: Sequence[Optimizer],
         replica: Replica,
+        run_state: SharedRunState,
         lifecycle: RunLifecycle,
         extends: bool,
     ):
@@ -54,6 +56,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._model = model
         self._optimizers = optimizers
         self._replica = replica
+        self._run_state = run_state
         self._lifecycle = lifecycle
         # `find` examines the optimizers again if they have another number of parameters.
         self._checked = len(optimizer_parameters(optimizers))
@@ -115,7 +118,12 @@ class TrainedParameterMonitor(RuntimeComponent):
             self._compare()
         elif frozen:
             names += self._find_trainable(frozen, parameters)
-        names += self._find_changed()
+        changed = self._find_changed()
+        self._replica.counters.updates_frozen = bool(changed)
+        # Ranks begin a weight average at different times. Until the last one has, the mean would
+        # contain that rank's initial weights, and an average with equal weights never forgets them.
+        if is_last or self._run_state.membership.all_update_frozen:
+            names += changed
 
         # A resumed run begins with the initial layout, and adds the checkpoint's parameters again.
         found = dict(self._replica.resumed_additions)
