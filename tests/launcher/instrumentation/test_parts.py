@@ -106,6 +106,23 @@ def test_a_scheduler_advances_by_the_announced_length_in_a_pass_of_any_length(ba
     assert scheduler.last_epoch == 10
 
 
+@pytest.mark.parametrize("trained", [0, 1])
+def test_a_scheduler_also_advances_in_a_pass_that_is_too_short_to_show_its_rate(trained):
+    optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))])
+    scheduler, pacing = torch.optim.lr_scheduler.StepLR(optimizer, 1), SchedulerPacing()
+    optimizer.step()
+    for batches in (10, trained):
+        pacing.begin_pass()
+        for _ in range(batches):
+            pacing.step(type(scheduler).step, scheduler, exceeds_length=False)
+        pacing.make_up(batches, 10 - batches)
+    assert scheduler.last_epoch == 20
+
+    pacing.begin_pass()  # in which the program no longer uses it, as after a warm-up
+    pacing.make_up(4, 6)
+    assert scheduler.last_epoch == 20
+
+
 def test_a_late_rank_steps_with_the_learning_rate_of_the_foremost_and_keeps_its_own():
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.5)
     override = LearningRateOverride()

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from lasgd.launcher.instrumentation import messages
-from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker
+from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker, SharedEpochs
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing
 from lasgd.launcher.instrumentation.loader_sharing import LoaderSharing
 from lasgd.launcher.instrumentation.process_role import ProcessRole
@@ -138,7 +138,7 @@ class BatchObserver:
         if closed.is_direct:
             closed.loader.reported_length = closed.received
         if closed is self._tracker.current and not data.is_cut_short():
-            self._pacing.make_up(max(1, trained), data.length - closed.received)
+            self._pacing.make_up(trained, data.length - closed.received)
 
     # Optimizer steps
 
@@ -177,7 +177,7 @@ class BatchObserver:
         training_passes = [candidate for candidate in received if candidate.loader.key == data.key]
         self._check_single_loader(training_passes)
         if training_passes:
-            self._assign_to_pass(training_passes[-1])
+            self._assign_to_pass(training_passes[-1], data)
         elif received:
             self._unshared_steps += 1
             if self._unshared_steps == UNSHARED_WARNING_STEPS:
@@ -198,9 +198,12 @@ class BatchObserver:
             self._training_streams[iterator] = SharedStream(iterator._num_yielded)
         self._training_streams[iterator].on_step()
 
-    def _assign_to_pass(self, stepped: Pass) -> None:
+    def _assign_to_pass(self, stepped: Pass, data: SharedEpochs) -> None:
         if stepped.number is None:
             self._pacing.begin_pass()
+            # A program that fetches ahead reaches the end of a short pass before its first step.
+            if stepped.is_closed and not data.is_cut_short():
+                self._pacing.make_up(0, data.length - stepped.received)
         if not stepped.is_shared:
             # The step shows that it is a training pass, so its batches so far count after all.
             stepped.is_shared = True

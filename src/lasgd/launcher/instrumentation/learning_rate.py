@@ -97,6 +97,8 @@ class SchedulerPacing:
         """Whether the learning rate has changed within a pass without a scheduler, so that it
         cannot be paced."""
         self._calls: Counter[Any] = Counter()  # in the current pass
+        # The calls and the batches of the longest pass, for each scheduler that counts batches.
+        self._longest_pass: dict[Any, tuple[int, int]] = {}
         # The rates of the latest step, unless a scheduler has been called since.
         self._rates: Sequence[float] | None = None
         self._is_stepping = False
@@ -131,8 +133,16 @@ class SchedulerPacing:
             self._is_stepping = False
 
     def make_up(self, trained: int, missing: int) -> None:
-        """Adds the steps for `missing` batches, at the rate of calls during the `trained` ones."""
-        for scheduler, calls in list(self._calls.items()):
+        """Adds the steps for the `missing` batches of a pass that ends after `trained` ones."""
+        known = self._longest_pass
+        for scheduler, calls in self._calls.items():
             if calls > 1:  # it counts batches
-                for _ in range(missing * calls // trained):
-                    scheduler.step()
+                known[scheduler] = max((calls, max(1, trained)), known.get(scheduler, (0, 0)))
+        # A pass of one or two batches does not show which schedulers count batches, or at which
+        # rate. A longer one also shows which of them the program no longer uses.
+        for scheduler, (calls, batches) in list(known.items()):
+            if not self._calls[scheduler] and trained * calls >= batches:
+                del known[scheduler]
+                continue
+            for _ in range(missing * calls // batches):
+                scheduler.step()
