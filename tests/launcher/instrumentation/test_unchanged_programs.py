@@ -209,6 +209,50 @@ def test_a_program_that_takes_only_its_planned_batches_is_warned_of_a_slow_machi
     )
 
 
+PLANNED_BATCHES_ONLY = """
+from itertools import islice
+epoch(islice(loader, len(loader)))
+save()
+"""
+
+
+@pytest.mark.slow
+def test_a_machine_with_too_small_a_share_does_not_end_the_run_before_the_others(machines):
+    machines.write(PLANNED_BATCHES_ONLY)
+    machines.start("a", "--speed=4", "../program.py", STEP_S="0.2")
+    machines.start("b", STEP_S="0.2")
+    machines.results("a", "b")
+    # Without the wait, the run would end after 160 of the 400 samples.
+    [samples, _] = re.findall(r"finished after (\d+) samples", machines.errors)
+    assert int(samples) > 300
+
+
+@pytest.mark.slow
+def test_a_machine_that_waits_for_the_end_of_the_epoch_leaves_on_sigterm(machines):
+    machines.write(PLANNED_BATCHES_ONLY)
+    machines.start("a", "--speed=9", "../program.py", STEP_S="0.5")
+    second = machines.start("b", STEP_S="0.5")
+    wait_output(second, "waits until the others")
+    second.signal(signal.SIGTERM)
+    assert second.wait() == 0 and "has left the run" in second.out, second.err
+
+
+@pytest.mark.slow
+def test_a_weight_average_that_ranks_begin_at_different_times_has_no_initial_weights(machines):
+    body = """
+average = torch.optim.swa_utils.AveragedModel(model)
+expected = None
+for number in range(140):
+    epoch([data[torch.randint(size, (4,))]])
+    if number == 50 and "BEGINS" in os.environ:
+        average.update_parameters(model)
+        expected = average.module[0].weight.clone()
+save()
+assert expected is None or torch.equal(average.module[0].weight, expected)
+"""
+    machines.train(body, {"BEGINS": "1", "STEP_S": "0.02"}, {"STEP_S": "0.03"})
+
+
 @pytest.mark.slow
 def test_a_second_training_loader_is_reported_as_not_divided(machines):
     machines.train("epoch(); epoch(DataLoader(Subset(data, range(200)), 4)); save()")

@@ -9,6 +9,7 @@ docs/design/0043-unchanged-programs.md gives the reasons. Read the modules in th
 3. `loader_sharing` and `batch_observer` follow the data loaders. `data_sharing` divides a loader
    with indices, and `streams` one without.
 4. `model_observer` notices evaluations and checkpoints. `program_run` then obtains the mean through
-   `status_exchange`, and `weight_swap` puts it into the model.
+   `status_exchange`, and `weight_swap` puts it into the model. `epoch_times` decides whether it
+   first waits for the others to finish the epoch.
 5. `learning_rate` keeps the ranks on one schedule, and `seeds` makes their random numbers differ.
 """

@@ -33,6 +33,10 @@ FAILED_BEYOND_LENGTH = (
     "is faster than estimated. If that is the cause, pass --exact-length to `lasgd run` on every "
     "machine"
 )
+WAITS_FOR_EPOCH = (
+    "this rank is faster than estimated, and waits until the others have finished their share of "
+    "the epoch. For better shares, first run `lasgd run --check -- COMMAND` on every machine"
+)
 NEVER_SHOWN = (
     "warning: the program has ended without calling eval() or state_dict() on its model, or "
     "torch.save. If it has stored the weights in another way, they are this rank's own and not the "

@@ -187,7 +187,14 @@ class Program:
         exit_monitor.handle_stop_signals()
         data = self.samplers.data
         run = ProgramRun(
-            objects, data, first_pass, shares, group, config, self._settings.run_folder
+            objects,
+            data,
+            first_pass,
+            shares,
+            group,
+            config,
+            self._settings.run_folder,
+            is_stop_requested=lambda: exit_monitor.is_stop_requested,
         )
 
         unit = "steps" if data is None else "samples"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from lasgd.launcher.instrumentation.data_sharing import Pass, SharedEpochs, create_schedule
 from lasgd.launcher.instrumentation.discovery import TrainedObjects
+from lasgd.launcher.instrumentation.epoch_times import EpochTimes
 from lasgd.launcher.instrumentation.learning_rate import (
     LearningRateOverride,
     find_leading,
@@ -20,6 +21,7 @@ from lasgd.launcher.instrumentation.learning_rate import (
 )
 from lasgd.launcher.instrumentation.messages import (
     FOREIGN_WEIGHTS,
+    WAITS_FOR_EPOCH,
     WRITTEN_WEIGHTS,
     describe_duplicate_batches,
     describe_simultaneous_end,
@@ -50,6 +52,10 @@ SNAPSHOT_TIMEOUT_S = 30.0
 """A program uses its rank's latest mean if no round completes for this long, plus two steps of the
 slowest rank."""
 POLL_INTERVAL_S = 0.1
+STATUS_AGE_ROUNDS = 2
+"""The status of another rank's program is up to this many rounds old."""
+LONG_WAIT_S = 10.0
+"""A rank that expects to wait this long at the end of an epoch says why."""
 MIN_COVERAGE_BATCHES = 20
 """The shares of the ranks are too noisy to be judged before a rank has trained on this many
 batches."""
@@ -79,10 +85,14 @@ class ProgramRun:
         group: RankGroup,
         config: AveragingConfig,
         run_folder: str,
+        is_stop_requested: Callable[[], bool],
     ):
         """Attaches `objects`, and takes ownership of `group`. Collective. Raises LasgdError."""
         self.objects = objects
         self._data = data
+        self._shares = shares
+        self._is_stop_requested = is_stop_requested
+        self._epoch_waits_s = 0.0  # the total of the waits at the ends of epochs
         self._model = objects.as_module()
         self.steps = 0
         """The program's calls of `optimizer.step`."""
@@ -196,7 +206,20 @@ class ProgramRun:
         for rank, status in self.exchange.statuses.items():
             if rank != self.averaging.rank:
                 statuses.append(status)
-        return find_leading(statuses)
+        leading = find_leading(statuses)
+        if leading.position.steps < self.steps:
+            # A rank with too small a share is ahead only until it waits for this one.
+            times = self._epoch_times()
+            if times is not None and times.is_awaited(self.averaging.rank):
+                return self._status
+        return leading
+
+    def _epoch_times(self) -> EpochTimes | None:
+        """Returns the durations of an epoch, or None unless the ranks' shares are fixed."""
+        schedule = self.averaging.runtime.run_state.sample_schedule
+        if schedule is None or self.exchange.is_flexible or self.averaging.has_joined:
+            return None
+        return EpochTimes(self._shares, schedule)
 
     def after_step(self, batches: int) -> None:
         """Counts a step on this many new `batches`, and undoes it if the run is over."""
@@ -266,8 +289,43 @@ class ProgramRun:
         run_state = self.averaging.runtime.run_state
         if run_state.surveys.treatment.unamplified and len(run_state.members) > 1:
             self._say_once(WRITTEN_WEIGHTS)
+        if self._final is None and self.position.is_epoch_end:
+            self._wait_epoch_covered()
         snapshot = self._final or self._wait_snapshot()
         self._swap.swap_in(snapshot, keeps_replica=self.over_since_s is None)
+
+    def _wait_epoch_covered(self) -> None:
+        """Waits for ranks that are still training on their share of this epoch (epoch_times.py)."""
+        runtime = self.averaging.runtime
+        position = self.position
+        if not self._remaining_wait_s(position, waited_s=0.0):
+            return
+        runtime.replica.renew_copies()  # for the snapshot that the last rank will request
+        # The others must not keep following a learning rate that belongs to the end of the epoch.
+        self._status = self._status._replace(position=position, learning_rates=())
+        begin_s = time.monotonic()
+        for _ in self._wait_rounds():
+            remaining_s = self._remaining_wait_s(position, time.monotonic() - begin_s)
+            if not remaining_s or self._is_stop_requested():
+                break
+            if remaining_s > LONG_WAIT_S:
+                self._say_once(WAITS_FOR_EPOCH)
+            runtime.on_idle()
+        waited_s = time.monotonic() - begin_s
+        self._epoch_waits_s += waited_s
+        runtime.counters.waited_s += waited_s
+
+    def _remaining_wait_s(self, position: Position, waited_s: float) -> float:
+        """Returns how much longer to wait at `position`, after `waited_s` in this wait."""
+        times = self._epoch_times()
+        if times is None or self._is_served(position):
+            return 0.0
+        epochs = {rank: status.position.epochs for rank, status in self.exchange.statuses.items()}
+        rank = self.averaging.rank
+        epochs[rank] = position.epochs
+        remaining_s = times.remaining_wait_s(rank, epochs, self._epoch_waits_s + waited_s)
+        round_interval_s = self.averaging.runtime.run_state.pace.round_interval_s
+        return max(0.0, remaining_s - STATUS_AGE_ROUNDS * round_interval_s)
 
     def keep_local(self, module: nn.Module) -> None:
         """Stops averaging `module`, which the program has overwritten, if it is a model's copy."""

@@ -89,7 +89,7 @@ class RankRuntime:
             self.wait_end,
             context.shared_data,
             shard=lambda: self.role.data_shard(self.group, self.loop_state.members),
-            on_idle=self._on_idle,
+            on_idle=self.on_idle,
         )
         self._state = AveragingStateSaver(context, self.loop, workers.averager)
         self._create_usage_checks(plan)
@@ -304,7 +304,7 @@ class RankRuntime:
             self.workers.shard_detector.observe(batch)
         self.ensure_started()
 
-    def _on_idle(self) -> None:
+    def on_idle(self) -> None:
         """Does what a step would, while this rank has no samples."""
         self._on_batch(None)
         self.workers.communicator.begin()
