@@ -27,11 +27,11 @@ from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_
 
 BATCH_SIZE, MACHINES, SEEDS = 16, 2, 3
 PROGRAMS: dict[str, tuple[str, dict[str, object]]] = {
-    "plain_loop": ("plain_loop", {}),
+    "plain_loop": ("plain_loop", {"norm": "batch"}),
     "sampled_loop": ("sampled_loop", {}),
-    "accelerate_loop": ("accelerate_loop", {}),
-    "lightning_trainer": ("lightning_trainer", {}),
-    "fabric_loop": ("fabric_loop", {}),
+    "accelerate_loop": ("accelerate_loop", {"norm": "batch"}),
+    "lightning_trainer": ("lightning_trainer", {"norm": "batch"}),
+    "fabric_loop": ("fabric_loop", {"norm": "batch"}),
     # Batch normalization sees only a rank's batch, as with DDP. These four show the result without
     # that effect.
     "plain_loop_layer_norm": ("plain_loop", {"norm": "layer"}),
@@ -66,33 +66,39 @@ def measure(name: str, seed: int, is_quick: bool) -> dict[str, Any]:
         Cluster(Path(folder), environment) as cluster,
     ):
         machines = cluster.run([program(file, batch_size=BATCH_SIZE, **options)] * MACHINES)
-        alone = cluster.run_alone(
-            program(file, batch_size=MACHINES * BATCH_SIZE, **options, **unpadded)
-        )
+        joint = options | unpadded | {"batch_size": MACHINES * BATCH_SIZE}
+        alone = cluster.run_alone(program(file, **joint))
         outcome = {"lasgd": machines[0].result["loss"], "alone": alone.result["loss"]}
+        if options.get("norm") == "batch":
+            like_ddp = cluster.run_alone(program(file, **joint | {"norm": "half-batch"}), "halves")
+            outcome["like_ddp"] = like_ddp.result["loss"]
         return outcome | {"is_identical": have_same_weights(machines)}
 
 
-def bars(name: str, runs: list[Mapping[str, Any]]) -> list[Bar]:
-    """Returns the bars of one program.
-
-    The spread is the range of the single process over the seeds.
-    """
-    shared, alone = ([run[key] for run in runs] for key in ("lasgd", "alone"))
-    limit = statistics.mean(alone) + max(alone) - min(alone)
+def metric_bar(name: str, runs: list[Mapping[str, Any]], key: str, reference_name: str) -> Bar:
+    """Compares lasgd's metric with the one under `key`, plus its range over the seeds."""
+    shared = [run["lasgd"] for run in runs]
+    reference = [run[key] for run in runs]
+    limit = statistics.mean(reference) + max(reference) - min(reference)
     what = (
-        f"`{name}`: metric; one process has {statistics.mean(alone):.4g} ({min(alone):.4g} to "
-        f"{max(alone):.4g})"
+        f"`{name}`: metric; {reference_name} has {statistics.mean(reference):.4g} "
+        f"({min(reference):.4g} to {max(reference):.4g})"
     )
-    return [
-        Bar(
-            what,
-            round(statistics.mean(shared), 4),
-            at_most=round(limit, 4),
-            value_range=(min(shared), max(shared)),
-        ),
-        Bar(f"`{name}`: identical saved weights", all(run["is_identical"] for run in runs)),
-    ]
+    return Bar(
+        what,
+        round(statistics.mean(shared), 4),
+        at_most=round(limit, 4),
+        value_range=(min(shared), max(shared)),
+    )
+
+
+def bars(name: str, runs: list[Mapping[str, Any]]) -> list[Bar]:
+    """Returns the bars of one program."""
+    result = [metric_bar(name, runs, "alone", "one process")]
+    if "like_ddp" in runs[0]:
+        result.append(metric_bar(name, runs, "like_ddp", "one process that normalizes like DDP"))
+    is_identical = all(run["is_identical"] for run in runs)
+    return [*result, Bar(f"`{name}`: identical saved weights", is_identical)]
 
 
 def main() -> int:

@@ -21,7 +21,7 @@ def parse_options():
         "--step-s", type=float, default=0.02, help="lengthens every step by this many seconds"
     )
     parser.add_argument(
-        "--norm", choices=("batch", "layer"), default="batch", help="the classifier's normalization"
+        "--norm", choices=NORMALIZATIONS, default="batch", help="the classifier's normalization"
     )
     parser.add_argument("--resume", help="a checkpoint")
     options = parser.parse_args()
@@ -58,8 +58,19 @@ def classification_data(samples):
     )
 
 
+class HalfBatchNorm(nn.BatchNorm1d):
+    """Normalizes each half of a batch separately, as DDP does on two ranks."""
+
+    def forward(self, x):
+        normalize = super().forward
+        return torch.cat([normalize(half) for half in x.chunk(2)])
+
+
+NORMALIZATIONS = {"batch": nn.BatchNorm1d, "half-batch": HalfBatchNorm, "layer": nn.LayerNorm}
+
+
 def classifier(norm):
-    normalization = nn.BatchNorm1d(128) if norm == "batch" else nn.LayerNorm(128)
+    normalization = NORMALIZATIONS[norm](128)
     return nn.Sequential(nn.Linear(16, 128), normalization, nn.ReLU(), nn.Linear(128, 6))
 
 
