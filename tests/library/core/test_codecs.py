@@ -92,7 +92,7 @@ def test_elements_without_an_update_stay_zero(name):
 
 
 @pytest.mark.parametrize("name", FORMATS)
-@pytest.mark.parametrize("value", [1e-45, 1e-40, 1.2e-38, 3e38])
+@pytest.mark.parametrize("value", [1e-45, 1e-40, 1.2e-38, 3e38, 3.4e38])
 def test_the_smallest_and_the_largest_numbers_stay_finite(name, value):
     sent = encoded(name, torch.full((4 * BLOCK,), value))[1]
     assert ((sent >= 0) & (sent <= max(1.01 * value, 2.4e-38)) & sent.isfinite()).all()

@@ -20,6 +20,8 @@ CPU_TILE_SIZE = 1 << 18
 GPU_TILE_SIZE = 1 << 22
 """The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save
 kernels."""
+MAX_BFLOAT16 = torch.finfo(torch.bfloat16).max
+"""Larger float32 values are clamped, because they could be rounded to infinity."""
 
 
 class BFloat16Codec:
@@ -31,7 +33,7 @@ class BFloat16Codec:
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
         rounded = codes.view(-1).view(torch.bfloat16)[: values.numel()]
-        rounded.copy_(values)
+        rounded.copy_(values).clamp_(-MAX_BFLOAT16, MAX_BFLOAT16)
         values.copy_(rounded)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
@@ -123,7 +125,7 @@ class SparseCodec:
             largest = matrices.gather(1, selected)  # (blocks, 1, columns)
 
             # Dividing by each block's peak prevents the squares from overflowing.
-            magnitudes = largest.abs()
+            magnitudes = largest.abs().clamp_(max=MAX_BFLOAT16)
             peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)
             relative_rms = (magnitudes / peaks).square_().mean(2).sqrt_()
             scales = (relative_rms * peaks[:, 0]).to(torch.bfloat16)  # (blocks, 1)
