@@ -306,7 +306,7 @@ def _snapshot_after_merge(
     mean = fixture.mean_above(sent.values, 5.0)
     replica.correct(fragment, sent, mean)
     if not with_fence:
-        replica.fences.before_reading = lambda: None
+        replica.fences.before_communicator_access = lambda: None
     stream_delay.spin(0.3)
     replica.merge()
     assert mean.values is not None
@@ -323,7 +323,7 @@ def _correction_after_merge(
     sent = replica.snapshot(fragment)  # x + r, so 5 above x
     mean = fixture.mean_above(sent.values, 7.0)
     if not with_fence:
-        replica.fences.before_reading = lambda: None
+        replica.fences.before_communicator_access = lambda: None
     stream_delay.spin(0.3)
     replica.merge()  # will read the first correction
     replica.correct(fragment, sent, mean)  # writes the second where the first was
@@ -340,7 +340,7 @@ def _merge_after_correction(
     sent = replica.snapshot(fragment)
     mean = fixture.mean_above(sent.values, 5.0)
     if not with_fence:
-        replica.fences.before_merge = lambda: None
+        replica.fences.before_training_access = lambda: None
     merges = fixture.counters.staleness.merges
 
     def communicator() -> None:

@@ -37,17 +37,17 @@ SCHEDULES = int(os.environ.get("LASGD_SCHEDULES", "60"))
 MAX_SCHEDULES = 300
 
 NEEDED = {
-    ("_copy", "after_merge"),
-    ("apply_final_average", "after_merge"),
-    ("correct", "after_residual_access"),
-    ("correct", "before_reading"),
+    ("_copy", "after_training_access"),
+    ("apply_final_average", "after_training_access"),
+    ("correct", "after_communicator_access"),
+    ("correct", "before_communicator_access"),
     ("correct", "wait_side_stream"),
     ("read_gradients", "after_training"),
-    ("read_gradients", "before_reading"),
-    ("merge", "after_merge"),
-    ("merge", "before_merge"),
-    ("snapshot", "before_reading"),
-    ("snapshot_of_copy", "before_reading"),
+    ("read_gradients", "before_communicator_access"),
+    ("merge", "after_training_access"),
+    ("merge", "before_training_access"),
+    ("snapshot", "before_communicator_access"),
+    ("snapshot_of_copy", "before_communicator_access"),
     ("step", "after_training"),
     ("to_host", "wait_side_stream"),
     ("wait_state", "before_saving"),
@@ -56,26 +56,26 @@ NEEDED = {
 
 REDUNDANT = {
     ("__init__", "after_training"),
-    ("_copy", "before_merge"),
-    ("_repartition", "after_residual_access"),
-    ("_repartition", "before_reading"),
-    ("adopt", "before_reading"),
+    ("_copy", "before_training_access"),
+    ("_repartition", "after_communicator_access"),
+    ("_repartition", "before_communicator_access"),
+    ("adopt", "before_communicator_access"),
     ("adopt", "wait_side_stream"),
-    ("apply_final_average", "before_merge"),
-    ("release", "after_merge"),
+    ("apply_final_average", "before_training_access"),
+    ("release", "after_training_access"),
     ("release", "before_saving"),
-    ("snapshot", "after_residual_access"),
-    ("snapshot_of_copy", "after_residual_access"),
+    ("snapshot", "after_communicator_access"),
+    ("snapshot_of_copy", "after_communicator_access"),
 }
 """The other fences. In these schedules, a nearby copy to the host or another fence orders the same
 accesses."""
 
 NEEDED_ON_HOST = {
-    ("_copy", "after_merge"),
-    ("correct", "before_reading"),
-    ("merge", "after_merge"),
-    ("snapshot", "before_reading"),
-    ("snapshot_of_copy", "before_reading"),
+    ("_copy", "after_training_access"),
+    ("correct", "before_communicator_access"),
+    ("merge", "after_training_access"),
+    ("snapshot", "before_communicator_access"),
+    ("snapshot_of_copy", "before_communicator_access"),
     ("step", "after_training"),
     ("wait_state", "before_saving"),
 }
@@ -288,12 +288,12 @@ def watched(kind: type[_CudaFences]) -> type[TracedFences]:
             yield
 
     fences = (
-        "after_residual_access",
-        "before_merge",
+        "after_communicator_access",
+        "before_training_access",
         "after_training",
-        "after_merge",
+        "after_training_access",
         "before_saving",
-        "before_reading",
+        "before_communicator_access",
         "wait_side_stream",
     )
     made = {fence: carried_out(fence) for fence in fences}

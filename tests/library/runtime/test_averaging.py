@@ -227,7 +227,7 @@ def test_an_exception_inside_the_communicator_is_met_at_the_next_boundary_and_th
         held.append(replica.store.lock.locked())
         raise ZeroDivisionError("inside")
 
-    replica.fences.before_reading = broken
+    replica.fences.before_communicator_access = broken
     with pytest.raises(
         InternalError, match="communicator stopped: ZeroDivisionError: inside"
     ) as caught:

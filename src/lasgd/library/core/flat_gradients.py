@@ -24,7 +24,7 @@ def read_gradients(store: FragmentStore) -> AllReduceInput:
     views = entry.views
     store.fences.after_training()  # orders the read after the backward pass
     with store.fences.side_stream():
-        store.fences.before_reading()
+        store.fences.before_communicator_access()
         for group in views.parameter_groups:
             for view, rows in zip(group.sent, group.rows, strict=True):
                 gradient = rows.slot.tensor().grad

@@ -56,7 +56,7 @@ class FragmentCycle:
         with store.fences.side_stream():
             partition = store.allocate_partition(fragments, new_layout)
             with store.lock:
-                store.fences.before_reading()
+                store.fences.before_communicator_access()
                 # A recovery that is in progress restarts, and lasts one full cycle.
                 if new_layout is None:
                     old_fragments = store.fragments
@@ -67,4 +67,4 @@ class FragmentCycle:
                     store.switch_to(partition, awaits_mean=not recovery.is_healthy)
                     recovery.divergence.reset()
                 self._requested_fragments = fragments
-                store.fences.after_residual_access()
+                store.fences.after_communicator_access()

@@ -36,10 +36,10 @@ thread leaves the merge and the hand-over to the next boundary. It waits for the
 one case: when the ranks of a multi-GPU node finish a recovery, which they must do at the same step.
 
 On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
-they do nothing. Whatever their names suggest, they enclose every kind of access to shared tensors:
+they do nothing. They enclose every access to shared tensors:
 
-    communicator      before_reading                  ...   after_residual_access
-    training thread   before_merge or before_saving   ...   after_merge
+    communicator      before_communicator_access                ...   after_communicator_access
+    training thread   before_training_access or before_saving   ...   after_training_access
 """
 
 from __future__ import annotations
@@ -144,13 +144,13 @@ class Replica:
             store.separate_copies_if_needed()  # here, because a step boundary must not allocate
             entry = store.states[fragment.index]
             with store.lock:
-                self.fences.before_reading()
+                self.fences.before_communicator_access()
                 self.write_rounds.read_writes(treatment)
                 # Outer momentum would amplify an external write, so separate rounds average it.
                 has_copy = entry.is_readable and not self.counters.has_writes
                 if has_copy:
                     entry.read_copy()  # s <- copy of x + r
-                    self.fences.after_residual_access()
+                    self.fences.after_communicator_access()
 
             is_usable = has_copy and self._check_copy(entry, treatment)
             if not is_usable:
@@ -173,9 +173,9 @@ class Replica:
         entry = self.store.states[fragment.index]
         with self.fences.side_stream():
             with self.store.lock:
-                self.fences.before_reading()
+                self.fences.before_communicator_access()
                 entry.read_model(self.counters.local_steps)
-                self.fences.after_residual_access()
+                self.fences.after_communicator_access()
             if not self.is_recovering:
                 self.recovery.check_snapshot(entry, self.store.is_finite(entry.views.sent))
             return self._create_input(entry.views, momentum, treatment, has_update=True)
@@ -269,7 +269,7 @@ class Replica:
             mean = self._apply_boost(views, received, outcome, boost, momentum, treatment)
 
             with self.store.lock:
-                self.fences.before_reading()
+                self.fences.before_communicator_access()
                 if sent.weight:
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
                 else:
@@ -277,7 +277,7 @@ class Replica:
                 if latest is not None:
                     betas = self._own_momenta(momenta, sent, outcome, updating_share)
                     latest.add_momentum(views, mean, betas)  # r <- r + beta (m - m') ;  m' <- m
-                self.fences.after_residual_access()
+                self.fences.after_communicator_access()
             self.fences.wait_side_stream()  # the next round overwrites `outcome.values`
 
     def _to_residual_device(self, mean: Tensor) -> Tensor:
@@ -363,7 +363,7 @@ class Replica:
             replaces_model = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
             pending = [entry for entry in store.states if entry.is_pending]
 
-            self.fences.before_merge()
+            self.fences.before_training_access()
             if replaces_model:
                 self._merge_recovery(pending)  # x <- r, which holds the other ranks' mean
             else:
@@ -372,7 +372,7 @@ class Replica:
             # send in their place. Those in the memory of r are left to `hand_over`.
             if store.copies is not None:
                 self._copy(pending)
-            self.fences.after_merge()
+            self.fences.after_training_access()
 
             # Both branches can end a recovery: a returning rank gets ordinary corrections.
             self.recovery.finish()
@@ -464,14 +464,14 @@ class Replica:
         writes = self.writes
         if writes is not None and writes.holds_copies:
             return
-        self.fences.before_merge()
+        self.fences.before_training_access()
         step = self.counters.local_steps
         self._copy_schedule.record_hand_over(step)
         for entry in entries:
             entry.copy_model(step)
         if writes is not None:
             writes.publish()  # so the communicator never sees a write without its report
-        self.fences.after_merge()
+        self.fences.after_training_access()
 
     # 5. Final average. algorithms/common.py and runtime/run_ending.py call, in this order:
     #
@@ -501,7 +501,7 @@ class Replica:
                 entry.absorb_model(constrained=repeated)
             if writes is not None:
                 writes.publish()
-            self.fences.after_merge()
+            self.fences.after_training_access()
             self.store.mark_released()
 
     @torch.no_grad()
@@ -509,7 +509,7 @@ class Replica:
         """Like `release`, but on the communicator. Local steps since the copies are discarded."""
         store = self.store
         with self.fences.side_stream(), store.lock:
-            self.fences.before_reading()
+            self.fences.before_communicator_access()
             if not store.is_released:
                 for entry in store.states:
                     if entry.is_readable:
@@ -518,7 +518,7 @@ class Replica:
                     else:
                         entry.replace(store.latest_mean_of(entry.views.fragment))
             store.mark_released()
-            self.fences.after_residual_access()
+            self.fences.after_communicator_access()
 
     @torch.no_grad()
     def adopt(self, fragment: ModelFragment, outcome: Outcome) -> None:
@@ -531,7 +531,7 @@ class Replica:
         entry = self.store.states[fragment.index]
         with self.fences.side_stream():
             with self.store.lock:
-                self.fences.before_reading()
+                self.fences.before_communicator_access()
                 entry.replace(outcome.values)
                 entry.awaits_mean = False
             self.fences.wait_side_stream()  # after sparse rounds, this is a copy within the device
@@ -549,11 +549,11 @@ class Replica:
     def apply_final_average(self) -> None:
         """Overwrites the model with the adopted means, which are bit-identical on all ranks."""
         with self.store.lock:
-            self.fences.before_merge()
+            self.fences.before_training_access()
             for entry in self.store.states:
                 if entry.state is ResidualState.REPLACEMENT:
                     entry.apply()
-            self.fences.after_merge()
+            self.fences.after_training_access()
             was_unhealthy = not self.recovery.is_healthy
             self.recovery.finish()
         if was_unhealthy:

@@ -33,13 +33,13 @@ class StreamFences:
         """Returns a context manager that runs tensor operations on the communicator's stream."""
         return contextlib.nullcontext()
 
-    def after_residual_access(self) -> None:
+    def after_communicator_access(self) -> None:
         """Records a CUDA event after the communicator has accessed the pending corrections.
 
         Call it under the lock.
         """
 
-    def before_merge(self) -> None:
+    def before_training_access(self) -> None:
         """Makes the training stream wait for the last access to the pending corrections.
 
         Call it under the lock.
@@ -48,8 +48,8 @@ class StreamFences:
     def after_training(self) -> None:
         """Records an event on the training stream after a backward pass or an optimizer step."""
 
-    def after_merge(self) -> None:
-        """Records an event after the training stream has applied averaging corrections.
+    def after_training_access(self) -> None:
+        """Records an event after the training stream has accessed the pending corrections.
 
         Call it under the lock.
         """
@@ -60,7 +60,7 @@ class StreamFences:
         Call it under the lock.
         """
 
-    def before_reading(self) -> None:
+    def before_communicator_access(self) -> None:
         """Makes the communicator's stream wait for the last event of the training stream."""
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
@@ -93,22 +93,22 @@ class _CudaFences(StreamFences):
         with torch.cuda.device(self.device), torch.cuda.stream(self._stream):
             yield
 
-    def after_residual_access(self) -> None:
+    def after_communicator_access(self) -> None:
         self._residual_event.record(self._stream)
 
-    def before_merge(self) -> None:
+    def before_training_access(self) -> None:
         torch.cuda.current_stream(self.device).wait_event(self._residual_event)
 
     def after_training(self) -> None:
         self._training_event.record(torch.cuda.current_stream(self.device))
 
-    def after_merge(self) -> None:
+    def after_training_access(self) -> None:
         self._training_event.record(torch.cuda.current_stream(self.device))
 
     def before_saving(self) -> None:
         torch.cuda.current_stream(self.device).wait_event(self._residual_event)
 
-    def before_reading(self) -> None:
+    def before_communicator_access(self) -> None:
         self._stream.wait_event(self._training_event)
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
@@ -135,21 +135,21 @@ class _OffloadFences(_CudaFences):
             self._merge_event.synchronize()
             yield
 
-    def after_residual_access(self) -> None:
+    def after_communicator_access(self) -> None:
         """Records no event, because the communicator accesses host memory synchronously."""
 
-    def before_merge(self) -> None:
+    def before_training_access(self) -> None:
         """Waits for no event, because the communicator's writes to host memory are complete."""
 
-    def after_merge(self) -> None:
-        super().after_merge()
+    def after_training_access(self) -> None:
+        super().after_training_access()
         self._merge_event.record(torch.cuda.current_stream(self.device))
 
     def before_saving(self) -> None:
         self._merge_event.synchronize()
 
-    def before_reading(self) -> None:
-        super().before_reading()
+    def before_communicator_access(self) -> None:
+        super().before_communicator_access()
         self._merge_event.synchronize()
 
 

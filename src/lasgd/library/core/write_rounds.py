@@ -121,7 +121,7 @@ class WriteRounds:
         assert schedule.wants_all_since is not None
 
         with self._fences.side_stream(), store.lock:
-            self._fences.before_reading()
+            self._fences.before_communicator_access()
             self.read_writes()
             # An older copy might lack a write that has been reported since.
             is_current = all(entry.copied_step == schedule.handed_step for entry in store.states)
@@ -137,10 +137,10 @@ class WriteRounds:
         with self._fences.side_stream(), self._store.lock:
             detector = self.detector
             if includes_writes and detector is not None:
-                self._fences.before_reading()
+                self._fences.before_communicator_access()
                 self.read_writes()
                 report = self._reporter.begin_survey(detector)
-                self._fences.after_residual_access()
+                self._fences.after_communicator_access()
         counters.wants_survey = False
         counters.is_ready_for_reset = False
 
@@ -182,12 +182,12 @@ class WriteRounds:
 
         with self._fences.side_stream():
             with store.lock:
-                self._fences.before_reading()
+                self._fences.before_communicator_access()
                 if entry.is_readable:
                     entry.read_copy()
                 else:  # the fragments have been repartitioned since this rank was ready
                     entry.views.sent.copy_(latest)
-                self._fences.after_residual_access()
+                self._fences.after_communicator_access()
             if not self._recovery.is_recovering and not store.is_finite(entry.views.sent):
                 self._recovery.start(Health.NOT_FINITE)
 
@@ -223,11 +223,11 @@ class WriteRounds:
             mean = entry.views.sent.clone()  # outside the range, the correction is zero
             mean[offset : offset + outcome.values.numel()].copy_(outcome.values)
             with self._store.lock:
-                self._fences.before_reading()
+                self._fences.before_communicator_access()
                 latest.overwrite(sent.begin, outcome.values)
                 if sent.weight:
                     entry.add_correction(mean)
-                self._fences.after_residual_access()
+                self._fences.after_communicator_access()
             self._fences.wait_side_stream()
         if not sent.weight:
             # The means that this rank has collected so far lack the write, so it starts over.
@@ -237,10 +237,10 @@ class WriteRounds:
         """Records that the writes to the tensors `names` are now part of the mean."""
         self._recovery.forget_history()
         with self._fences.side_stream(), self._store.lock:
-            self._fences.before_reading()
+            self._fences.before_communicator_access()
             self._reporter.finish_survey(list(names), self._counters.local_steps)
             self.read_writes(treatment)
-            self._fences.after_residual_access()
+            self._fences.after_communicator_access()
 
     def _weight(self) -> float:
         return float(not self._recovery.is_recovering)

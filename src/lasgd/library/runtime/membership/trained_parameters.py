@@ -157,7 +157,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         if has_changed is None:
             return []
         with self._replica.fences.side_stream():
-            self._replica.fences.before_reading()
+            self._replica.fences.before_communicator_access()
             changed = compress(self._watched, has_changed.tolist())
         return [name for name in changed if name not in self._ignored]
 
