@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import statistics
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -52,6 +54,7 @@ SNAPSHOT_TIMEOUT_S = 30.0
 """A program uses its rank's latest mean if no round completes for this long, plus two steps of the
 slowest rank."""
 POLL_INTERVAL_S = 0.1
+RECENT_STEP_SIZES = 5
 STATUS_AGE_ROUNDS = 2
 """The status of another rank's program is up to this many rounds old."""
 LONG_WAIT_S = 10.0
@@ -92,6 +95,7 @@ class ProgramRun:
         self._data = data
         self._shares = shares
         self._is_stop_requested = is_stop_requested
+        self._step_sizes: deque[int] = deque(maxlen=RECENT_STEP_SIZES)  # in samples
         self._epoch_waits_s = 0.0  # the total of the waits at the ends of epochs
         self._model = objects.as_module()
         self.steps = 0
@@ -202,17 +206,16 @@ class ProgramRun:
 
     def _find_leading(self) -> ProgramStatus:
         # This rank's entry in the exchange is as old as the latest round.
-        statuses = [self._status]
-        for rank, status in self.exchange.statuses.items():
-            if rank != self.averaging.rank:
-                statuses.append(status)
-        leading = find_leading(statuses)
-        if leading.position.steps < self.steps:
-            # A rank with too small a share is ahead only until it waits for this one.
-            times = self._epoch_times()
-            if times is not None and times.is_awaited(self.averaging.rank):
-                return self._status
-        return leading
+        others = dict(self.exchange.statuses)
+        own_rank = self.averaging.rank
+        others.pop(own_rank, None)
+        times = self._epoch_times()
+        if times is not None and times.is_awaited(own_rank):
+            # A rank with a smaller share can be ahead only until it waits for this one.
+            for rank, share in self._shares.items():
+                if share < self._shares[own_rank]:
+                    others.pop(rank, None)
+        return find_leading([self._status, *others.values()])
 
     def _epoch_times(self) -> EpochTimes | None:
         """Returns the durations of an epoch, or None unless the ranks' shares are fixed."""
@@ -239,7 +242,10 @@ class ProgramRun:
     def _count_samples(self, samples: int) -> None:
         # With gradient accumulation, the size of a step is known only after it.
         counters = self.averaging.runtime.counters
-        counters.batch_size = samples
+        # The ranks' speeds are computed from this size. It must not follow the first step of a
+        # pass, which seems larger if the program fetches ahead.
+        self._step_sizes.append(samples)
+        counters.batch_size = statistics.median_low(self._step_sizes)
         counters.samples += samples
 
     def _check_for_duplicate_batches(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import math
+from itertools import islice
 from pathlib import Path
 
 import torch
@@ -12,6 +13,7 @@ from accelerate import Accelerator, find_executable_batch_size, tracking
 from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration, set_seed
 from safetensors.torch import load_file
 from scenario import (
+    LONG_STEP_S,
     LOSS,
     Job,
     Stream,
@@ -180,6 +182,25 @@ def wrong_estimate(job: Job):
             scheduler.step()
     steps_left = scheduler.scheduler.total_steps - scheduler.scheduler.last_epoch
     return training.result() | {"seen": training.seen, "steps_left": steps_left}
+
+
+@scenario(
+    {
+        "Too small a share, in a loop that stops at `len(loader)`": works(
+            "That rank waits for the other one before it evaluates or saves."
+        )
+    },
+    speeds=(1, 1),
+    estimates=(1, 2),
+    step_s=LONG_STEP_S,
+    tolerance=LOSS,
+)
+def small_share(job: Job):
+    training = Training(job)
+    for _ in range(4):
+        for batch in islice(training.loader, len(training.loader)):
+            training.step(batch)
+    return training.result() | {"seen": training.seen}
 
 
 @scenario(
