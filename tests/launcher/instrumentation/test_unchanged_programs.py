@@ -241,16 +241,19 @@ def test_a_machine_that_waits_for_the_end_of_the_epoch_leaves_on_sigterm(machine
 def test_a_weight_average_that_ranks_begin_at_different_times_has_no_initial_weights(machines):
     body = """
 average = torch.optim.swa_utils.AveragedModel(model)
+from_the_start = torch.optim.swa_utils.AveragedModel(model)
 expected = None
 for number in range(140):
     epoch([data[torch.randint(size, (4,))]])
+    from_the_start.update_parameters(model)
     if number == 50 and "BEGINS" in os.environ:
         average.update_parameters(model)
         expected = average.module[0].weight.clone()
 save()
 assert expected is None or torch.equal(average.module[0].weight, expected)
 """
-    machines.train(body, {"BEGINS": "1", "STEP_S": "0.02"}, {"STEP_S": "0.03"})
+    machines.train(body, {"BEGINS": "1", "STEP_S": "0.04"}, {"STEP_S": "0.06"})
+    assert machines.errors.count("may be untrained on the slower ones") == 2
 
 
 @pytest.mark.slow

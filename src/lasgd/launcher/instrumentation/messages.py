@@ -37,6 +37,11 @@ WAITS_FOR_EPOCH = (
     "this rank is faster than estimated, and waits until the others have finished their share of "
     "the epoch. For better shares, first run `lasgd run --check -- COMMAND` on every machine"
 )
+UNSHARED_COPY = (
+    "warning: a copy of the model, such as a weight average, differs between the machines, and may "
+    "be untrained on the slower ones. Some rank has updated it too late or never, as each counts "
+    "its own steps. Use the copy of the fastest machine, or begin the average at an epoch"
+)
 NEVER_SHOWN = (
     "warning: the program has ended without calling eval() or state_dict() on its model, or "
     "torch.save. If it has stored the weights in another way, they are this rank's own and not the "

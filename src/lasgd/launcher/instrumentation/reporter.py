@@ -44,6 +44,8 @@ class Reporter:
             )
         )
         self._warn_of_coverage()
+        if averaging.runtime.run_state.membership.num_updating_frozen:
+            messages.say(messages.UNSHARED_COPY)
 
     def report_check(self) -> None:
         """Stores the speed, and prints the result of --check."""

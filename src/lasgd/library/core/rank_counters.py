@@ -75,7 +75,7 @@ class RankCounters:
     lacks_mean: bool = False
     """True if such parameters have been added, and not all fragments have been averaged since."""
     updates_frozen: bool = False
-    """True if this rank's script has changed a frozen parameter, as for a moving average."""
+    """True if this rank's script updates a frozen module that is not averaged yet."""
     has_update: bool = True
     """False if this rank sends the latest mean in the current round, because it has no new weights
     to send."""

@@ -50,8 +50,8 @@ class RunMembership:
         """True if the group must be reconfigured before the next round, as ranks join or leave."""
         self.extension_due = False
         """True if unfrozen parameters must be added to the flat vector before the next round."""
-        self.all_update_frozen = False
-        """True if the script of every member has changed a frozen parameter."""
+        self.num_updating_frozen = 0
+        """How many members update a frozen module that is not averaged yet."""
         self.changes: list[MembershipChange] = []
         self.health_incidents: list[HealthIncident] = []
         self.departed_samples = 0
@@ -101,7 +101,7 @@ class RunMembership:
             return
         self.leaving = self._find_leaving(table)
         self.extension_due = is_requested(table, RankRequestFlags.EXTEND)
-        self.all_update_frozen = bool(flags_by_rank(table, RankRequestFlags.UPDATES_FROZEN).all())
+        self.num_updating_frozen = int(flags_by_rank(table, RankRequestFlags.UPDATES_FROZEN).sum())
         # Without a mean, a membership change makes a returning rank the source for the others.
         needs_source = not has_mean(table) and has_health(table, Health.RETURNING)
         self.change_due = needs_source or is_requested(table, RankRequestFlags.CHANGE)

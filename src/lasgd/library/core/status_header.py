@@ -56,7 +56,7 @@ class RankRequestFlags(IntFlag):
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
     WRITES = 2048  # pause averaging, because the script has written to this rank's weights
     RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
-    UPDATES_FROZEN = 8192  # average frozen parameters that change. Only if all ranks set it
+    UPDATES_FROZEN = 8192  # average a frozen module that changes. Only if all ranks set it
 
 
 STATISTIC_COLUMNS = {

@@ -199,8 +199,8 @@ class Launch:
             )
         if code:
             return f"it has exited with code {code}"
-        # On a busy machine, any rank may be slower than estimated.
-        warnings = re.findall("lasgd: warning: (?!the ranks together cover)(.*)", log)
+        # On a busy machine, any rank may be slower than estimated, and begin an average late.
+        warnings = re.findall("lasgd: warning: (?!the ranks together cover|a copy of)(.*)", log)
         if expected := self._scenario.warning:
             warnings = [each for each in warnings if not re.search(expected, each)]
         return f"it has warned that {warnings[0]}" if warnings else ""

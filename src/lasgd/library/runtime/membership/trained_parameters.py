@@ -34,6 +34,10 @@ def sample_elements(tensor: Tensor) -> Tensor:
     return tensor.detach().as_strided((size,), (1,))[positions].float()
 
 
+def _top_module(name: str) -> str:
+    return name.partition(".")[0]
+
+
 def _can_sample(parameter: Tensor, device: torch.device) -> bool:
     is_plain = type(parameter.data) is Tensor  # not a subclass, such as a quantized weight
     has_values = parameter.is_floating_point() and parameter.numel() > 0
@@ -116,14 +120,11 @@ class TrainedParameterMonitor(RuntimeComponent):
         names = []
         if is_last:
             self._compare()
-        elif frozen:
-            names += self._find_trainable(frozen, parameters)
-        changed = self._find_changed()
-        self._replica.counters.updates_frozen = bool(changed)
-        # Ranks begin a weight average at different times. Until the last one has, the mean would
-        # contain that rank's initial weights, and an average with equal weights never forgets them.
-        if is_last or self._run_state.membership.all_update_frozen:
-            names += changed
+            names += self._find_changed()
+        else:
+            if frozen:
+                names += self._find_trainable(frozen, parameters)
+            names += self._select_begun(self._find_changed())
 
         # A resumed run begins with the initial layout, and adds the checkpoint's parameters again.
         found = dict(self._replica.resumed_additions)
@@ -160,6 +161,19 @@ class TrainedParameterMonitor(RuntimeComponent):
             self._replica.fences.before_communicator_access()
             changed = compress(self._watched, has_changed.tolist())
         return [name for name in changed if name not in self._ignored]
+
+    def _select_begun(self, changed: list[str]) -> list[str]:
+        """Returns those of the `changed` parameters whose module all ranks have begun to update.
+
+        Ranks begin a weight average at different times. Until the last one has, the mean would
+        contain that rank's initial weights, and an average with equal weights never forgets them.
+        """
+        shared_modules = set(map(_top_module, self._replica.layout.added))
+        begun = [name for name in changed if _top_module(name) in shared_modules]
+        self._replica.counters.updates_frozen = len(begun) < len(changed)
+        if self._run_state.membership.num_updating_frozen == self._run_state.world_size:
+            return changed
+        return begun
 
     def _sample(self) -> Tensor:
         samples = [sample_elements(parameter) for parameter in self._watched.values()]
