@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -384,10 +385,22 @@ def data_module(job: Job) -> dict[str, Any]:
     return module.counters() | module.result()
 
 
-@scenario({"`limit_train_batches` as a fraction": works()}, tolerance=LOSS)
+@scenario(
+    {
+        "`limit_train_batches` as a fraction": works(
+            "If two machines end at the same moment, their last checkpoints can differ, with a "
+            "warning."
+        )
+    },
+    tolerance=LOSS,
+)
 def limited_batches(job: Job) -> dict[str, Any]:
     module = Regression()
-    new_trainer(max_epochs=3, limit_train_batches=0.5).fit(module, train_loader(job, 2 * SAMPLES))
+    trainer = new_trainer(max_epochs=3, limit_train_batches=0.5, enable_checkpointing=False)
+    trainer.fit(module, train_loader(job, 2 * SAMPLES))
+    # Both end in the middle of a pass, where the order of their reads must not be left to chance.
+    while Path.cwd().name == "second" and not Path("../first/values-0.json").exists():
+        time.sleep(0.02)
     return module.result() | {
         "fraction": len(module.seen) / job.batch_size / len(module.trainer.train_dataloader)
     }

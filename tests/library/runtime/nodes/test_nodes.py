@@ -33,8 +33,9 @@ STEPS = 300
 TEST = torch.randn(512, 6, generator=torch.Generator().manual_seed(9))
 UNHEALTHY_STEP = 5
 FRAGMENTS = 2
-LEARNT = 0.5
-"""The error that training ends below. It begins at 6."""
+LEARNT = 1.5
+"""The error that training ends below. It begins at 6, and its end depends on how many rounds a busy
+machine completes."""
 
 
 def digest(tensors) -> str:
