@@ -396,7 +396,7 @@ def data_module(job: Job) -> dict[str, Any]:
 )
 def limited_batches(job: Job) -> dict[str, Any]:
     module = Regression()
-    trainer = new_trainer(max_epochs=3, limit_train_batches=0.5, enable_checkpointing=False)
+    trainer = new_trainer(max_epochs=3, limit_train_batches=0.5)
     trainer.fit(module, train_loader(job, 2 * SAMPLES))
     # Both end in the middle of a pass, where the order of their reads must not be left to chance.
     while Path.cwd().name == "second" and not Path("../first/values-0.json").exists():
