@@ -111,10 +111,10 @@ def test_a_scheduler_also_advances_in_a_pass_that_is_too_short_to_show_its_rate(
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))])
     scheduler, pacing = torch.optim.lr_scheduler.StepLR(optimizer, 1), SchedulerPacing()
     optimizer.step()
-    for batches in (10, trained):
+    for batches in (15, trained):
         pacing.begin_pass()
-        for _ in range(batches):
-            pacing.step(type(scheduler).step, scheduler, exceeds_length=False)
+        for batch in range(batches):
+            pacing.step(type(scheduler).step, scheduler, exceeds_length=batch >= 10)
         pacing.make_up(batches, 10 - batches)
     assert scheduler.last_epoch == 20
 

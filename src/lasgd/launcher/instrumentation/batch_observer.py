@@ -199,7 +199,10 @@ class BatchObserver:
         self._training_streams[iterator].on_step()
 
     def _assign_to_pass(self, stepped: Pass, data: SharedEpochs) -> None:
-        if stepped.number is None:
+        is_first_step = stepped.number is None
+        # This comes first, so that `make_up` is not skipped because the previous pass was too long.
+        self._tracker.on_step(stepped)
+        if is_first_step:
             self._pacing.begin_pass()
             # A program that fetches ahead reaches the end of a short pass before its first step.
             if stepped.is_closed and not data.is_cut_short():
@@ -208,7 +211,6 @@ class BatchObserver:
             # The step shows that it is a training pass, so its batches so far count after all.
             stepped.is_shared = True
             self._new_batches = stepped.received
-        self._tracker.on_step(stepped)
         self._unshared_steps = 0
 
     def _check_single_loader(self, passes: list[Pass]) -> None:

@@ -120,12 +120,13 @@ class SchedulerPacing:
             return original(scheduler)
         self._rates = None
         # A scheduler that has been called at most once in this pass counts epochs, not batches.
-        if exceeds_length and self._calls[scheduler] > 1:
+        counts_batches = self._calls[scheduler] > 1
+        self._calls[scheduler] += 1  # even if it is skipped, or `make_up` would find too low a rate
+        if exceeds_length and counts_batches:
             return None
         # Pacing may be off by a step, and this scheduler raises an error after its last one.
         if isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps:
             return None
-        self._calls[scheduler] += 1
         self._is_stepping = True
         try:
             return original(scheduler)
