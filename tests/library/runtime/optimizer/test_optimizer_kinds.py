@@ -239,6 +239,23 @@ def test_an_optimizer_with_a_master_copy_is_refused_in_its_third_step(dtype, lr)
             step()
 
 
+def test_an_optimizer_that_masks_most_weights_is_not_taken_for_one_with_a_master_copy():
+    class Masking(torch.optim.Optimizer):
+        @torch.no_grad()
+        def step(self, closure=None):
+            (weight,) = self.param_groups[0]["params"]
+            weight.sub_(weight.grad, alpha=0.01)
+            weight[1:] = 0.0
+
+    models = [nn.Linear(4, 4, bias=False) for _ in range(2)]
+    pairs = [(model, Masking(model.parameters(), {"lr": 0.01})) for model in models]
+    with attached(pairs):
+        for _ in range(4):
+            models[0](torch.ones(4)).sum().backward()
+            pairs[0][1].step()
+            assert not models[0].weight[1:].any()
+
+
 def test_probing_an_optimizer_that_updates_in_place_changes_neither_the_weights_nor_what_is_sent():
     sent = []
 

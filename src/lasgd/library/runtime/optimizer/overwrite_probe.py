@@ -86,6 +86,10 @@ class OverwriteProbe(RuntimeComponent):
         # The offset is far larger than an update, so this is about 1 if the step has preserved it,
         # and about 0 if not.
         remaining = update / self._offset
+        # A mask removes the offset too, but is no master copy. Its zeros must stay zeros.
+        is_masked = values == 0
+        remaining.masked_fill_(is_masked, torch.nan)
+        self._offset.masked_fill_(is_masked, 0.0)
         self._undo.close()
         self._parameter = None
         self._offset = None
