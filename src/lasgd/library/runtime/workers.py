@@ -41,6 +41,7 @@ from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
+from lasgd.library.runtime.optimizer.projection_probe import ProjectionProbe
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.shard_detector import ShardDetector
 
@@ -84,7 +85,7 @@ class RankWorkers:
         if plan.adapts_steps:
             self._create_override()
         if plan.group.policy.planned_world_size(plan.group.world_size) > 1:
-            self._create_overwrite_probes()
+            self._create_optimizer_probes()
             self._log_hyperparameters()
             self._create_weighting()
 
@@ -240,13 +241,23 @@ class RankWorkers:
         )
         self.components.append(self.override)
 
-    def _create_overwrite_probes(self) -> None:
+    def _create_optimizer_probes(self) -> None:
         if self._plan.algorithm.averages_gradients:
             return
         for optimizer in self.optimizers:
             if not is_from_torch(optimizer):
                 probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
                 self.components.append(probe)
+                if self.write_monitor.checks_steps:
+                    self.components.append(self._create_projection_probe(optimizer))
+
+    def _create_projection_probe(self, optimizer: Optimizer) -> ProjectionProbe:
+        round_format = self.context.run_state.round_format
+        return ProjectionProbe(
+            optimizer,
+            report=self.write_monitor.mark_repeated,
+            is_sparse=lambda: round_format.controller.wire == "sparse",
+        )
 
     def _create_weighting(self) -> None:
         """Sets up the `weighting` of `attach`, which only members decide on."""

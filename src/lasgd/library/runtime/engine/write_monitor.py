@@ -7,12 +7,13 @@ Any other change is an external write, such as loading weights or pruning
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from torch import Tensor
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
+from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot, memory_key
+from lasgd.library.core.write_reporter import REPEAT_COUNT
 from lasgd.library.runtime.engine.rank_context import RankContext
 
 
@@ -33,6 +34,11 @@ class WriteMonitor:
         if is_enabled:
             self._replica.write_rounds.start_detecting()
 
+    @property
+    def checks_steps(self) -> bool:
+        """Whether writes are detected at every step."""
+        return self._replica.writes is not None and self._checks_steps
+
     def continue_run(self) -> None:
         """Declares that the model now holds the weights of a run that was joined or resumed."""
         if self._replica.writes is not None:
@@ -48,6 +54,16 @@ class WriteMonitor:
         """Counts the tensors that have changed since the latest `accept` as written."""
         if self._replica.writes is not None and self._checks_steps:
             self._replica.writes.check()
+
+    def mark_repeated(self, parameters: Iterable[Tensor]) -> None:
+        """Counts the `parameters` as written repeatedly, although an optimizer has done that."""
+        writes = self._replica.writes
+        keys = set(map(memory_key, parameters))
+        if writes is None or not keys:
+            return
+        names = {slot.name for slot in writes.slots if memory_key(slot.tensor()) in keys}
+        for _ in range(REPEAT_COUNT):
+            writes.mark(names - writes.repeated)
 
     def before_step(self, have_rounds_begun: bool) -> None:
         """Checks for writes at the start of a local step.
