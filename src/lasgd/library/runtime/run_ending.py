@@ -164,7 +164,15 @@ class RunEnding:
         elif self._algorithm.shares_run_state and plan.role.is_member:
             has_stepped = self._counters.local_steps > 0
             layout = self._replica.layout
-            wait_equal_buffers(plan.group, plan.role.averaged, layout, has_stepped, plan.timeout_s)
+            model = plan.role.averaged
+            masks = wait_equal_buffers(plan.group, model, layout, has_stepped, plan.timeout_s)
+            if masks:
+                self._workers.warn(
+                    f"ranks have trained with different values of the boolean buffer {masks[0]!r}, "
+                    "and the final model has those of one rank. If it masks weights, that can cost "
+                    "accuracy. Store it as a floating-point buffer, which ranks agree on during "
+                    "the run"
+                )
 
     def _warn_of_unused_budget(self) -> None:
         state = self._run_state

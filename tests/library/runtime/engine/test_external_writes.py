@@ -392,6 +392,20 @@ def test_a_joining_rank_receives_a_boolean_mask_that_the_script_has_reassigned()
     assert received == [[True, False, True, False]]
 
 
+@pytest.mark.parametrize("differs", [False, True])
+def test_boolean_masks_that_differ_between_ranks_give_a_warning_that_names_them(differs):
+    def create_model() -> Model:
+        model = Model()
+        model.register_buffer("is_kept", torch.ones(4, dtype=torch.bool))
+        return model
+
+    def prune(rank: Rank) -> None:
+        rank.model.is_kept[differs * rank.machine.index] = False
+
+    _, warnings = train(create_model=create_model, epoch_done=prune, steps=10)
+    assert ["boolean buffer 'is_kept'" in warning for warning in warnings] == [True] * differs
+
+
 @pytest.mark.slow
 def test_buffers_that_the_first_forward_pass_resizes_end_as_those_of_one_rank():
     def observe(rank: Rank) -> None:

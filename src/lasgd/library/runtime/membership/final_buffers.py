@@ -18,9 +18,10 @@ from lasgd.library.runtime.membership.initial_sync import unique_state
 @torch.no_grad()
 def wait_equal_buffers(
     group: RankGroup, model: nn.Module, layout: FlatLayout, has_trained: bool, timeout_s: float
-) -> None:
+) -> list[str]:
     """Overwrites the model's buffers with those of the lowest rank that has trained.
 
+    Returns the names of the boolean masks with which this rank has trained, and which that changed.
     Only what differs is sent, which excludes the buffers in the final average. Collective. Raises
     PeerError.
     """
@@ -28,7 +29,12 @@ def wait_equal_buffers(
     state = unique_state(model, layout.local)
     buffers = [tensor for name, tensor in state.items() if name in names]
     if not buffers or group.world_size == 1:
-        return
+        return []
+    own_masks = {}
+    for name, tensor in state.items():
+        is_mask = tensor.dtype == torch.bool and tensor.numel() > 1  # unlike a flag
+        if has_trained and is_mask:
+            own_masks[name] = tensor.to("cpu", copy=True)
 
     def synchronize() -> None:
         source = wait_resized(group, buffers, has_trained, timeout_s)
@@ -36,3 +42,4 @@ def wait_equal_buffers(
             wait_broadcast(group, buffers, timeout_s, source, what="the final buffers")
 
     group.wait_retrying(synchronize, timeout_s)
+    return [name for name, mask in own_masks.items() if not torch.equal(mask, state[name].cpu())]
