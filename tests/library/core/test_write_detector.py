@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from lasgd.library.core import write_detector
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorReport
@@ -47,6 +48,21 @@ def test_writes_that_keep_the_sum_and_the_diagonal_are_detected(size, is_transpo
     values.copy_((values + values.T) / 2)
     detector.check()
     assert detector.wait_pending() == ["weight"]
+
+
+@pytest.mark.parametrize(("is_sparse", "noticed_rows"), [(False, 3), (True, 1)])
+def test_only_a_large_table_with_sparse_gradients_is_measured_in_part(
+    monkeypatch, is_sparse, noticed_rows
+):
+    monkeypatch.setattr(write_detector, "MAX_MEASURED_ELEMENTS", 4000)
+    model = nn.Embedding(3000, 4, sparse=is_sparse)
+    detector = WriteDetector(FlatLayout(model))
+    noticed = 0
+    for row in range(3):
+        model.weight.data[row] += 1.0
+        noticed += len(detector.wait_changed())
+        detector.accept()
+    assert noticed == noticed_rows
 
 
 def test_a_perturbation_that_is_undone_up_to_rounding_is_no_write():

@@ -16,7 +16,7 @@ from collections.abc import Collection
 from itertools import compress
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
 
@@ -25,8 +25,8 @@ RELATIVE_TOLERANCE = 1e-6
 perturbation."""
 
 MAX_MEASURED_ELEMENTS = 2**24
-"""Of a larger tensor, only evenly spaced rows are measured. A step may touch very little of a large
-embedding table."""
+"""Of a larger embedding table with sparse gradients, only evenly spaced rows are measured, because
+reading all of it would take far longer than the step. Other tensors are always measured whole."""
 
 MAX_COPIED_ELEMENTS = 512
 MAX_SAMPLED_ELEMENTS = 128
@@ -258,7 +258,7 @@ class WriteDetector:
 
     def _create_views(self) -> None:
         values = [slot.values().detach() for slot in self.slots]
-        self._measured = [_measured_rows(tensor) for tensor in values]
+        self._measured = [_measured_rows(slot) for slot in self.slots]
         self._copied = [_flat_view(values[index]) for index in self._small]
         self._sampled = []
         for index in self._large:
@@ -305,9 +305,13 @@ def _is_mask(tensor: Tensor) -> Tensor:
     return ((tensor == 0) | (tensor == 1)).all() & (tensor.amin() < tensor.amax())
 
 
-def _measured_rows(tensor: Tensor) -> Tensor:
+def _measured_rows(slot: TensorSlot) -> Tensor:
+    tensor = slot.values().detach()
+    is_table = isinstance(slot.owner, nn.Embedding | nn.EmbeddingBag)
+    if not (is_table and slot.owner.sparse):
+        return tensor
     stride = math.ceil(tensor.numel() / MAX_MEASURED_ELEMENTS)
-    return tensor[::stride] if stride > 1 else tensor
+    return tensor[::stride]
 
 
 def sampling_stride(size: int, samples: int) -> int:
