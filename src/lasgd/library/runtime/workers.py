@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 
 from torch import Tensor
@@ -65,6 +66,8 @@ class RankWorkers:
             message = "wait_for_ranks: ranks can only join an elastic run"
             plan.group.policy.require(MembershipPolicy.CONTINUE, message)
         self._plan = plan
+        self._has_peers = plan.group.policy.planned_world_size(plan.group.world_size) > 1
+        self._probed = weakref.WeakSet[Optimizer]()
         self.optimizers = list(plan.optimizers)
         """The attached optimizers. `set_optimizers` changes the list in place, for all users."""
         self.components: list[RuntimeComponent] = []
@@ -84,8 +87,8 @@ class RankWorkers:
         self._create_monitors()
         if plan.adapts_steps:
             self._create_override()
-        if plan.group.policy.planned_world_size(plan.group.world_size) > 1:
-            self._create_optimizer_probes()
+        self._create_optimizer_probes()
+        if self._has_peers:
             self._log_hyperparameters()
             self._create_weighting()
 
@@ -242,14 +245,17 @@ class RankWorkers:
         self.components.append(self.override)
 
     def _create_optimizer_probes(self) -> None:
-        if self._plan.algorithm.averages_gradients:
+        """Checks how each custom optimizer changes the parameters, unless it has probes already."""
+        if self._plan.algorithm.averages_gradients or not self._has_peers:
             return
         for optimizer in self.optimizers:
-            if not is_from_torch(optimizer):
-                probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
-                self.components.append(probe)
-                if self.write_monitor.checks_steps:
-                    self.components.append(self._create_projection_probe(optimizer))
+            if is_from_torch(optimizer) or optimizer in self._probed:
+                continue
+            self._probed.add(optimizer)
+            probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
+            self.components.append(probe)
+            if self.write_monitor.checks_steps:
+                self.components.append(self._create_projection_probe(optimizer))
 
     def _create_projection_probe(self, optimizer: Optimizer) -> ProjectionProbe:
         round_format = self.context.run_state.round_format
@@ -326,6 +332,7 @@ class RankWorkers:
         self.optimizers[:] = optimizers
         if self.override is not None:
             self.override.set_optimizers(optimizers)
+        self._create_optimizer_probes()
 
     def update_unamplified(self) -> None:
         """Tells the override which parameters are now averaged without outer momentum."""
