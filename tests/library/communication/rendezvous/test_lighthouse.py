@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from contextlib import closing
 
 import pytest
+import torch.distributed as dist
 
 from helpers import LIMIT_S, wait_all
 from lasgd.library.common.errors import PeerError
@@ -21,6 +23,7 @@ from lasgd.library.communication.rendezvous.lighthouse_client import (
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport import gloo_transport
+from lasgd.library.communication.transport.failure_reports import call_with_timeout
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from training_runs import wait_until
 
@@ -139,3 +142,22 @@ def test_heartbeats_continue_after_an_unexpected_error(monkeypatch, caplog):
         group.leave()
     [record] = caplog.records
     assert record.getMessage().endswith("will retry: MemoryError: for the moment")
+
+
+def test_no_abandoned_store_request_outlives_the_rendezvous():
+    """Such a thread would abort the process when the interpreter is finalized."""
+    secret = Secret.generate()
+    threads = []
+    with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
+        rendezvous = LighthouseRendezvous(server.address, secret, GlooTransport)
+        store = dist.PrefixStore("generation", rendezvous._store)
+
+        def wait_for_missing_key() -> None:
+            threads.append(threading.current_thread())
+            store.get("missing")
+
+        with pytest.raises(TimeoutError):
+            call_with_timeout(wait_for_missing_key, 0.0)
+        [thread] = wait_until(lambda: threads, "the request")
+        rendezvous.close()
+        assert not thread.is_alive()

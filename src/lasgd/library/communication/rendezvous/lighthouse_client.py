@@ -31,6 +31,7 @@ from lasgd.library.communication.rendezvous.membership_messages import (
     RankAllocation,
 )
 from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
+from lasgd.library.communication.transport.failure_reports import wait_abandoned_calls
 from lasgd.library.communication.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
@@ -259,6 +260,7 @@ class LighthouseRendezvous(Rendezvous):
         self.was_last_to_leave = self._notify("leave").was_last
         self._messenger.close()
         self._client.close()
+        wait_abandoned_calls(REQUEST_TIMEOUT_S)
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> MembershipReply:
         """Polls the lighthouse until it replies with a list of members, and returns that reply."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -29,6 +30,10 @@ DIAGNOSIS_S = 2.0
 """
 LINGER_S = 2.0
 """The maximum time for which the rank that hosts the store waits for the other ranks to leave."""
+
+_abandoned_threads = weakref.WeakSet[threading.Thread]()
+"""The threads whose calls were still running when `call_with_timeout` gave up on them."""
+_abandoned_lock = threading.Lock()
 
 
 class FailureReports:
@@ -176,5 +181,19 @@ def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
     if errors:
         raise errors[0]
     if not results:
+        with _abandoned_lock:
+            _abandoned_threads.add(thread)
         raise TimeoutError(f"no answer within {timeout_s:g} s")
     return results[0]
+
+
+def wait_abandoned_calls(timeout_s: float) -> None:
+    """Waits for the calls that have outlasted `call_with_timeout`. Close their store first.
+
+    A thread that is inside a call of torch when the interpreter is finalized causes SIGABRT.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    with _abandoned_lock:
+        threads = list(_abandoned_threads)
+    for thread in threads:
+        thread.join(max(0.0, deadline_s - time.monotonic()))
