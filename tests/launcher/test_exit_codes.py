@@ -5,6 +5,7 @@ model.
 from __future__ import annotations
 
 import re
+import signal
 from contextlib import ExitStack
 
 import pytest
@@ -28,6 +29,7 @@ def reach(point):
     if is_preempted and os.environ.pop("ONCE", ""):
         os.kill(os.getppid(), signal.SIGTERM)
 
+exec(os.environ["PREPARES"])
 reach("import")
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -47,6 +49,12 @@ if eval(os.environ["SAVES_IF"]):
     torch.save(model.state_dict(), f"final-{averaging.rank}.pt")
 """
 IS_RANK_0_LOST = "0 not in averaging.runtime.run_state.members"
+IS_IMPATIENT = """
+from lasgd.library.communication.rendezvous import lighthouse_client
+lighthouse_client.OUTAGE_S = 0.5
+lighthouse_client.MAX_OUTAGE_S = {}
+"""
+TRAINS_FOREVER = "step == 5 and print('training in', os.getpid())"
 
 
 @pytest.fixture
@@ -60,7 +68,7 @@ def run(tmp_path):
         "STOPS_IF": "True",
         "SAVES_IF": "averaging.is_leader",
     }
-    defaults |= {"IS_PREEMPTED": "", "ONCE": "yes"}
+    defaults |= {"IS_PREEMPTED": "", "ONCE": "yes", "PREPARES": ""}
     defaults |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
     with ExitStack() as stack:
 
@@ -143,3 +151,19 @@ def test_a_replacement_that_is_still_starting_when_the_run_has_ended_is_terminat
     (tmp_path / "stop").touch()
     assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
     assert models(tmp_path) == ["final-0.pt"]
+
+
+@pytest.mark.parametrize(("is_preempted", "exit_code"), [(True, 0), (False, 1)])
+@pytest.mark.slow
+def test_a_machine_that_gives_up_on_a_lost_lighthouse_saves_its_model_and_ends(
+    run, tmp_path, is_preempted, exit_code
+):
+    max_outage_s = 600 if is_preempted else 1
+    first, second = run(STOPS_IF=TRAINS_FOREVER, PREPARES=IS_IMPATIENT.format(max_outage_s))
+    wait_until(lambda: "training in" in second.out, "training", 60)
+    first.close()
+    if is_preempted:
+        second.signal(signal.SIGTERM)
+    assert second.wait(60) == exit_code, second.err
+    [name] = models(tmp_path)
+    assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()

@@ -282,8 +282,9 @@ class RankLauncher:
             return None
         if not self._restarts_left or self.supervisor.is_ending:
             return None
-        # Waiting for a lighthouse that is down is worthwhile only if the rank was not at fault.
-        waits = state == "training" and not is_script_failure(status)
+        # Waiting for a lighthouse that is down is worthwhile only if the rank was not at fault. One
+        # with a PeerError has waited for it already.
+        waits = state == "training" and not is_script_failure(status) and not status.is_peer_error
         if not waits:
             self._link.wait_reported()
             if isinstance(self._link.problem, OSError):

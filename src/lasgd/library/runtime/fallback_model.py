@@ -47,6 +47,9 @@ class FallbackSaver(RuntimeComponent):
     - The leader, if it is not rank 0 and its script has not asked for the leader.
     - The highest member, which is the most likely one to be on another machine. It waits for the
       leader's script, and saves the model if that does not complete.
+
+    A rank that ends before the run does saves its own model, unless it knows that another rank
+    continues.
     """
 
     def __init__(
@@ -62,6 +65,8 @@ class FallbackSaver(RuntimeComponent):
         self._close_run = close_run
         self._rank = context.group.rank
         self._pid = os.getpid()
+        # A script that fails runs no exit handlers, so the model is saved before the exception.
+        context.lifecycle.call_before_raising(self._save_if_cut_off)
 
     def wait_finalized(self) -> None:
         """Registers an exit handler on the two ranks that may need it, or saves the model now."""
@@ -81,12 +86,24 @@ class FallbackSaver(RuntimeComponent):
             atexit.register(self._save_if_leader_fails, leader)
 
     def save_if_last_to_leave(self) -> None:
-        """Saves the model of a preempted rank, if no other rank is left to continue the run."""
+        """Saves the model of a preempted rank, if no other rank may be left to continue."""
         if self._leadership.is_leader() and not self._leadership.has_other_saver:
             progress = self._context.run_state.progress
             self._save(
                 f"all ranks have left at {progress:.0%} of the budget, and attach was given no run "
                 "folder"
+            )
+        else:
+            self._save_if_cut_off()
+
+    def _save_if_cut_off(self) -> None:
+        context = self._context
+        if not context.is_member or self._leadership.has_other_saver:
+            return
+        if context.group.rendezvous.is_cut_off and context.replica.counters.local_steps:
+            self._save(
+                "the lighthouse cannot be reached, so this rank may be the last one with the "
+                "model, and attach was given no run folder"
             )
 
     def _save_if_leader_is_unused(self) -> None:

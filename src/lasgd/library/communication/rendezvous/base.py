@@ -35,6 +35,9 @@ class Rendezvous(ABC):
         """Whether `claim_leadership` has found that a rank of another generation was first."""
         self.was_last_to_leave = False
         """Whether this rank has left an unfinished run after all other ranks that had the model."""
+        self.is_cut_off = False
+        """Whether this rank has given up on the lighthouse, so that it cannot know whether any
+        other rank continues the run."""
         self.messenger: Messenger | None = None
         """In an elastic run, this process's connections to the others, which outlive a generation.
         """

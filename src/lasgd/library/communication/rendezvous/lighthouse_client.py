@@ -257,7 +257,10 @@ class LighthouseRendezvous(Rendezvous):
         """Stops the heartbeats and deregisters this rank."""
         self._closed.set()
         self._heartbeat_client.close()
-        self.was_last_to_leave = self._notify("leave").was_last
+        try:
+            self.was_last_to_leave = self._request(self._client, "leave").was_last
+        except (TimeoutError, PeerError):
+            self.is_cut_off = True
         self._messenger.close()
         self._client.close()
         wait_abandoned_calls(REQUEST_TIMEOUT_S)
@@ -280,6 +283,7 @@ class LighthouseRendezvous(Rendezvous):
                     has_warned = True
                     self._warn_of_outage()
                 if time.monotonic() > deadline_s or (is_down and self._is_leaving()):
+                    self.is_cut_off = True
                     raise PeerError(
                         f"{error}. Is the run's lighthouse at {self.address} running?"
                     ) from error
@@ -399,11 +403,10 @@ class LighthouseRendezvous(Rendezvous):
         # The lighthouse assumes the defaults, and omitting them saves bytes on thin links.
         return {key: value for key, value in optional.items() if value} | required
 
-    def _notify(self, command: str, **fields: Any) -> MembershipReply:
+    def _notify(self, command: str, **fields: Any) -> None:
         """Sends a request that may fail: heartbeats, or their absence, convey the same later."""
         with contextlib.suppress(TimeoutError, PeerError):
-            return self._request(self._client, command, **fields)
-        return MembershipReply()
+            self._request(self._client, command, **fields)
 
     def _send_heartbeats(self) -> None:
         """Runs on the heartbeat thread until `close`."""
