@@ -4,6 +4,7 @@ model.
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 from contextlib import ExitStack
@@ -167,3 +168,16 @@ def test_a_machine_that_gives_up_on_a_lost_lighthouse_saves_its_model_and_ends(
     assert second.wait(60) == exit_code, second.err
     [name] = models(tmp_path)
     assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()
+
+
+@pytest.mark.slow
+def test_a_rank_that_was_suspended_until_after_the_run_ends_when_it_returns(run, tmp_path):
+    stops_if = f"{TRAINS_FOREVER} or averaging.runtime.run_state.members == (0,)"
+    first, second = run(STOPS_IF=stops_if, PREPARES=IS_IMPATIENT.format(600))
+    [pid] = wait_until(lambda: re.findall(r"training in (\d+)\n", second.out), "training", 60)
+    os.kill(int(pid), signal.SIGSTOP)
+    assert first.wait(60) == 0, first.err
+    os.kill(int(pid), signal.SIGCONT)
+    assert second.wait(60) == 0, second.err
+    assert "the other machines have finished the training" in second.out
+    assert models(tmp_path) == ["final-0.pt"]

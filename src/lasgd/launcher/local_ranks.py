@@ -8,7 +8,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -33,7 +33,7 @@ from lasgd.launcher.rank_outcomes import (
 )
 from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import LasgdError, PeerError
-from lasgd.library.common.rank_state_file import STATE_FILE
+from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.lighthouse_client import allocate_rank
 
@@ -217,6 +217,9 @@ class RankLauncher:
         is_lighthouse_done = (
             status.has_ended and status.is_decided and self._link.problem is not None
         )
+        if is_lighthouse_done:
+            with suppress(OSError):
+                (self._folder / RUN_OVER_FILE).touch()
         running = [rank for rank, code in exit_codes.items() if code is None]
         if status.failure and not status.has_started:
             self._abort_reason = status.failure

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.library.common.protocol import PROTOCOL_VERSION, check_protocol, encode, require
+from lasgd.library.common.rank_state_file import is_run_over
 from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact, LinkStatus
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
@@ -62,6 +63,7 @@ MODEL_LOST_MESSAGE = (
     "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is "
     "one"
 )
+RUN_ENDED_MESSAGE = "the run has ended without this rank"
 
 logger = logging.getLogger("lasgd")
 
@@ -279,6 +281,9 @@ class LighthouseRendezvous(Rendezvous):
                 # all members have sent theirs. Only unanswered heartbeats show that it is down.
                 silent_s = time.monotonic() - self._answered_s
                 is_down = silent_s > OUTAGE_S + self._eviction.extension_s
+                # A rank that was suspended has missed the end, and the lighthouse will not return.
+                if is_down and is_run_over():
+                    raise PeerError(RUN_ENDED_MESSAGE) from error
                 if is_down and self.generation and not has_warned:
                     has_warned = True
                     self._warn_of_outage()
@@ -301,7 +306,7 @@ class LighthouseRendezvous(Rendezvous):
             elif reply.is_lost:
                 raise PeerError(MODEL_LOST_MESSAGE)
             elif reply.has_ended:
-                raise PeerError("the run has ended without this rank")
+                raise PeerError(RUN_ENDED_MESSAGE)
             else:
                 defect = reply.find_defect(self._name)
                 require(not defect, f"the lighthouse at {self.address}", "the members", str(defect))
