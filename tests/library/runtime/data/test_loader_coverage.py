@@ -6,8 +6,9 @@ import io
 import queue
 import random
 import threading
-from collections import Counter
+from collections import Counter, deque
 from itertools import islice
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -330,6 +331,38 @@ def test_the_order_of_a_pass_does_not_depend_on_the_passes_before_it(make_rng):
     )
     passes = [fixed_shard(veteran, number) for number in range(4)]
     assert fixed_shard(joining, 3) == passes[3] != passes[2]
+
+
+@pytest.mark.parametrize("container", [tuple, deque])
+def test_lists_that_are_shuffled_in_place_may_be_in_any_container(container):
+    def create_loader():
+        sampler = ShufflesInPlace(random)
+        sampler.buckets = container(sampler.buckets)
+        return SharedLoader(DataLoader(DATA, batch_sampler=sampler))
+
+    veteran = create_loader()
+    passes = [fixed_shard(veteran, number) for number in range(4)]
+    assert fixed_shard(create_loader(), 3) == passes[3] != passes[2]
+
+
+def test_a_sampler_may_use_up_a_set_of_indices_and_replace_it():
+    class UsesUpSet:
+        def __init__(self):
+            self.remaining = set(ONE_PASS)
+
+        def __iter__(self):
+            while self.remaining:
+                yield self.remaining.pop()
+            self.remaining = set(ONE_PASS)
+
+    ranks = simulate(lambda r: SharedLoader(token_batches(UsesUpSet())))
+    assert [samples_of(ranks, epoch) for epoch in range(EPOCHS)] == [ONE_PASS] * EPOCHS
+
+
+def test_a_sampler_whose_passes_cannot_be_repeated_is_refused():
+    hidden_rng = SimpleNamespace(shuffle=random.Random(0).shuffle)
+    with pytest.raises(DataError, match="ShufflesInPlace yields another order each time"):
+        SharedLoader(DataLoader(DATA, batch_sampler=ShufflesInPlace(hidden_rng)))
 
 
 @pytest.mark.parametrize("first", [0, 4])

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import copy
+from numbers import Integral
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from lasgd.library.common.errors import DataError
 from lasgd.library.runtime.data.random_state import seeded_random_state, use_random_state
 from lasgd.library.runtime.data.sampler_tree import copy_for_pass, nested_samplers
 
 Counters = dict[tuple[int, str], int | float]
 """Numeric attributes, by the position of their sampler in `nested_samplers` and by their name."""
+
+COMPARED_ITEMS = 1000
+"""How many of the first indices or batches show whether a pass can be repeated."""
 
 
 class SamplerPasses:
@@ -36,6 +41,21 @@ class SamplerPasses:
         while self._is_counting and len(self._counters) <= number:
             self._evaluate(len(self._counters) - 1)
         return self._evaluate(number)
+
+    def check_repeatable(self, first_pass: list[Any]) -> None:
+        """Raises DataError unless another evaluation of pass 0 yields `first_pass` again.
+
+        Otherwise the order of a pass would depend on which passes a rank has evaluated before, and
+        ranks that join, resume or skip a pass would omit some samples and repeat others.
+        """
+        repeated = self._evaluate(0)
+        if _indices(repeated[:COMPARED_ITEMS]) != _indices(first_pass[:COMPARED_ITEMS]):
+            raise DataError(
+                f"{type(self._sampler).__name__} yields another order each time that the same pass "
+                "is evaluated, so the ranks cannot divide its samples. Keep its index lists and "
+                "random number generators in attributes of the sampler itself, or derive its order "
+                "from the argument of set_epoch"
+            )
 
     def _evaluate(self, number: int) -> list[Any]:
         seed = self._seed + number
@@ -75,3 +95,14 @@ def _copy_batch(item: Any) -> Any:
     if isinstance(item, list | np.ndarray):
         return copy.copy(item)
     return item
+
+
+def _indices(item: Any) -> Any:
+    """Returns the integers in `item` as nested lists. Other keys may not be comparable."""
+    if hasattr(item, "tolist"):
+        return item.tolist()
+    if isinstance(item, list | tuple | range):
+        return [_indices(element) for element in item]
+    if isinstance(item, Integral):
+        return item
+    return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
+from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
@@ -130,6 +131,12 @@ class _SamplerCopier:
             return value.copy()
         if isinstance(value, list) or _is_sampler_list(value):
             return self._copy_list(value)
+        if type(value) is tuple:
+            return tuple(self._copy_list(value))
+        if isinstance(value, deque):
+            return deque(self._copy_list(value), value.maxlen)
+        if isinstance(value, set):
+            return copy.copy(value)
         if isinstance(value, dict):
             result = copy.copy(value)  # it keeps a subclass such as defaultdict
             result.update({key: self._copy_value("", item) for key, item in value.items()})
@@ -139,7 +146,8 @@ class _SamplerCopier:
     def _copy_list(self, items: Iterable[Any]) -> list[Any]:
         result = []
         for item in items:
-            if isinstance(item, int):  # a shortcut, because a list may have an index per sample
+            # This is a shortcut, because a list may have an item per sample.
+            if isinstance(item, int | float | str):
                 result.append(item)
             else:
                 result.append(self._copy_value("", item))

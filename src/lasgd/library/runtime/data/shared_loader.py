@@ -456,6 +456,8 @@ class SharedLoader:
             return self._standard_order(number)
 
         items = self._passes.items(number)
+        if not self.size:  # this is the first evaluation
+            self._passes.check_repeatable(items)
         if self.loader.batch_sampler is None and _are_batches(items, self.dataset):
             # This is DataLoader(dataset, batch_size=None, sampler=BatchSampler(...)).
             self.has_own_batches = True
