@@ -124,6 +124,17 @@ class Lookahead(Mover):
         return batch
 
 
+class Proxy(Mover):
+    """It poses as the loader that it wraps, like one that Accelerate has prepared."""
+
+    @property
+    def __class__(self):
+        return DataLoader
+
+    def __getattr__(self, name):
+        return getattr(self.loader, name)
+
+
 class Threaded(Mover):
     def __iter__(self):
         return in_background(self.loader)
@@ -246,6 +257,7 @@ LOADERS = {
         DATA, 7, sampler=ReversedElasticSampler(DATA)
     ),
     "device mover": lambda r: Mover(sharded(r)),
+    "proxy": lambda r: Proxy(sharded(r)),
     "lookahead": lambda r: Lookahead(sharded(r)),
     "nested wrappers": lambda r: Lookahead(Mover(tqdm(sharded(r), file=io.StringIO()))),
     "wrapped SharedLoader": lambda r: Lookahead(SharedLoader(token_batches(RandomSampler(DATA)))),
@@ -600,6 +612,18 @@ def test_a_wrapper_whose_samples_cannot_be_tracked_is_refused(wrap, words):
     loader = DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
     with pytest.raises(ConfigurationError, match=words):
         train_alone(lambda averaging: averaging.batches(wrap(loader)))
+
+
+def test_a_shared_loader_around_a_wrapper_is_refused():
+    with pytest.raises(ConfigurationError, match="takes a DataLoader, got Mover"):
+        SharedLoader(Mover(DataLoader(DATA, 8)))
+
+
+def test_a_loader_that_keeps_one_iterator_over_all_epochs_is_refused():
+    loader = DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
+    loader.iterator = iter(loader)  # as in timm's MultiEpochsDataLoader
+    with pytest.raises(ConfigurationError, match="keeps one iterator over all epochs"):
+        train_alone(lambda averaging: averaging.batches(loader))
 
 
 def test_iterating_over_batches_on_another_thread_is_refused():

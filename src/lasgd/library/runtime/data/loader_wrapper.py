@@ -49,17 +49,22 @@ def find_wrapped(wrapper: Any) -> Any:
 
 def _loader_attributes(wrapper: Any, depth: int = 0) -> Iterator[tuple[dict[str, Any], str, Any]]:
     """Yields the `__dict__`, the name and the value of each attribute that holds a loader."""
-    if depth == MAX_NESTED_WRAPPERS or isinstance(wrapper, DataLoader | SharedLoader):
+    if depth == MAX_NESTED_WRAPPERS or _is_loader(wrapper):
         return
     attributes = getattr(wrapper, "__dict__", {})
     for name, value in list(attributes.items()):
-        if isinstance(value, DataLoader | SharedLoader):
+        if _is_loader(value):
             yield attributes, name, value
         elif isinstance(value, _Feed):
             # It is left from a pass that the script has abandoned without closing it.
             yield attributes, name, value.wrapped_loader
         elif isinstance(value, Iterable):
             yield from _loader_attributes(value, depth + 1)
+
+
+def _is_loader(value: Any) -> bool:
+    # A proxy, such as a loader that Accelerate has prepared, passes `isinstance` but is a wrapper.
+    return issubclass(type(value), DataLoader | SharedLoader)
 
 
 def through_wrapper(

@@ -21,8 +21,9 @@ from torch.utils.data import (
     SequentialSampler,
 )
 from torch.utils.data._utils.pin_memory import pin_memory
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from lasgd.library.common.errors import DataError
+from lasgd.library.common.errors import ConfigurationError, DataError
 from lasgd.library.core.ranges import Ranges, count, split
 from lasgd.library.runtime.data.batch_order import BatchOrder
 from lasgd.library.runtime.data.fingerprint import summarize
@@ -69,10 +70,11 @@ class SharedLoader:
     The loader's sampler or batch sampler defines the order of each pass. It is evaluated with a
     random state that depends only on `seed` and the number of the pass. A custom batch sampler must
     be the same on all ranks. Its batches stay intact, and their sizes and their number may vary.
-    Raises DataError for an empty dataset.
+    Raises DataError for an empty dataset, and ConfigurationError for another kind of loader.
     """
 
     def __init__(self, loader: DataLoader[Any], seed: int = 0):
+        _check_loader(loader)
         self.loader = loader
         self.dataset = loader.dataset
         self._seed = seed
@@ -494,6 +496,23 @@ class _IndexQueue:
 
     def __iter__(self) -> Iterator[Any]:
         yield from self._items
+
+
+def _check_loader(loader: Any) -> None:
+    """Raises ConfigurationError unless replacing its sampler decides which batches `loader` has."""
+    name = type(loader).__name__
+    if not issubclass(type(loader), DataLoader):  # a proxy would pass `isinstance`
+        raise ConfigurationError(
+            f"SharedLoader takes a DataLoader, got {name}. Put a wrapper around the SharedLoader "
+            "instead of inside it"
+        )
+    for attribute, value in vars(loader).items():
+        # DataLoader keeps its persistent workers in `_iterator`, which a copy does not inherit.
+        if isinstance(value, _BaseDataLoaderIter) and attribute != "_iterator":
+            raise ConfigurationError(
+                f"{name} keeps one iterator over all epochs, so the ranks cannot divide the "
+                "samples among them. Use a DataLoader with persistent_workers=True instead"
+            )
 
 
 def _are_batches(items: list[Any], dataset: Any) -> bool:
