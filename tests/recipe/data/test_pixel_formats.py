@@ -4,6 +4,10 @@ prediction.
 
 from __future__ import annotations
 
+import io
+import struct
+import zlib
+
 import numpy as np
 import pytest
 import torch
@@ -58,6 +62,34 @@ def test_ink_on_a_transparent_background_is_composited_onto_a_contrasting_one(
 ):
     image, options = drawing(kind, ink)
     assert np.array_equal(decoded(tmp_path, image, **options)[1], np.where(INK, ink, background))
+
+
+def one_row_png(bits, color_type, row, key):
+    """Returns a PNG file of two pixels with a transparent color, which Pillow cannot write."""
+    chunks = {
+        b"IHDR": struct.pack(">IIBBBBB", 2, 1, bits, color_type, 0, 0, 0),
+        b"tRNS": key,
+        b"IDAT": zlib.compress(b"\0" + row),
+        b"IEND": b"",
+    }
+    file = b"\x89PNG\r\n\x1a\n"
+    for kind, content in chunks.items():
+        file += len(content).to_bytes(4) + kind + content + zlib.crc32(kind + content).to_bytes(4)
+    return io.BytesIO(file)
+
+
+@pytest.mark.parametrize(
+    "bits, color_type, row, key",
+    [
+        (2, 0, b"\x10", b"\0\1"),
+        (4, 0, b"\x01", b"\0\1"),
+        (16, 2, bytes(6) + b"\5\0" * 3, b"\5\0" * 3),
+    ],
+)
+def test_a_transparent_color_is_composited_at_every_bit_depth(bits, color_type, row, key):
+    preprocessing = Preprocessing(size=1, resize=1, mean=(0.0,), std=(1.0,))
+    with Image.open(one_row_png(bits, color_type, row, key)) as image:
+        assert np.array(preprocessing.load(image)).tolist() == [[0, 255]]
 
 
 def test_black_and_white_ink_in_one_image_get_a_gray_background(tmp_path):

@@ -95,7 +95,10 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
                 "has signed or 32-bit pixels, whose range is unknown. Convert it to 8 or 16 "
                 "unsigned bits"
             )
+        color_key = _decoded_color_key(image)
         image.load()
+        if color_key is not None:
+            image.info["transparency"] = color_key
         # Damaged metadata is ignored, because the pixels are usable without it.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
@@ -141,6 +144,25 @@ def used_bit_depth(values: np.ndarray) -> int:
         if brightest < 2**bits:
             return bits
     return BIT_DEPTHS[-1]
+
+
+def _decoded_color_key(image: Image.Image) -> int | tuple[int, ...] | None:
+    """Returns the transparent color of a PNG file on the scale of its decoded pixels.
+
+    Pillow scales the pixels of some bit depths to 8 bits, but not this color. The result is None if
+    it needs no scaling. Call it before `load`, after which the bit depth is unknown.
+    """
+    key = image.info.get("transparency")
+    tiles = getattr(image, "tile", None)
+    if key is None or image.format != "PNG" or not tiles:
+        return None
+    *_, raw_mode = tiles[0]
+    if raw_mode == "RGB;16B":
+        return tuple(value >> 8 for value in key)
+    white = {"L;2": 3, "L;4": 15}.get(raw_mode)
+    if white is not None and key <= white:
+        return key * 255 // white
+    return None
 
 
 def _to_8_bits(image: Image.Image, bit_depth: int) -> Image.Image:
