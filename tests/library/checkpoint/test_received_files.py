@@ -8,9 +8,11 @@ import zipfile
 import pytest
 import torch
 
+import lasgd
 from decoders.exchanges import group_of
 from decoders.target import sequence
-from lasgd.library.checkpoint.storage import FORMAT_VERSION, load_shard
+from helpers import alone, small_model, train_step
+from lasgd.library.checkpoint.storage import FORMAT_VERSION, ShardStorage, list_shards, load_shard
 from lasgd.library.checkpoint.transfer import create_file, wait_newest
 from lasgd.library.common.errors import ConfigurationError, MalformedMessageError
 from lasgd.library.runtime.membership.broadcast import digest
@@ -68,3 +70,38 @@ def test_a_compressed_shard_is_not_expanded(tmp_path):
             packed.writestr(name, plain.read(name), zipfile.ZIP_DEFLATED)
     with pytest.raises(ConfigurationError, match="compressed"):
         load_shard(tmp_path / "packed.pt")
+
+
+def test_an_archive_at_the_end_of_a_file_does_not_admit_the_legacy_format(tmp_path):
+    path = tmp_path / "shard.pt"
+    torch.save({"version": FORMAT_VERSION}, path, _use_new_zipfile_serialization=False)
+    with zipfile.ZipFile(path, "a") as archive:
+        archive.writestr("record", "")
+    with pytest.raises(ConfigurationError, match="not a checkpoint"):
+        load_shard(path)
+
+
+def test_a_shard_with_another_structure_is_listed_as_unreadable(tmp_path):
+    ShardStorage(tmp_path, 0, 1).save(1, {"attempt": "", "averaging": []})
+    [file] = list_shards(tmp_path)
+    assert "is not a checkpoint" in file.problem
+
+
+def test_text_in_a_checkpoint_cannot_control_the_terminal(tmp_path, caplog):
+    def launch() -> None:
+        model = small_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with (
+            alone(model, optimizer) as averaging,
+            lasgd.Checkpointer(tmp_path, averaging, {"model": model}) as checkpointer,
+        ):
+            checkpointer.resume()
+            for seed in averaging.batches([0]):
+                train_step(model, optimizer, seed)
+                averaging.stop()
+
+    launch()
+    [path] = tmp_path.glob("*/*.pt")
+    torch.save(load_shard(path) | {"initial_lrs": ["\x1b[2J"]}, path)
+    launch()
+    assert any(r"began with \x1b[2J" in message for message in caplog.messages)

@@ -14,7 +14,7 @@ from lasgd.library.checkpoint.saving import RunOrigin, run_budget
 from lasgd.library.checkpoint.selection import CheckpointSelector
 from lasgd.library.checkpoint.stateful import follows_steps, optimizers_in, replay_scheduler
 from lasgd.library.checkpoint.storage import Shard, list_shards, load_shard
-from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError, escape_controls
 from lasgd.library.common.protocol import RandomId
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.data.local_loader import estimate_states
@@ -82,7 +82,8 @@ class CheckpointRestorer:
 
         if runtime.rank == self._group.members[0]:  # all ranks have the same warnings
             for warning in warnings:
-                self._warn(warning)
+                # It may quote the checkpoint, which another machine may have sent.
+                self._warn(escape_controls(warning))
         return self._selected_number
 
     def _wait_selected(self, source: Path, warnings: list[str]) -> Shard:

@@ -25,6 +25,7 @@ MAX_CAUSE_LENGTH = 200
 SHARD_PATTERN = "*/rank-*-of-*.pt"
 _PARTIAL_SHARD_PATTERN = "*/.rank-*-of-*.pt.*.tmp"  # the temporary files of `atomic_write`
 _SHARD_NAME = re.compile(r"(?P<number>\d{6,})/rank-(?P<index>\d+)-of-(?P<num_shards>\d+)\.pt")
+_ZIP_SIGNATURE = b"PK\x03\x04"
 
 Shard = dict[str, Any]
 """The contents of one checkpoint file, or an empty dict if there is none."""
@@ -144,7 +145,7 @@ def _add_contents(file: ShardFile, path: Path) -> ShardFile:
         return file._replace(attempt=shard["attempt"], samples=shard["averaging"]["agreed_samples"])
     except ConfigurationError as error:
         return file._replace(problem=str(error))
-    except KeyError:
+    except (KeyError, TypeError):
         return file._replace(problem=f"{path} is not a checkpoint")
 
 
@@ -167,6 +168,11 @@ def load_shard(path: Path, lazily: bool = False) -> Shard:
 
 
 def _check_archive(path: Path, verifies_checksums: bool) -> None:
+    # zipfile finds an archive at the end of a file, but torch.load looks at its beginning. It would
+    # read anything else with its legacy loader, which none of these checks cover.
+    with open(path, "rb") as file:
+        if file.read(len(_ZIP_SIGNATURE)) != _ZIP_SIGNATURE:
+            raise zipfile.BadZipFile
     with zipfile.ZipFile(path) as archive:
         # The file may come from another machine, and torch.save never compresses.
         if any(record.compress_type != zipfile.ZIP_STORED for record in archive.infolist()):
