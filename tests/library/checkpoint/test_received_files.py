@@ -43,6 +43,16 @@ def test_invalid_sizes_are_refused_before_any_file_is_created(sizes, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_pytorch_that_cannot_load_it_safely_receives_no_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch, "__version__", "2.9.1+cu128")
+    with pytest.raises(ConfigurationError, match=r"Install PyTorch 2\.10 or later"):
+        receive(tmp_path, [3])
+    assert not list(tmp_path.iterdir())
+
+    monkeypatch.setattr(torch, "__version__", "2.10.0+cpu")
+    assert receive(tmp_path, [3]).exists()
+
+
 def test_a_checkpoint_that_does_not_fit_on_the_disk_is_not_begun(tmp_path):
     with pytest.raises(ConfigurationError, match=r"that of rank 1 needs [\d,]+ bytes"):
         receive(tmp_path, [2**60])
