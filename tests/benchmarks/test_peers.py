@@ -317,6 +317,7 @@ def test_a_peer_that_is_installed_trains(tmp_path, name):
     assert json.loads((tmp_path / "run" / "run.json").read_text())["settings"]["peer"]["sync_every"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("matrix_rank", [1, 4])
 def test_powersgd_compresses_gradients_to_the_matrix_rank_from_the_third_step(
     matrix_rank, monkeypatch

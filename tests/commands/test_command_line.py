@@ -432,6 +432,7 @@ def test_the_command_does_not_load_torch_before_it_must():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("arguments", "says"),
@@ -453,6 +454,7 @@ def test_a_file_that_is_called_like_a_package_is_not_executed(tmp_path, argument
     assert ended.stdout.startswith(says)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_closed_standard_streams_do_no_harm():
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}

@@ -56,6 +56,7 @@ def test_the_run_has_failed_when_all_are_lost_and_no_restarts_remain(fakes):
     assert read_run(fakes.out).status == "failed"
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_all_ranks_and_restarts_none(fakes):
     fakes.behave(rank_0="not yet training", other="wait")
     with fakes.parent(2, elastic=True) as parent:

@@ -24,6 +24,7 @@ from messengers import SECRET, UNREACHABLE
 from training_runs import wait_until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["direct", "relay"])
 def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkeypatch, capsys):
     monkeypatch.setenv("LASGD_SECRET", SECRET.environment()["LASGD_SECRET"])

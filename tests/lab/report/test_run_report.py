@@ -51,6 +51,7 @@ def test_a_resumed_runs_speed_is_that_of_the_whole_run(folder, tmp_path):
     assert "| samples/s | 2 |" in text
 
 
+@pytest.mark.slow
 def test_a_failed_run_is_reported_as_far_as_it_had_come(folder, tmp_path):
     failed = tmp_path / "failed"
     shutil.copytree(folder, failed)

@@ -92,6 +92,7 @@ def after_one_step_alone() -> np.ndarray:
     return Q * (STARTS - STARTS.mean()) + (1 - Q) * E
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_s", [0.0, 0.01, 0.45])
 def test_a_network_that_answers_within_the_step_leaves_only_the_latest_gradient_apart(round_s):
     _, x = trajectories(round_s)
@@ -102,6 +103,7 @@ def test_a_network_that_answers_within_the_step_leaves_only_the_latest_gradient_
     assert deviations(x)[1:, :, 0] == pytest.approx(expected, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", [2, 5])
 def test_each_fragment_drifts_until_its_turn_and_keeps_one_gradient_then(fragments):
     _, x = trajectories(0.4 * fragments, fragments)  # a part takes its share
@@ -117,6 +119,7 @@ def test_each_fragment_drifts_until_its_turn_and_keeps_one_gradient_then(fragmen
         assert turns == pytest.approx(expected, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [1, 2, 5, 12])
 def test_rounds_of_d_steps_follow_the_recursion_with_their_delay(delay):
     # so that rounds begin a quarter into a step, and nothing is at the same moment

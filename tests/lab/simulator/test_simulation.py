@@ -71,6 +71,7 @@ def test_a_quantized_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_
     assert slow_s > 3 * quick_s
 
 
+@pytest.mark.slow
 def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
     def fragments(wire, bytes_per_s):
         found = simulate(
@@ -168,6 +169,7 @@ def test_the_method_of_the_all_reduce_is_the_plans():
     assert by_tree.steps_per_s == pytest.approx(4 / 0.14)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     st.sampled_from(registry.names()),
@@ -213,6 +215,7 @@ def conditioned(algorithm: str, seed: int) -> SimulationConfig:
     return plan(algorithm, 8, compute, network, steps=20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_the_same_seed_gives_the_same_trace_byte_for_byte_and_another_one_another(algorithm):
     first = serialized_trace(conditioned(algorithm, 3))
@@ -243,6 +246,7 @@ def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
     return waits[1:]
 
 
+@pytest.mark.slow
 def test_uneven_shares_keep_the_workers_of_a_server_from_marching_in_step():
     # In step the server's link down rests while all pull, and up while all push: half of what it
     # could carry.

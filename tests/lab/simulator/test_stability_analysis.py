@@ -120,6 +120,7 @@ def differences(x: np.ndarray) -> np.ndarray:
     return x - x.mean(axis=1, keepdims=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("c", "momentum", "delay"), [(0.3, 0.0, 1), (0.05, 0.0, 10), (0.3, 0.0, 10), (0.02, 0.9, 10)]
 )
@@ -166,6 +167,7 @@ def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_i
     assert left(limit / 1.15) < 1 < left(limit * 1.15)
 
 
+@pytest.mark.slow
 def test_outer_momentum_needs_a_cycle_of_four_turns():
     """Each on its way for one local step at most: what `auto` sees to."""
     limits = [

@@ -159,6 +159,7 @@ def test_those_that_wait_for_all_or_for_neighbours_are_synchronous():
     assert sorted(SYNCHRONOUS) == sorted(WAIT_FOR_ALL + WAIT_FOR_NEIGHBOURS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_time_decides_when_synchronous_algorithms_learn_and_not_what(name):
     def points(step_s: list[float], bandwidth: float, round_s: float) -> list[torch.Tensor]:
@@ -229,6 +230,7 @@ def test_workers_of_a_server_wait_for_its_answer_and_for_no_straggler(name):
     assert slow.ranks[0].counters.waited_s == 0, "what a rank writes to itself is there at once"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_times_add_up_whoever_waits_for_whom(name):
     ended = run(
@@ -253,6 +255,7 @@ def test_times_add_up_whoever_waits_for_whom(name):
 # Counting
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AGREEING)
 def test_staleness_is_counted_by_those_whose_averages_are_sent_meanwhile(name):
     tallies = [
@@ -263,6 +266,7 @@ def test_staleness_is_counted_by_those_whose_averages_are_sent_meanwhile(name):
     assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AGREEING)
 def test_messages_are_counted_as_exchanges_and_in_bytes(name):
     ended = run(name, steps=30)

@@ -42,6 +42,7 @@ def spread(xs: torch.Tensor) -> float:
     return float((xs - xs.mean(0)).square().sum(1).mean().sqrt())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "complete", "exponential"])
 @pytest.mark.parametrize("n", [2, 3, 5, 8])
 def test_d_psgd_contracts_per_round_by_the_second_eigenvalue_and_not_faster_in_the_end(topology, n):
@@ -148,6 +149,7 @@ def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(
     )
 
 
+@pytest.mark.slow
 def test_an_even_rank_of_ad_psgd_does_not_wait_for_a_partner_that_computes():
     ended = Run("ad_psgd", [[0.0]] * 4, steps=40, step_s=[1.0, 50.0, 1.0, 1.0], lr=0.1)
     assert ended.steps[0] > 40

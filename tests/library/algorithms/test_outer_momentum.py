@@ -66,6 +66,7 @@ def test_the_mean_moves_alike_however_far_the_ranks_are_apart(round_s):
     assert not torch.equal(spread.works[0].points[50], spread.works[1].points[50])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_s", [0.1, 3.7, 12.0])
 def test_a_gradient_moves_the_mean_ten_times_as_far_in_the_end(round_s):
     """A constant force: without momentum the mean goes lr a step, with 0.9 it comes to ten times

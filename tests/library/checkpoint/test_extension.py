@@ -86,6 +86,7 @@ def test_a_larger_budget_continues_from_the_final_model_and_keeps_it(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedules_first", [False, True])
 @pytest.mark.parametrize(
     "make",

@@ -42,6 +42,7 @@ def run(
 
 
 # Settings, staleness and steps per round of measured runs, and what became of those runs.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("momentum", "outer", "fragments", "staleness", "steps_per_round", "is_enough"),
     [
@@ -63,6 +64,7 @@ def test_the_margin_is_small_where_learning_was_clearly_worse(
     ) is is_enough
 
 
+@pytest.mark.slow
 def test_the_margin_is_either_limit_over_that_of_synchronous_sgd():
     of_ranks = ReplicaDriftModel(4, 1, 0.5).limit()
     of_mean = MeanStabilityModel(4, 1, 0.5, 0.8).limit()
@@ -78,6 +80,7 @@ def test_the_margin_can_be_computed_for_very_long_cycles():
     assert 0 < min(stability_margin(0.5, 0.8, 20, 2, 1000.0)) <= 1
 
 
+@pytest.mark.slow
 def test_momentum_is_taken_as_it_was_split():
     assert run_stability_margin(run(2.0, 1000, 10)) == stability_margin(0.5, 0.8, 10, 2, 1.0)
     assert run_stability_margin(run(2.0, 1000, 10, outer_momentum=0.0)) == stability_margin(

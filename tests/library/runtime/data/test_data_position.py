@@ -104,6 +104,7 @@ def assert_covered(counts: Counter[int], passes: int = 1) -> None:
     assert counts.total() < 2 * passes * N, "the data was not divided"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

@@ -72,6 +72,7 @@ STEPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_corrected_adam_reaches_the_optimum_of_the_mean_loss_and_leaves_unused_elements_alone(step):
     x = train(True, STEPS[step])
