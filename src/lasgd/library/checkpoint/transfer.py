@@ -35,7 +35,7 @@ MAX_PARTS = 2**20
 MAX_SHARE_OF_DISK = 0.9
 """A received checkpoint may take this share of the free space."""
 
-MIN_SAFE_TORCH = (2, 10)
+MIN_SAFE_TORCH = "2.10"
 """In earlier versions, a crafted file can make `torch.load(weights_only=True)` run code
 (CVE-2026-24747)."""
 
@@ -142,6 +142,7 @@ class _FileTransfer:
 
     def _check_torch_version(self) -> None:
         """Raises ConfigurationError if reading another rank's file could run that rank's code."""
+        # Unlike a plain string, a TorchVersion orders 2.9 before 2.10.
         if TorchVersion(torch.__version__) >= MIN_SAFE_TORCH:
             return
         raise ConfigurationError(
