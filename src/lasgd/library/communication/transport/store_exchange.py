@@ -135,6 +135,9 @@ class StoreExchange:
                 # Looking for failures takes another request, which the first quick poll skips.
                 has_waited = interval_s + blocks_s > MIN_POLL_INTERVAL_S
                 has_failed = has_waited and self.failure_reports.has_failure()
+                # A rank may have completed this exchange and failed since the keys were checked.
+                if has_failed and self.failure_reports.has_keys(*keys):
+                    break
                 if has_failed or now_s > min(deadline_s, responded_s + MAX_STORE_OUTAGE_S):
                     raise self._exchange_error(topic, begin_s)
                 time.sleep(interval_s)
