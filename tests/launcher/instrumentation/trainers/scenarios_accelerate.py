@@ -238,7 +238,9 @@ def accumulation(job: Job):
             "limit."
         )
     },
-    tolerance={"loss": 0.5},  # the number of the slower rank's steps depends on the schedule
+    # Epochs follow the measured speeds. The slower rank may thus lose up to an epoch of its 12
+    # batches, or reach the limit early, after which this loop takes one step in each epoch.
+    tolerance={"loss": 0.5, "steps": 12},
 )
 def step_limit(job: Job):
     """The loop of the `no_trainer` examples of Transformers."""
