@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -142,6 +143,8 @@ def test_a_static_run_is_encrypted_unless_it_is_in_a_cluster(
         lambda address: next(machine_ids),
     )
     monkeypatch.setattr(selection, "MAX_CLUSTER_ROUND_TRIP_S", max_round_trip_s)
+    monkeypatch.setattr(selection, "MAX_PROBE_S", LIMIT_S)
+    monkeypatch.setattr(selection, "FAR_ROUND_TRIP_S", LIMIT_S)
     monkeypatch.setattr(selection, "_logged", set())
     store = dist.HashStore()
 
@@ -158,6 +161,23 @@ def test_a_static_run_is_encrypted_unless_it_is_in_a_cluster(
         assert any("ranks disagree on transport" in str(result) for result in results)
     else:
         assert results == [2.0, 2.0] and f"transport: {expected}" in caplog.text
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_cluster"), [(3e3, False), (67e3, False), (1e6, True)])
+def test_a_thin_link_is_no_cluster_although_a_burst_passes_at_once(
+    monkeypatch, bytes_per_s, is_cluster
+):
+    burst_bytes = 16_000
+    sent = []
+    clock = SimpleNamespace(monotonic=lambda: max(0, sum(sent) - burst_bytes) / bytes_per_s)
+    monkeypatch.setattr(selection, "time", clock)
+    exchange = SimpleNamespace(
+        round_trip_s=0.0,
+        failure_reports=SimpleNamespace(has_failure=lambda: sent.append(100)),
+        publish=lambda topic, value, timeout_s: sent.append(len(value)),
+    )
+    assert selection._is_near_store(exchange, "127.0.0.1", LIMIT_S) == is_cluster
+    assert clock.monotonic() < 2
 
 
 def test_an_elastic_run_on_several_hosts_is_encrypted_however_close_they_are():

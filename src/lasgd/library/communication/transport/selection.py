@@ -8,7 +8,7 @@ import ipaddress
 import logging
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 import torch.distributed as dist
@@ -32,6 +32,11 @@ MAX_CLUSTER_ROUND_TRIP_S = 0.005
 FAR_ROUND_TRIP_S = 0.15
 """After a request that takes this long, no more are timed, because they would delay the start."""
 TIMED_REQUESTS = 3
+PROBE_BYTES = 4096
+MAX_PROBE_S = 0.02
+"""Gloo's protocol adds kilobytes to every round, so it needs a link that carries them quickly."""
+PROBES = 6
+"""A rate limiter passes a short burst at full speed, so a single probe would not reveal it."""
 DISTANT_WAIT_S = 3.0
 """How long each request of a distant rank waits in the store for the other ranks."""
 MAX_PEER_PORTS = 64
@@ -46,8 +51,8 @@ class TransportSelector:
     All ranks choose the same transport, and one log line names it.
 
     "auto" chooses Gloo if all ranks are on one host, or if a static run is inside a cluster: its
-    ranks have private addresses, reach each other, and are close to the store. In every other case
-    the traffic is encrypted.
+    ranks have private addresses, reach each other, and have a fast link to the store. In every
+    other case the traffic is encrypted.
     """
 
     name: str = "auto"
@@ -121,7 +126,7 @@ class TransportSelector:
         """Returns the contacts of all ranks if they choose ZeroMQ, or an empty list for Gloo."""
         relay_host, _ = parse_address(relay)
         address = interfaces.local_address(relay_host, interfaces.configured_interface())
-        is_near = self.name == "auto" and _is_near_store(exchange, address)
+        is_near = self.name == "auto" and _is_near_store(exchange, address, timeout_s)
         # Polling costs traffic, so a distant rank lets its requests wait in the store instead.
         blocks_s = 0.0
         if exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address):
@@ -159,18 +164,27 @@ def _wait_fully_connected(exchange: StoreExchange, address: str, timeout_s: floa
     return not wait_unreachable_pairs(all_gather, exchange.rank, address)
 
 
-def _is_near_store(exchange: StoreExchange, address: str) -> bool:
+def _is_near_store(exchange: StoreExchange, address: str, timeout_s: float) -> bool:
     """Returns whether this rank, which has the IP `address`, is in the cluster of the store."""
     if not ipaddress.ip_address(address).is_private or exchange.round_trip_s >= FAR_ROUND_TRIP_S:
         return False
+    if not _is_fast(exchange.failure_reports.has_failure, MAX_CLUSTER_ROUND_TRIP_S):
+        return False
+    probe = functools.partial(exchange.publish, "link probe", bytes(PROBE_BYTES), timeout_s)
+    return all(_is_fast(probe, MAX_PROBE_S) for _ in range(PROBES))
+
+
+def _is_fast(request: Callable[[], object], limit_s: float) -> bool:
     # Load can delay a request but never speed it up, so a single fast one is enough.
-    return any(_is_fast(exchange) for _ in range(TIMED_REQUESTS))
-
-
-def _is_fast(exchange: StoreExchange) -> bool:
-    begin_s = time.monotonic()
-    exchange.failure_reports.has_failure()
-    return time.monotonic() - begin_s < MAX_CLUSTER_ROUND_TRIP_S
+    for _ in range(TIMED_REQUESTS):
+        begin_s = time.monotonic()
+        request()
+        duration_s = time.monotonic() - begin_s
+        if duration_s < limit_s:
+            return True
+        if duration_s >= FAR_ROUND_TRIP_S:
+            break
+    return False
 
 
 def _log_choice(name: str, is_local: bool) -> None:
