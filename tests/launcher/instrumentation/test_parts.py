@@ -36,6 +36,22 @@ def described(loader):
     return LoaderInfo(loader, loader.batch_sampler)
 
 
+def test_a_sampler_that_counts_its_own_epochs_advances():
+    class NextPair:
+        epoch = 0
+
+        def __len__(self):
+            return 2
+
+        def __iter__(self):
+            yield from (2 * self.epoch, 2 * self.epoch + 1)
+            self.epoch += 1
+
+    loader = DataLoader(list(range(6)), 2, sampler=NextPair())
+    info = described(loader)
+    assert [info.batch(number, seed=0) for number in (2, 0, 1)] == [[4, 5], [0, 1], [2, 3]]
+
+
 @pytest.mark.parametrize("batch_sizes", [(4, 4), (7, 3), (16, 5, 2)])
 def test_ranks_with_any_batch_sizes_cover_every_epoch_together(batch_sizes):
     loaders = [DataLoader(list(range(101)), size, shuffle=True) for size in batch_sizes]  # type: ignore[arg-type]

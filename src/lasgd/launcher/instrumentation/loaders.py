@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Iterable, Sequence, Sized
+from collections.abc import Sequence, Sized
 from itertools import chain, islice
 from typing import Any
 
@@ -14,7 +14,8 @@ from lasgd.launcher.instrumentation.plan import MAX_SUMMARY_LENGTH, Batching, Da
 from lasgd.library.core.ranges import Ranges
 from lasgd.library.runtime.data.fingerprint import summarize
 from lasgd.library.runtime.data.random_state import seeded_random_state, use_random_state
-from lasgd.library.runtime.data.sampler_tree import copy_for_pass, nested_samplers
+from lasgd.library.runtime.data.sampler_passes import SamplerPasses
+from lasgd.library.runtime.data.sampler_tree import nested_samplers
 
 SUMMARY_READS = 8
 """The compared samples are read this often, to tell constant parts from random augmentation."""
@@ -73,6 +74,7 @@ class LoaderInfo:
             "multiprocessing_context": loader.multiprocessing_context,
         }
         self._orders: dict[int, list[Any]] = {}
+        self._passes: SamplerPasses | None = None
 
     @property
     def dataset(self) -> Any:
@@ -143,12 +145,9 @@ class LoaderInfo:
 
     def _order(self, epoch: int, seed: int) -> list[Any]:
         if epoch not in self._orders:
-            epoch_seed = (seed + epoch) % 2**63
-            with use_random_state(seeded_random_state(epoch_seed)):
-                batches: Iterable[Any] = copy_for_pass(
-                    self.sampler(), self.dataset, epoch, epoch_seed
-                )
-                order = [_copy_batch(batch) for batch in batches]
+            if self._passes is None:  # the ranks agree on the seed after the loader is created
+                self._passes = SamplerPasses(lambda: (self.sampler(), self.dataset), seed)
+            order = self._passes.items(epoch)
             # Only adjacent epochs are kept, because the batches near a boundary may come from both.
             self._orders = {
                 other: self._orders[other] for other in self._orders if abs(other - epoch) == 1
@@ -172,13 +171,6 @@ def guess_training_loader(loaders: Sequence[LoaderInfo], latest: LoaderInfo) -> 
         return loader.is_shuffled, loader.samples, loader is latest
 
     return max(candidates, key=likelihood, default=None)
-
-
-def _copy_batch(batch: Any) -> Any:
-    # Samplers may reuse the list that they yield.
-    if isinstance(batch, list):
-        return list(batch)
-    return batch
 
 
 def _is_sequential(sampler: Any) -> bool:

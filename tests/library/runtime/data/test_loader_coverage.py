@@ -393,6 +393,36 @@ def test_a_sampler_that_advances_by_itself_yields_the_passes_of_a_plain_data_loa
         assert fixed_shard(shared, number) == expected[number]
 
 
+class PreparesNextPass:
+    """Yields a third of its indices, and then moves that third to the end."""
+
+    def __init__(self, container):
+        self.container = container
+        self.order = container(ONE_PASS)
+
+    def __iter__(self):
+        order = [int(index) for index in self.order]
+        yield from order[:80]
+        self.order = self.container(order[80:] + order[:80])
+
+
+@pytest.mark.parametrize("container", [list, deque, np.array, torch.tensor])
+def test_a_sampler_may_prepare_the_order_of_its_next_pass(container):
+    plain = DataLoader(DATA, 8, sampler=PreparesNextPass(container))
+    expected = [[batch.tolist() for batch in plain] for _ in range(9)]
+    shared = SharedLoader(DataLoader(DATA, 8, sampler=PreparesNextPass(container)))
+    for number in (7, 8, 6, 1, 2):
+        assert fixed_shard(shared, number) == expected[number]
+
+
+def test_indices_that_the_script_assigns_replace_those_that_the_sampler_has_prepared():
+    sampler = PreparesNextPass(list)
+    shared = SharedLoader(DataLoader(DATA, 8, sampler=sampler))
+    fixed_shard(shared, 1)
+    sampler.order = ONE_PASS[::-1]
+    assert [fixed_shard(shared, number)[0][0] for number in (2, 3)] == [N - 1, N - 81]
+
+
 def test_a_script_can_change_the_batch_size_between_epochs():
     model, sizes = small_model(), []
     loader = DataLoader(

@@ -91,7 +91,7 @@ class SharedLoader:
         # Two orders are cached, because a batch may span two passes.
         self._order = functools.lru_cache(maxsize=2)(self._compute_order)
         self._sampler: Any = index_sampler(loader)
-        self._passes = SamplerPasses(self._sampler, self.dataset, seed)
+        self._passes = SamplerPasses(self._sampler_and_dataset, seed)
         batch_sampler: Any = loader.batch_sampler
         self.has_own_batches = batch_sampler is not None and self._sampler is batch_sampler
         """Whether the sampler yields whole batches instead of single indices."""
@@ -108,6 +108,9 @@ class SharedLoader:
             self._indices = _IndexQueue()
             name = "sampler" if batch_sampler is None else "batch_sampler"
             self._copy = replace_in_loader(loader, in_order=True, **{name: self._indices})
+
+    def _sampler_and_dataset(self) -> tuple[Any, Any]:
+        return self._sampler, self.dataset
 
     def _measure_first_pass(self) -> None:
         """Sets the size of a pass. Raises DataError if it has no batch."""
