@@ -4,9 +4,11 @@ tests run them.
 
 from __future__ import annotations
 
-from decoders import exchanges, network, rounds
+from decoders import checkpoints, exchanges, network, rounds
 from decoders.target import Target
 
 TARGETS: dict[str, Target] = {
-    target.name: target for module in (network, rounds, exchanges) for target in module.TARGETS
+    target.name: target
+    for module in (network, rounds, exchanges, checkpoints)
+    for target in module.TARGETS
 }

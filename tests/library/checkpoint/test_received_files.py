@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 import zipfile
+from collections import Counter
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ import lasgd
 from decoders.exchanges import group_of
 from decoders.target import sequence
 from helpers import alone, small_model, train_step
+from lasgd.library.checkpoint.received import load_received
 from lasgd.library.checkpoint.storage import FORMAT_VERSION, ShardStorage, list_shards, load_shard
 from lasgd.library.checkpoint.transfer import create_file, wait_newest
 from lasgd.library.common.errors import ConfigurationError, MalformedMessageError
@@ -97,21 +100,99 @@ def test_a_shard_with_another_structure_is_listed_as_unreadable(tmp_path):
     assert "is not a checkpoint" in file.problem
 
 
-def test_text_in_a_checkpoint_cannot_control_the_terminal(tmp_path, caplog):
-    def launch() -> None:
-        model = small_model()
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with (
-            alone(model, optimizer) as averaging,
-            lasgd.Checkpointer(tmp_path, averaging, {"model": model}) as checkpointer,
-        ):
-            checkpointer.resume()
-            for seed in averaging.batches([0]):
-                train_step(model, optimizer, seed)
-                averaging.stop()
+def launch(folder) -> None:
+    """Resumes from `folder` if possible, and saves a checkpoint there after one step."""
+    model = small_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with (
+        alone(model, optimizer) as averaging,
+        lasgd.Checkpointer(folder, averaging, {"model": model}) as checkpointer,
+    ):
+        checkpointer.resume()
+        for seed in averaging.batches([0]):
+            train_step(model, optimizer, seed)
+            averaging.stop()
 
-    launch()
+
+def test_text_in_a_checkpoint_cannot_control_the_terminal(tmp_path, caplog):
+    launch(tmp_path)
     [path] = tmp_path.glob("*/*.pt")
     torch.save(load_shard(path) | {"initial_lrs": ["\x1b[2J"]}, path)
-    launch()
+    launch(tmp_path)
     assert any(r"began with \x1b[2J" in message for message in caplog.messages)
+
+
+@pytest.fixture(scope="module")
+def shard(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("checkpoints")
+    launch(folder)
+    [path] = folder.glob("*/*.pt")
+    return load_shard(path)
+
+
+class Call:
+    """Is unpickled as `function(*arguments)`."""
+
+    def __init__(self, function, *arguments):
+        self.reduced = function, arguments
+
+    def __reduce__(self):
+        return self.reduced
+
+
+def nested(depth: int, width: int) -> tuple:
+    value = ()
+    for _ in range(depth):
+        value = (value,) * width
+    return value
+
+
+# They are small enough to be loaded if a check is missing, which then fails the test.
+EXPANDING = {
+    "bytearray": lambda: Call(bytearray, 10**7),
+    "constructor": lambda: Call(torch.Tensor, 10**7),
+    "storage": lambda: Call(torch.UntypedStorage, 10**7),
+    "expanded tensor": lambda: torch.zeros(1).expand(10**7),
+    "many views": lambda: [torch.zeros(10**4)] * 1000,
+    "tensor as a set": lambda: Call(set, torch.zeros(10)),
+    "encoding": lambda: Call(codecs.encode, b"a", "hex"),
+    "shared tuples": lambda: nested(depth=20, width=2),
+    "deep tuples": lambda: nested(depth=200, width=1),
+}
+
+
+@pytest.mark.parametrize("kind", EXPANDING)
+def test_a_small_file_cannot_take_much_memory_or_time(kind, shard, tmp_path):
+    torch.save(shard | {"extra": EXPANDING[kind]()}, tmp_path / "shard.pt")
+    with pytest.raises(ConfigurationError, match=r"far larger than the file|any amount of memory"):
+        load_received(tmp_path / "shard.pt")
+
+
+class Schedule:
+    def __init__(self):
+        self.step = 3
+
+
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor")
+def test_what_a_script_may_save_can_be_received(shard, tmp_path):
+    flat = torch.zeros(10**5)
+    labeled = torch.zeros(2)
+    labeled.label = "a"
+    state = [
+        small_model().state_dict(keep_vars=True),
+        [flat, flat, *flat.split(1000), torch.empty(0, 3), torch.eye(2).T, labeled],
+        [torch.eye(2).to_sparse(), torch.zeros(2, dtype=torch.float8_e4m3fn)],
+        [Counter("a"), {1}, 1j, b"a", bytearray(2), torch.Size([1]), 2**100, True, None],
+        [torch.device("cpu"), torch.float16, Schedule()],
+    ]
+    torch.save(shard | {"extra": state}, tmp_path / "shard.pt")
+    with torch.serialization.safe_globals([Schedule]):
+        assert load_received(tmp_path / "shard.pt")["extra"][-1][-1].step == 3
+
+
+def test_every_field_of_the_averaging_state_is_validated(shard, tmp_path):
+    for name in shard["averaging"]:
+        averaging = shard["averaging"] | {name: -1}
+        torch.save(shard | {"averaging": averaging}, tmp_path / "shard.pt")
+        with pytest.raises(ConfigurationError, match=f"not a valid checkpoint.*{name}"):
+            load_received(tmp_path / "shard.pt")

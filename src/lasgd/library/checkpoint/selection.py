@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from lasgd.library.checkpoint.received import load_received
 from lasgd.library.checkpoint.storage import Shard, ShardFile, list_shards, load_shard
 from lasgd.library.checkpoint.transfer import RECEIVED_PREFIX, wait_newest
 from lasgd.library.common.errors import ConfigurationError, format_count
@@ -282,7 +283,10 @@ class CheckpointSelector:
     def _read(self, paths: Mapping[int, Path], problems: list[str]) -> Iterator[Shard]:
         """Loads the shards one at a time, and adds the unhealthy ones to `problems`."""
         for index, path in paths.items():
-            shard = load_shard(path)
+            if path.parent.name.startswith(RECEIVED_PREFIX):
+                shard = load_received(path)
+            else:
+                shard = load_shard(path)
             if shard["averaging"].get("is_recovering"):
                 problems.append(f"rank {index} was recovering")
             elif not is_healthy(shard, self._averaged):

@@ -15,7 +15,8 @@ from typing import Any, BinaryIO, NamedTuple
 
 import torch
 
-from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.checkpoint.pickle_limits import check_pickle
+from lasgd.library.common.errors import ConfigurationError, LasgdError, escape_controls
 from lasgd.library.run_folder.file_utils import atomic_write, find_paths
 
 FORMAT_VERSION = 5
@@ -149,20 +150,26 @@ def _add_contents(file: ShardFile, path: Path) -> ShardFile:
         return file._replace(problem=f"{path} is not a checkpoint")
 
 
-def load_shard(path: Path, lazily: bool = False) -> Shard:
+def load_shard(path: Path, lazily: bool = False, is_trusted: bool = True) -> Shard:
     """Loads a shard to the CPU, without executing code from the file.
 
-    With `lazily`, the file is memory-mapped and its checksums are not verified. Raises
-    ConfigurationError if the file is damaged or has another format version.
+    With `lazily`, the file is memory-mapped and its checksums are not verified. A file that is not
+    trusted must also be small in memory. Raises ConfigurationError if the file is damaged or has
+    another format version.
     """
     try:
         _check_archive(path, verifies_checksums=not lazily)
+        if not is_trusted:
+            # PyTorch's own reader finds the record that it will load, whatever else the file has.
+            reader: Any = torch.PyTorchFileReader(str(path))
+            check_pickle(reader.get_record("data.pkl"), path.stat().st_size)
         shard = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
     except zipfile.BadZipFile as error:
         raise ConfigurationError(f"{path} cannot be read: truncated or not a checkpoint") from error
     except Exception as error:  # a damaged file can raise any exception type
         raise ConfigurationError(f"{path} cannot be read: {_cause(error)}") from error
-    if not isinstance(shard, dict) or shard.get("version") != FORMAT_VERSION:
+    version = shard.get("version") if isinstance(shard, dict) else None
+    if not isinstance(version, int) or version != FORMAT_VERSION:
         raise ConfigurationError(f"{path} is not a checkpoint of this version of lasgd")
     return shard
 
@@ -177,6 +184,8 @@ def _check_archive(path: Path, verifies_checksums: bool) -> None:
         # The file may come from another machine, and torch.save never compresses.
         if any(record.compress_type != zipfile.ZIP_STORED for record in archive.infolist()):
             raise ValueError("it is compressed, and could expand to any size")
+        if sum(record.file_size for record in archive.infolist()) > path.stat().st_size:
+            raise ValueError("its records overlap, and could expand to any size")
         if not verifies_checksums:
             return
         # torch.save stores a CRC-32 per record, which torch.load ignores.
@@ -209,4 +218,4 @@ def _cause(error: BaseException) -> str:
         inner = inner.__cause__ or inner.__context__
     if not str(error):
         return type(error).__name__
-    return str(error).splitlines()[0][:MAX_CAUSE_LENGTH]
+    return escape_controls(str(error).splitlines()[0][:MAX_CAUSE_LENGTH])

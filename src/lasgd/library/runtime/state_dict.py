@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from torch import Tensor
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.protocol import Count, Seconds, require
+from lasgd.library.common.protocol import Count, Label, PositiveCount, Seconds, require
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.ranges import count
 from lasgd.library.runtime.checkpoint_resharding import (
@@ -49,6 +49,39 @@ class _Position(TypedDict, total=False):
     order: int
     summaries: list[list[float]]
     trained: list[tuple[Count, Count]]
+
+
+class _LoaderPosition(TypedDict):
+    """The entries that every result of `LocalLoaderCycle.state` has."""
+
+    passes: Count
+    batches: Count
+
+
+class AveragingState(TypedDict):
+    """The result of `AveragingStateSaver.state_dict`."""
+
+    version: Count
+    rank: Count
+    world_size: PositiveCount
+    local_steps: Count
+    samples: Count
+    agreed_samples: Count
+    elapsed_s: Seconds
+    round: Count
+    checkpoint: Count
+    evaluation: Count
+    epochs_done: Count
+    is_within_epoch: bool
+    loaders: list[_LoaderPosition]
+    loader_ranks: PositiveCount
+    position: _Position
+    layout: Label
+    added: dict[str, bool]
+    is_recovering: bool
+    written: list[str]
+    residual: NotRequired[Tensor]
+    latest_mean: NotRequired[Tensor]
 
 
 class AveragingStateSaver:
