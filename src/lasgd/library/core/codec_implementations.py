@@ -62,7 +62,9 @@ class Int8Codec:
     def encode(self, values: Tensor, codes: Tensor) -> None:
         for blocks, rows in _tiles(values, codes, self.block, len(codes)):
             scales = rows[:, :4].view(torch.float32)
-            lowest, highest = torch.aminmax(blocks, dim=1, keepdim=True)
+            # On a CPU, these two are several times as fast as `aminmax` along a dimension.
+            lowest = blocks.amin(1, keepdim=True)
+            highest = blocks.amax(1, keepdim=True)
             scales.copy_(torch.maximum(highest, -lowest).div_(127.0))
             divisors = torch.where(scales > 0, scales, 1.0).to(blocks.dtype)
             # If a scale is denormal, a quotient may be rounded beyond the range.
