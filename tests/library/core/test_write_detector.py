@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.library.core import write_detector
+from lasgd.library.core import model_fingerprint
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorReport
@@ -54,7 +54,7 @@ def test_writes_that_keep_the_sum_and_the_diagonal_are_detected(size, is_transpo
 def test_only_a_large_table_with_sparse_gradients_is_measured_in_part(
     monkeypatch, is_sparse, noticed_rows
 ):
-    monkeypatch.setattr(write_detector, "MAX_MEASURED_ELEMENTS", 4000)
+    monkeypatch.setattr(model_fingerprint, "MAX_MEASURED_ELEMENTS", 4000)
     model = nn.Embedding(3000, 4, sparse=is_sparse)
     detector = WriteDetector(FlatLayout(model))
     noticed = 0
@@ -63,6 +63,18 @@ def test_only_a_large_table_with_sparse_gradients_is_measured_in_part(
         noticed += len(detector.wait_changed())
         detector.accept()
     assert noticed == noticed_rows
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bool])
+@pytest.mark.parametrize("shape", [(2, 3), (200, 301)])
+def test_moving_a_single_one_within_a_mask_is_detected(dtype, shape):
+    model = nn.Linear(*reversed(shape))
+    model.register_buffer("mask", (torch.arange(model.weight.numel()) % 2).view(shape).to(dtype))
+    detector = WriteDetector(FlatLayout(model))
+    for row in (0, -1):
+        model.mask[row, -2:] = model.mask[row, -2:].flip(0)
+        assert [slot.name for slot in detector.wait_changed()] == ["mask"]
+        detector.accept()
 
 
 def test_a_perturbation_that_is_undone_up_to_rounding_is_no_write():

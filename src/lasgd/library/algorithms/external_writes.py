@@ -110,6 +110,7 @@ def _reset(
             run_state.agree(outcome)
         if not _has_mean(outcome):
             return
+        replica.write_rounds.classify_buffers(sent, outcome.values, written)
         replica.write_rounds.reset_mean(fragment, sent, outcome)
 
     replica.write_rounds.finish_reset(written, result.treatment)

@@ -20,6 +20,6 @@ The other modules serve those, and can be read by topic:
     faults               replica_health, replica_recovery, membership_transition
     data                 ranges, sample_schedule, sample_cursor, shard_weighting
     external writes      write_detector, write_reporter, write_rounds, tensor_survey,
-                         write_constraint
+                         write_constraint, model_fingerprint, masks
     analysis             replica_distance, stability_analysis
 """

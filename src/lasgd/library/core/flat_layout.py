@@ -1,11 +1,12 @@
 """Maps a model's averaged tensors to one flat vector, and partitions that vector into fragments.
 
 The vector holds, in this order, the trainable parameters of its own dtype, those of a lower
-precision (bf16 in a float32 vector), and the floating-point buffers. Buffers that contain infinity,
-such as attention masks, are excluded. Offsets follow each tensor's logical order rather than its
-memory format, so they are equal on all ranks. Fragment boundaries fall between rows (indices of the
-first dimension), because a range of rows is a view for any strides. A complex tensor takes two
-elements per number, as in `torch.view_as_real`.
+precision (bf16 in a float32 vector), and the buffers. Those are the floating-point ones, and
+boolean masks in the shape of a parameter. Buffers that contain infinity, such as attention masks,
+are excluded. Offsets follow each tensor's logical order rather than its memory format, so they are
+equal on all ranks. Fragment boundaries fall between rows (indices of the first dimension), because
+a range of rows is a view for any strides. A complex tensor takes two elements per number, as in
+`torch.view_as_real`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.masks import is_mask, replace_mask
 
 MAX_FINITE = 1e30
 """Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of
@@ -36,7 +38,7 @@ class Section(IntEnum):
 
     EXACT = 0  # parameters of the vector's precision
     LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps their rounding error
-    # floating-point buffers: they get no outer momentum and are never sent in the sparse format
+    # buffers get no outer momentum and are never sent in the sparse format
     BUFFER = 2
 
 
@@ -66,6 +68,7 @@ class TensorSlot:
     device: torch.device
     is_contiguous: bool
     excluded: set[str]  # the layout's, which the training thread extends
+    masks: set[str]  # the layout's too
     # False for a parameter that the script updates itself, such as an EMA
     is_optimized: bool = True
 
@@ -101,12 +104,21 @@ class TensorSlot:
     def view_in(self, vector: Tensor) -> Tensor:
         """Returns this tensor's part of a flat `vector`, shaped like the model's.
 
-        A complex one is a copy.
+        A complex one is a copy. So is a mask, which has the model's values where ranks differ.
         """
         values = vector[self.begin : self.end].view(self.shape)
         if self.tensor().is_complex():
             return torch.complex(*values.unbind(-1))
+        if self.is_mask:
+            mask = self.values().to(values, copy=True)
+            replace_mask(mask, values, scratch=torch.empty_like(mask))
+            return mask
         return values
+
+    @property
+    def is_mask(self) -> bool:
+        """Whether the tensor is known to be a buffer of zeros and ones (masks.py)."""
+        return self.dtype == torch.bool or self.name in self.masks
 
     @property
     def is_local(self) -> bool:
@@ -197,6 +209,8 @@ class FlatLayout:
         self.excluded: set[str] = set()
         """The buffers that keep their place in the flat vector, but whose mean would be
         meaningless."""
+        self.masks: set[str] = set()
+        """The buffers that are known to be masks. Both threads add and remove single names."""
         self._initial_shapes: dict[str, torch.Size] = {}
         self._initial_names = {p.name for p in parameters}
         self._previous: FlatLayout | None = None
@@ -256,11 +270,18 @@ class FlatLayout:
                     device=values.device,
                     is_contiguous=values.is_contiguous(),
                     excluded=self.excluded,
+                    masks=self.masks,
                     is_optimized=self.added.get(name, True),
                 )
                 slots.append(slot)
                 offset = slot.end
         return tuple(slots)
+
+    def find_masks(self) -> None:
+        """Adds the buffers that are masks by now to `masks`. Training thread only. Synchronizes."""
+        for slot in self.slots:
+            if slot.section is Section.BUFFER and is_mask(slot.values()):
+                self.masks.add(slot.name)
 
     def with_added(self, added: Mapping[str, bool]) -> FlatLayout:
         """Returns a layout with the parameters `added`, besides those averaged from the start."""
@@ -416,7 +437,7 @@ def check_not_lazy(model: nn.Module) -> None:
 def _model_tensors(
     model: nn.Module, local: Container[str]
 ) -> tuple[list[_ModelTensor], list[_ModelTensor]]:
-    """Returns the parameters and the persistent floating-point buffers, except the `local` ones.
+    """Returns the parameters and the buffers that can be averaged, except the `local` ones.
 
     Tied tensors come once, under their first name.
     """
@@ -424,6 +445,7 @@ def _model_tensors(
     parameters = []
     buffers = []
     seen = set()
+    masked_shapes = {parameter.shape for parameter in model.parameters() if parameter.numel() > 1}
     for prefix, owner in model.named_modules():
         transient = owner._non_persistent_buffers_set
         persistent = {key: b for key, b in owner._buffers.items() if key not in transient}
@@ -436,9 +458,16 @@ def _model_tensors(
             seen.add(memory_key(tensor))
             if key not in persistent:
                 parameters.append(_ModelTensor(name, owner, key, tensor))
-            elif tensor.is_floating_point() and not _has_infinity(tensor):
+            elif _can_average(tensor, masked_shapes):
                 buffers.append(_ModelTensor(name, owner, key, tensor))
     return parameters, buffers
+
+
+def _can_average(buffer: Tensor, masked_shapes: Container[torch.Size]) -> bool:
+    if buffer.dtype == torch.bool:
+        # Others are mostly constant attention masks, which would cost memory and traffic.
+        return buffer.shape in masked_shapes
+    return buffer.is_floating_point() and not _has_infinity(buffer)
 
 
 def _trained_parameters(

@@ -17,6 +17,7 @@ from lasgd.library.core.flat_layout import (
     TensorRowRange,
     TensorSlot,
 )
+from lasgd.library.core.masks import correct_mask, replace_mask
 
 
 class ForeachGroup(NamedTuple):
@@ -166,6 +167,8 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
     tensors = group.tensors()
     residuals = group.device_residual
     floors = group.floors
+    if group.section is Section.BUFFER:
+        skipped = _write_masks(group, replace, skipped or set())
     if skipped:
         is_written = [rows.slot not in skipped for rows in group.rows]
         tensors = list(compress(tensors, is_written))
@@ -188,6 +191,17 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
         torch._foreach_add_(residuals, tensors)
         torch._foreach_copy_(tensors, residuals)
         torch._foreach_sub_(residuals, tensors)
+
+
+def _write_masks(group: ForeachGroup, replace: bool, skipped: set[TensorSlot]) -> set[TensorSlot]:
+    """Applies the residual to a group's masks. Returns them together with the `skipped` tensors."""
+    write = replace_mask if replace else correct_mask
+    masks = set()
+    for rows, residual, floors in zip(group.rows, group.device_residual, group.floors, strict=True):
+        if rows.slot.is_mask and rows.slot not in skipped:
+            write(rows.live(), residual, scratch=floors)
+            masks.add(rows.slot)
+    return skipped | masks
 
 
 def add_to_buffers(buffers: list[Tensor], corrections: list[Tensor], floors: list[Tensor]) -> None:

@@ -547,7 +547,12 @@ class Replica:
 
     @torch.no_grad()
     def apply_final_average(self) -> None:
-        """Overwrites the model with the adopted means, which are bit-identical on all ranks."""
+        """Overwrites the model with the adopted means, which are bit-identical on all ranks.
+
+        Where ranks differ in a mask, each keeps its own values.
+        """
+        if self.writes is not None:
+            self.layout.find_masks()  # the script may have pruned for the first time just now
         with self.store.lock:
             self.fences.before_training_access()
             for entry in self.store.states:

@@ -86,7 +86,7 @@ class WriteReporter:
         """
         if self._in_survey is not None:
             detector, counts = self._in_survey
-            detector.reported.sub_(counts).clamp_min_(0)
+            detector.count_reset(counts)
         self._averaged_steps.update(dict.fromkeys(averaged, step))
         self.first_seen = {}
         self._initialized = []

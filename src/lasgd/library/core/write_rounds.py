@@ -4,7 +4,7 @@ algorithms/external_writes.py describes these rounds, and calls the methods in t
 
     wait     prepare_reset
     survey   survey_input
-    reset    reset_input and reset_mean for each fragment, and then finish_reset
+    reset    reset_input, classify_buffers and reset_mean for each fragment, and then finish_reset
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, RoundPurpose
 from lasgd.library.core.copy_schedule import CopySchedule
 from lasgd.library.core.flat_layout import ModelFragment, Section, TensorSlot
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
+from lasgd.library.core.masks import is_binary, is_mask
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_recovery import Recovery
@@ -206,6 +208,20 @@ class WriteRounds:
         if self._recovery.is_recovering:
             values.zero_()
         return AllReduceInput(values, self._weight(), begin, purpose=RoundPurpose.RESET)
+
+    @torch.no_grad()
+    def classify_buffers(self, sent: AllReduceInput, mean: Tensor, copied: Container[str]) -> None:
+        """Learns from the `mean` of a reset which of the `copied` buffers are masks."""
+        layout = self._store.layout
+        for rows in layout.rows_within(sent.begin, sent.begin + len(mean)):
+            if rows.slot.section is not Section.BUFFER or rows.slot.name not in copied:
+                continue
+            values = mean[rows.begin - sent.begin : rows.end - sent.begin]
+            with self._fences.side_stream():
+                if is_mask(values):
+                    layout.masks.add(rows.slot.name)
+                elif not is_binary(values):
+                    layout.masks.discard(rows.slot.name)
 
     @torch.no_grad()
     def reset_mean(

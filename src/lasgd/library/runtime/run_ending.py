@@ -168,10 +168,10 @@ class RunEnding:
             masks = wait_equal_buffers(plan.group, model, layout, has_stepped, plan.timeout_s)
             if masks:
                 self._workers.warn(
-                    f"ranks have trained with different values of the boolean buffer {masks[0]!r}, "
-                    "and the final model has those of one rank. If it masks weights, that can cost "
-                    "accuracy. Store it as a floating-point buffer, which ranks agree on during "
-                    "the run"
+                    f"ranks have ended with different values of the mask {masks[0]!r}, and the "
+                    "final model has those of one rank, which can cost accuracy. Ranks agree on a "
+                    "mask during the run if it is a floating-point buffer, or a boolean one in the "
+                    "shape of a parameter, and if it does not change every few steps"
                 )
 
     def _warn_of_unused_budget(self) -> None:

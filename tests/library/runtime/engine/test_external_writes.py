@@ -347,6 +347,96 @@ def test_masks_that_differ_between_ranks_end_as_that_of_one_rank(wire, when):
     assert model.mask[:16].all() != model.mask[16:].all()
 
 
+def half_masked(dtype: torch.dtype) -> Model:
+    model = Model()
+    model.mask = (torch.arange(32 * 32).view(32, 32) % 2).to(dtype)
+    return model
+
+
+def move_one_connection(rank: Rank) -> None:
+    """Prunes one weight and regrows another, as in dynamic sparse training. Ranks differ in it."""
+    pair = rank.model.mask.view(-1, 2)[100 * rank.machine.index + rank.step]
+    pair.copy_(pair.flip(0))
+
+
+@pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bool])
+def test_ranks_train_with_the_same_mask_after_each_has_changed_its_own(wire, dtype):
+    masks = {}
+
+    def record(rank: Rank) -> None:
+        masks[rank.machine.index] = rank.model.mask.clone()
+
+    model, warnings = train(
+        create_model=lambda: half_masked(dtype),
+        epoch_done=move_one_connection,
+        stepped=record,
+        wire=wire,
+        steps=24,
+    )
+    assert torch.equal(masks[0], masks[1]) and not warnings
+    assert (model.mask != half_masked(dtype).mask).sum() == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wire", "dtype"), [("sparse", torch.float32), ("int8", torch.float32), ("fp32", torch.bool)]
+)
+@pytest.mark.parametrize("interval", [1, 4, 15])
+def test_a_mask_that_keeps_changing_keeps_its_density_on_slow_and_joining_ranks(
+    wire, dtype, interval
+):
+    def stepped(rank: Rank) -> None:
+        assert rank.model.mask.unique(return_counts=True)[1].tolist() == [512, 512]
+        if rank.step % interval == 0:
+            move_one_connection(rank)
+
+    model, _ = train(
+        create_model=lambda: half_masked(dtype),
+        stepped=stepped,
+        wire=wire,
+        steps=30,
+        step_s=(1.2, 0.4, 0.4),
+        faults=[Fault("join", (3,), 8.0)],
+    )
+    assert model.mask.unique().tolist() == [0, 1] and model.mask.sum() == 512
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_a_slow_rank_that_has_not_pruned_yet_gets_no_fractional_mask(wire):
+    def prune(rank: Rank) -> None:
+        assert set(rank.model.mask.tolist()) <= {0.0, 1.0}
+        if rank.step >= 5:
+            rank.model.mask[min(rank.step, 30)] = 0.0
+
+    model, _ = train(stepped=prune, wire=wire, steps=20, step_s=(1.6, 0.4))
+    assert set(model.mask.tolist()) == {0.0, 1.0}
+
+
+def test_masks_that_are_created_after_the_last_step_end_as_that_of_one_rank():
+    def prune(rank: Rank) -> None:
+        if rank.averaging.finished:
+            rank.model.mask[rank.machine.index] = 0.0
+
+    model, _ = train(stepped=prune, wire="fp32", steps=10)
+    assert model.mask[:2].sort().values.tolist() == [0.0, 1.0]
+
+
+@pytest.mark.parametrize("first_step", [1, 8])
+def test_a_running_statistic_that_begins_like_a_mask_is_averaged(first_step):
+    def create_model() -> Model:
+        model = Model()
+        model.register_buffer("covariance", torch.eye(4))
+        return model
+
+    def update(rank: Rank) -> None:
+        if rank.step >= first_step:
+            rank.model.covariance.lerp_(torch.full((4, 4), 4.0 * rank.machine.index), 0.2)
+
+    model, _ = train(create_model=create_model, stepped=update, wire="fp32", steps=30)
+    assert model.covariance.mean() == pytest.approx(2.0, abs=0.6)
+
+
 @pytest.mark.parametrize("wire", WIRES)
 def test_counters_and_running_statistics_follow_the_steps_of_the_average_rank(wire):
     def create_model() -> Model:
@@ -393,7 +483,7 @@ def test_a_joining_rank_receives_a_boolean_mask_that_the_script_has_reassigned()
 
 
 @pytest.mark.parametrize("differs", [False, True])
-def test_boolean_masks_that_differ_between_ranks_give_a_warning_that_names_them(differs):
+def test_masks_that_are_not_shared_and_differ_give_a_warning_that_names_them(differs):
     def create_model() -> Model:
         model = Model()
         model.register_buffer("is_kept", torch.ones(4, dtype=torch.bool))
@@ -403,7 +493,7 @@ def test_boolean_masks_that_differ_between_ranks_give_a_warning_that_names_them(
         rank.model.is_kept[differs * rank.machine.index] = False
 
     _, warnings = train(create_model=create_model, epoch_done=prune, steps=10)
-    assert ["boolean buffer 'is_kept'" in warning for warning in warnings] == [True] * differs
+    assert ["the mask 'is_kept'" in warning for warning in warnings] == [True] * differs
 
 
 @pytest.mark.slow

@@ -62,8 +62,7 @@ class WriteMonitor:
         if writes is None or not keys:
             return
         names = {slot.name for slot in writes.slots if memory_key(slot.tensor()) in keys}
-        for _ in range(REPEAT_COUNT):
-            writes.mark(names - writes.repeated)
+        writes.mark(names - writes.repeated, REPEAT_COUNT)
 
     def before_step(self, have_rounds_begun: bool) -> None:
         """Checks for writes at the start of a local step.
@@ -133,6 +132,7 @@ class WriteMonitor:
         writes = self._replica.writes
         if writes is None:
             return
+        writes.layout.find_masks()
         changed = writes.wait_changed()
         parameters = _parameters(changed)
         if parameters and not have_rounds_begun:

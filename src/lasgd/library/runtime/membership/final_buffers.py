@@ -1,7 +1,7 @@
 """Makes the buffers that are not averaged equal on all ranks at the end of a run, as DDP does.
 
 These are integer and boolean buffers, buffers that began with infinity or changed their shape, such
-as those of quantization observers, and masks that change every few steps.
+as those of quantization observers, and masks in which the ranks differ.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from torch import nn
 
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.masks import is_mask
 from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized
 from lasgd.library.runtime.membership.initial_sync import unique_state
 
@@ -21,7 +22,7 @@ def wait_equal_buffers(
 ) -> list[str]:
     """Overwrites the model's buffers with those of the lowest rank that has trained.
 
-    Returns the names of the boolean masks with which this rank has trained, and which that changed.
+    Returns the names of the masks with which this rank has trained, and which that changed.
     Only what differs is sent, which excludes the buffers in the final average. Collective. Raises
     PeerError.
     """
@@ -32,8 +33,7 @@ def wait_equal_buffers(
         return []
     own_masks = {}
     for name, tensor in state.items():
-        is_mask = tensor.dtype == torch.bool and tensor.numel() > 1  # unlike a flag
-        if has_trained and is_mask:
+        if has_trained and name in names and is_mask(tensor):
             own_masks[name] = tensor.to("cpu", copy=True)
 
     def synchronize() -> None:

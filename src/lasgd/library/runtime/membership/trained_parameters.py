@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.model_fingerprint import sampling_stride
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.write_detector import sampling_stride
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
