@@ -84,6 +84,10 @@ class _ScriptCluster(VirtualCluster):
             raise TimeoutError(f"the scripts still run after {limit_s:g} virtual seconds")
         return self._results
 
+    @property
+    def _is_run_over(self) -> bool:
+        return bool(self._results.values)  # a machine that restarts now would begin another run
+
     def _record(self, process: Process | None, kind: str, **details: Any) -> None:
         if kind == "warning":
             self._results.warnings.append(details["message"])

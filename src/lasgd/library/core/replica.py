@@ -152,6 +152,7 @@ class Replica:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()
 
+            self.write_rounds.restart_return_if_written()
             is_usable = has_copy and self._check_copy(entry, treatment)
             if not is_usable:
                 entry.views.sent.copy_(store.latest_mean_of(fragment))  # s <- m'
@@ -170,6 +171,7 @@ class Replica:
 
         The final average and the blocking baselines use it.
         """
+        self.write_rounds.restart_return_if_written()
         entry = self.store.states[fragment.index]
         with self.fences.side_stream():
             with self.store.lock:
@@ -402,6 +404,8 @@ class Replica:
             return False
         if self.is_recovering:  # a part of the mean would mix good weights with bad ones
             return False
+        if self.write_rounds.blocks_merge():
+            return False
         return self.hooks.may_merge(self.pending)
 
     def _apply(self, entries: Iterable[FragmentState]) -> None:
@@ -576,9 +580,6 @@ class Replica:
         A RETURNING rank keeps the progress that it made meanwhile. A JOINING one copies the mean.
         """
         self.resume_from(position)
-        # The others may have averaged the same write meanwhile, which would then count twice.
-        if health.is_joining and self.counters.has_writes:
-            health = Health.JOINING
         self.recovery.start(health)
 
     def extend(self, added: Mapping[str, bool]) -> None:

@@ -84,7 +84,32 @@ class WriteRounds:
                 latest.overwrite(slot.begin, slot.values().reshape(-1))
             self._reporter.add_initialized(slots, latest.values)
 
+    def blocks_merge(self) -> bool:
+        """Returns whether the pending corrections must wait for `restart_return_if_written`.
+
+        Call it under the lock. It synchronizes, but only on a rank that is returning.
+        """
+        if self.detector is None or self._recovery.reason is not Health.RETURNING:
+            return False
+        self._fences.before_training_access()
+        return bool(self.detector.wait_pending())
+
     # Communicator thread, in ordinary rounds
+
+    def restart_return_if_written(self) -> None:
+        """Makes a returning rank with pending writes copy the mean instead. Takes the lock.
+
+        Its corrections would scale the write like training progress. They may also hold the same
+        write by the other ranks, which would then count twice.
+        """
+        if self._recovery.reason is not Health.RETURNING:
+            return
+        with self._fences.side_stream(), self._store.lock:
+            self._fences.before_communicator_access()
+            self.read_writes()
+            must_restart = self._counters.has_writes and not self._recovery.is_healthy
+        if must_restart:
+            self._recovery.start(Health.JOINING)
 
     def read_writes(self, treatment: TensorTreatment | None = None) -> None:
         """Learns of the external writes that are in the copies, and sets `counters.has_writes`.
@@ -128,6 +153,7 @@ class WriteRounds:
             # An older copy might lack a write that has been reported since.
             is_current = all(entry.copied_step == schedule.handed_step for entry in store.states)
         has_waited = counters.local_steps - schedule.wants_all_since >= MAX_WAITED_STEPS
+        self.restart_return_if_written()
         is_ready = is_current and (counters.has_writes or has_waited)
         counters.is_ready_for_reset = is_ready or store.is_released
         return AllReduceInput(store.residual[:0], self._weight(), purpose=RoundPurpose.STATUS)
@@ -143,6 +169,7 @@ class WriteRounds:
                 self.read_writes()
                 report = self._reporter.begin_survey(detector)
                 self._fences.after_communicator_access()
+        self.restart_return_if_written()
         counters.wants_survey = False
         counters.is_ready_for_reset = False
 

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 import lasgd
+from helpers import slow
 from shared.faults.schedule import Fault
 from shared.faults.scripts import Machine, run_script
 
@@ -195,6 +196,27 @@ def test_a_rollback_that_ranks_make_at_different_moments_counts_once(wire, step_
     assert_trained_from(model.weight, -100.0)
     assert_trained_from(model.other, 1.0)
     assert not warnings
+
+
+@pytest.mark.parametrize(
+    ("seed", "wire", "step_s", "fault"),
+    [
+        (54, "fp32", (0.4, 0.5), Fault("freeze", (1,), 10.8, 4.0)),
+        slow(0, "fp32", (0.4, 0.4, 1.2), Fault("partition", (1,), 8.6, 4.0)),
+        slow(47, "sparse", (0.4, 0.4, 1.2), Fault("freeze", (2,), 11.3, 4.0)),
+        slow(73, "sparse", (0.4, 0.4, 1.2), Fault("partition", (0,), 11.8, 4.0)),
+    ],
+    ids=["while away", "while catching up", "just before the merge", "on both sides"],
+)
+def test_a_rollback_on_a_rank_that_has_missed_rounds_counts_once(seed, wire, step_s, fault):
+    def roll_back(rank: Rank) -> None:
+        rank.machine.compute(2 * (rank.machine.index == 0))
+        rank.model.weight.fill_(-100.0)
+
+    model, _ = train(
+        epoch_done=roll_back, wire=wire, step_s=step_s, steps=40, faults=[fault], seed=seed
+    )
+    assert_trained_from(model.weight, -100.0)
 
 
 @pytest.mark.slow
