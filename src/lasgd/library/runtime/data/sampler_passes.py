@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import math
-from collections import deque
-from collections.abc import Callable, Iterator
-from numbers import Integral, Number
+from collections.abc import Callable
+from numbers import Integral
 from typing import Any
 
 import numpy as np
@@ -15,52 +12,47 @@ from torch import Tensor
 
 from lasgd.library.common.errors import DataError
 from lasgd.library.runtime.data.random_state import seeded_random_state, use_random_state
-from lasgd.library.runtime.data.sampler_tree import (
-    copy_attribute,
-    copy_for_pass,
-    is_sampler_list,
-    nested_samplers,
-)
+from lasgd.library.runtime.data.sampler_tree import copy_for_pass, nested_samplers
 
-State = dict[tuple[int, str], Any]
-"""Attributes, by the position of their sampler in `nested_samplers` and by their name."""
-
-Changes = dict[tuple[int, str], tuple[Any, Any]]
-"""The attributes that iterating has changed, each with its value in the original sampler and its
-latest one."""
-
-_STATE_TYPES = (int, float, list, tuple, deque, set, dict, Tensor, np.ndarray)
-
-KEPT_STATES = 4
-"""Ranks return only to recent passes. An older one is evaluated again, from the first pass on."""
+Counters = dict[tuple[int, str], int | float]
+"""Numeric attributes, by the position of their sampler in `nested_samplers` and by their name."""
 
 COMPARED_ITEMS = 1000
 """How many of the first indices or batches show whether a pass can be repeated."""
 
 
 class SamplerPasses:
-    """Iterates over copies of a sampler, and carries what that changes from one pass to the next.
+    """Iterates over copies of a sampler, and carries its counters from one pass to the next.
 
-    A sampler without `set_epoch` may count its own epochs, remember an offset, or prepare the order
-    of the next pass. Every earlier pass of such a sampler is evaluated once. Any other sampler is
-    evaluated only for its first pass and for the requested ones.
+    A sampler without `set_epoch` may count its own epochs, or remember an offset. Every earlier
+    pass of such a sampler is evaluated once. Any other sampler is evaluated only for its first pass
+    and for the requested ones.
+
+    A sampler may also prepare the order of its next pass, so that every new copy yields the first
+    one. A single copy then runs through all passes, as the sampler would in a DataLoader. That is
+    not done otherwise, because such a copy misses what the script changes between two epochs.
     """
 
     def __init__(self, source: Callable[[], tuple[Any, Any]], seed: int):
         """`source` returns the sampler and its dataset, which this object does not keep alive."""
         self._source = source
         self._seed = seed
-        self._states: dict[int, Changes] = {0: {}}  # at the start of a pass
-        self._steady_pass = math.inf  # the first one that leaves the attributes as they were
+        self._counters: list[Counters] = [{}]  # at the start of each pass
+        self._is_counting = True  # until a pass leaves the counters as they were
+        self._first_summary: Any = None
+        self._may_prepare_order = True
+        self._continued: Any = None  # the copy that runs through all passes
+        self._continued_passes = 0
 
     def items(self, number: int) -> list[Any]:
         """Returns what the sampler yields in pass `number`. It borrows the global random state."""
-        # The state at the start of a pass is known only after the pass before it has run.
-        known = self._latest_known(number)
-        while known < min(number, self._steady_pass):
-            self._evaluate(known)
-            known = self._latest_known(number)
-        return self._evaluate(number)
+        # The counters at the start of a pass are known only after the pass before it has run.
+        while self._is_counting and len(self._counters) <= number:
+            self._evaluate(len(self._counters) - 1)
+        items = self._evaluate(number)
+        if number and self._may_prepare_order and _summarize(items) == self._first_summary:
+            return self._continue_to(number) or items
+        return items
 
     def check_repeatable(self, first_pass: list[Any]) -> None:
         """Raises DataError unless another evaluation of pass 0 yields `first_pass` again.
@@ -69,7 +61,7 @@ class SamplerPasses:
         ranks that join, resume or skip a pass would omit some samples and repeat others.
         """
         repeated = self._evaluate(0)
-        if _indices(repeated[:COMPARED_ITEMS]) != _indices(first_pass[:COMPARED_ITEMS]):
+        if _summarize(repeated) != _summarize(first_pass):
             sampler, _ = self._source()
             raise DataError(
                 f"{type(sampler).__name__} yields another order each time that the same pass "
@@ -78,77 +70,59 @@ class SamplerPasses:
                 "from the argument of set_epoch"
             )
 
-    def _latest_known(self, number: int) -> int:
-        return max(known for known in self._states if known <= number)
-
-    def _evaluate(self, number: int) -> list[Any]:
-        state = self._states[self._latest_known(number)]
-        with self._copy(number, state) as samplers:
-            items = [_copy_batch(item) for item in samplers[0]]
-        if number >= self._steady_pass or number + 1 in self._states:
-            return items
-
-        with self._copy(number, {}) as unused:
-            original = _read_state(unused)
-        before = original | _carried_values(state, original)
-        changes: Changes = {}
-        for key, value in _read_state(samplers).items():
-            if not _is_equal(before.get(key), value):
-                changes[key] = original.get(key), value
-        if changes:
-            self._states[number + 1] = state | changes
-            if number >= KEPT_STATES:  # that of the first pass always stays
-                self._states.pop(number + 1 - KEPT_STATES, None)
-        else:
-            self._steady_pass = number
+    def _continue_to(self, number: int) -> list[Any]:
+        """Returns pass `number` of the continued copy, or nothing if that does not advance."""
+        if self._continued is None or self._continued_passes > number:
+            with use_random_state(seeded_random_state(self._seed_of(0))):
+                self._continued = copy_for_pass(*self._source(), 0, self._seed_of(0))
+            self._continued_passes = 0
+        items = []
+        for current in range(self._continued_passes, number + 1):
+            with use_random_state(seeded_random_state(self._seed_of(current))):
+                items = [_copy_batch(item) for item in self._continued]
+            # Its order may be fixed, or it may be used up until the script refills it.
+            if current == 1 and (not items or _summarize(items) == self._first_summary):
+                self._may_prepare_order = False
+                self._continued = None
+                return []
+        self._continued_passes = number + 1
         return items
 
-    @contextlib.contextmanager
-    def _copy(self, number: int, state: Changes) -> Iterator[list[Any]]:
-        """Provides copies of the `nested_samplers` at the start of a pass, and its random state."""
-        original, dataset = self._source()
-        seed = (self._seed + number) % 2**63
+    def _seed_of(self, number: int) -> int:
+        return (self._seed + number) % 2**63
+
+    def _evaluate(self, number: int) -> list[Any]:
+        seed = self._seed_of(number)
+        latest = len(self._counters) - 1
+        counters = self._counters[min(number, latest)]
         with use_random_state(seeded_random_state(seed)):
-            sampler = copy_for_pass(original, dataset, number, seed)
+            sampler = copy_for_pass(*self._source(), number, seed)
             samplers = nested_samplers(sampler)
-            for (position, name), value in _carried_values(state, _read_state(samplers)).items():
-                vars(samplers[position])[name] = copy_attribute(value, dataset, number, seed)
-            yield samplers
+            for (position, name), value in counters.items():
+                vars(samplers[position])[name] = value
+            before = _read_counters(samplers)
+            items = [_copy_batch(item) for item in sampler]
+
+        if self._first_summary is None:
+            self._first_summary = _summarize(items)
+            self._may_prepare_order = not any(hasattr(each, "set_epoch") for each in samplers)
+        if self._is_counting and number == latest:
+            after = _read_counters(samplers)
+            changed = {key: value for key, value in after.items() if before.get(key) != value}
+            self._is_counting = bool(changed)
+            self._counters.append(counters | changed)
+        return items
 
 
-def _carried_values(changes: Changes, original: State) -> State:
-    """Returns the latest values, except of attributes that the script has set since."""
-    carried: State = {}
-    for key, (initial, latest) in changes.items():
-        if _is_equal(initial, original.get(key)):
-            carried[key] = latest
-    return carried
-
-
-def _read_state(samplers: list[Any]) -> State:
-    state: State = {}
+def _read_counters(samplers: list[Any]) -> Counters:
+    counters: Counters = {}
     for position, sampler in enumerate(samplers):
         if hasattr(sampler, "set_epoch"):
             continue  # `copy_for_pass` tells it the pass
         for name, value in getattr(sampler, "__dict__", {}).items():
-            if isinstance(value, _STATE_TYPES) and not is_sampler_list(value):
-                state[position, name] = value
-    return state
-
-
-def _is_equal(first: Any, second: Any) -> bool:
-    """Compares the numbers in two attributes. Other objects, such as generators, count as equal."""
-    if first is second:
-        return True
-    if type(first) is not type(second):
-        return False
-    if isinstance(first, Tensor | np.ndarray):
-        return first.shape == second.shape and bool((first == second).all())
-    if isinstance(first, dict):
-        return _is_equal(list(first.items()), list(second.items()))
-    if isinstance(first, list | tuple | deque):
-        return len(first) == len(second) and all(map(_is_equal, first, second))
-    return not isinstance(first, Number | str | set) or bool(first == second)
+            if isinstance(value, int | float):
+                counters[position, name] = value
+    return counters
 
 
 def _copy_batch(item: Any) -> Any:
@@ -158,6 +132,10 @@ def _copy_batch(item: Any) -> Any:
     if isinstance(item, list | np.ndarray):
         return copy.copy(item)
     return item
+
+
+def _summarize(items: list[Any]) -> tuple[int, Any]:
+    return len(items), _indices(items[:COMPARED_ITEMS])
 
 
 def _indices(item: Any) -> Any:

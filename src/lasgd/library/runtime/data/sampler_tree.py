@@ -66,7 +66,7 @@ def nested_samplers(sampler: Any) -> list[Any]:
             is_new = not any(value is known for known in samplers)
             if _is_sampler(name, value) and is_new:
                 samplers.append(value)
-            elif is_sampler_list(value):
+            elif _is_sampler_list(value):
                 samplers += [inner for inner in value if inner not in samplers]
     return samplers
 
@@ -79,11 +79,6 @@ def copy_for_pass(sampler: Any, dataset: Any, number: int, seed: int) -> Any:
     are seeded with `seed`.
     """
     return _SamplerCopier(dataset, number, seed).copy_sampler(sampler)
-
-
-def copy_attribute(value: Any, dataset: Any, number: int, seed: int) -> Any:
-    """Returns a copy of one attribute of a sampler, as `copy_for_pass` makes it."""
-    return _SamplerCopier(dataset, number, seed).copy_value("", value)
 
 
 class _SamplerCopier:
@@ -100,7 +95,7 @@ class _SamplerCopier:
         result = copy.copy(original)
         self._copies[id(original)] = result  # before the attributes, which may refer back to it
         attributes = _attributes(result)
-        copied = {name: self.copy_value(name, value) for name, value in attributes.items()}
+        copied = {name: self._copy_value(name, value) for name, value in attributes.items()}
         attributes.update(copied)
 
         if is_replaceable(result):
@@ -114,7 +109,7 @@ class _SamplerCopier:
             set_epoch(self._number)
         return result
 
-    def copy_value(self, name: str, value: Any) -> Any:
+    def _copy_value(self, name: str, value: Any) -> Any:
         """Copies the attribute `name` of a sampler. The items of containers have an empty name."""
         if id(value) in self._copies:
             return self._copies[id(value)]
@@ -134,7 +129,7 @@ class _SamplerCopier:
             return value.clone()
         if isinstance(value, np.ndarray):
             return value.copy()
-        if isinstance(value, list) or is_sampler_list(value):
+        if isinstance(value, list) or _is_sampler_list(value):
             return self._copy_list(value)
         if type(value) is tuple:
             return tuple(self._copy_list(value))
@@ -144,7 +139,7 @@ class _SamplerCopier:
             return copy.copy(value)
         if isinstance(value, dict):
             result = copy.copy(value)  # it keeps a subclass such as defaultdict
-            result.update({key: self.copy_value("", item) for key, item in value.items()})
+            result.update({key: self._copy_value("", item) for key, item in value.items()})
             return result
         return value
 
@@ -155,7 +150,7 @@ class _SamplerCopier:
             if isinstance(item, int | float | str):
                 result.append(item)
             else:
-                result.append(self.copy_value("", item))
+                result.append(self._copy_value("", item))
         return result
 
 
@@ -176,6 +171,5 @@ def _is_sampler(name: str, value: Any) -> bool:
     return type(value).__module__ not in ("builtins", "torch")
 
 
-def is_sampler_list(value: Any) -> bool:
-    """Returns whether an attribute holds several samplers."""
+def _is_sampler_list(value: Any) -> bool:
     return isinstance(value, list | tuple) and len(value) > 0 and isinstance(value[0], Sampler)
