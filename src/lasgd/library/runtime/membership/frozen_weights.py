@@ -105,7 +105,7 @@ def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> i
                 responsive.append(rank)
         if responsive:
             # The global generator belongs to the script, and may have the same seed on all ranks.
-            return random.SystemRandom().choice(responsive)
+            return random.Random(os.urandom(8)).choice(responsive)
         time.sleep(POLL_INTERVAL_S / 10)
     raise PeerError(f"no member of the run has answered within {MAX_EVICTION_S:g} s")
 
