@@ -1,4 +1,4 @@
-"""Checks that unpickling a checkpoint takes time and memory in proportion to the file's size.
+"""Checks that unpickling a checkpoint takes memory in proportion to the file's size.
 
 `torch.load(weights_only=True)` runs no foreign code, but a few bytes can still make it call
 `bytearray(2**40)`, expand one element to a huge tensor, or nest shared tuples exponentially. This

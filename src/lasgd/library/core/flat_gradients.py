@@ -53,5 +53,4 @@ def write_gradients(store: FragmentStore, mean: Tensor) -> None:
             if parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter)
             real_view(parameter.grad).copy_(gradient)
-    for group in views.buffer_groups:
-        torch._foreach_copy_(group.tensors(), group.residual)
+    views.replace_buffers()

@@ -90,6 +90,8 @@ class TensorSlot:
         For a buffer that `is_local`, it returns a placeholder. Raises ConfigurationError for a
         resized parameter.
         """
+        if self.section is Section.BUFFER:
+            self._keep_writable()
         values = real_view(self.tensor())
         if values.shape == self.shape and self.name not in self.excluded:
             return values
@@ -100,6 +102,19 @@ class TensorSlot:
             f"{tuple(self.shape)} to {tuple(values.shape)}, and cannot be averaged any more. "
             "Attach after changing the model"
         )
+
+    def _keep_writable(self) -> None:
+        """Replaces a buffer that the script has assigned by a copy, if it cannot be corrected."""
+        buffer = self.tensor()
+        if self.dtype.is_floating_point and not buffer.is_floating_point():
+            raise ConfigurationError(
+                f"{self.name!r} has changed from {self.dtype} to {buffer.dtype} since lasgd.attach "
+                "was called. Register the buffer with the type that it has during training"
+            )
+        is_expanded = 0 in buffer.stride() and not buffer.is_contiguous()
+        if is_expanded or buffer.is_inference():
+            with torch.inference_mode(False):
+                self.owner._buffers[self.key] = buffer.clone()
 
     def view_in(self, vector: Tensor) -> Tensor:
         """Returns this tensor's part of a flat `vector`, shaped like the model's.

@@ -130,6 +130,13 @@ class FragmentViews:
         if is_offloaded:
             self.floors.copy_(floors)
 
+    def replace_buffers(self) -> None:
+        """Overwrites only the model's buffers with their part of the residual."""
+        if self._device_residual is not self.residual:
+            self._device_residual[self.parameter_end :].copy_(self.residual_buffers)
+        for group in self.buffer_groups:
+            _write_group(group, replace=True, skipped=None)
+
     def write_model(self, *, replace: bool, skips: Callable[[Tensor], bool] | None = None) -> bool:
         """Adds the residual r to the model's tensors x in place, or overwrites them with it.
 

@@ -88,7 +88,6 @@ class Fingerprinter:
     @torch.inference_mode(False)
     def _create_views(self) -> None:
         """Creates views of the tensors, which stay valid while those keep their addresses."""
-        self._addresses = self._read_addresses()
         self._copied: list[Tensor] = []
         self._summed: list[Tensor] = []
         self._sampled: list[Tensor] = []
@@ -111,6 +110,7 @@ class Fingerprinter:
             self._summed.append(measured)
             self._sampled.append(sample)
             self._measured.append(measured)
+        self._addresses = self._read_addresses()
 
 
 class _PartialSums:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
-from lasgd.library.core.masks import is_mask
+from lasgd.library.core.masks import is_binary, is_mask
 from lasgd.library.core.model_fingerprint import Fingerprinter
 
 RELATIVE_TOLERANCE = 1e-6
@@ -69,7 +69,8 @@ class WriteDetector:
         self._is_buffer = self._select(
             [slot.name for slot in self.slots if slot.section is Section.BUFFER]
         )
-        self._is_running = torch.zeros_like(self._is_buffer)  # the buffers that keep changing
+        self._running: set[TensorSlot] = set()  # the buffers that keep changing
+        self._is_running = torch.zeros_like(self._is_buffer)
 
         self._fingerprinter = Fingerprinter(self.slots, dtype, layout.device)
         self._owners = self._fingerprinter.owners
@@ -138,6 +139,7 @@ class WriteDetector:
         is_power_of_two = self._steps.bit_count() == 1
         if is_power_of_two or self._steps % MAX_STEPS_BETWEEN_NORMS == 0:
             self._measure_norms()
+            self._report_former_masks()
 
     def hold_until_calibrated(self) -> None:
         """Sets `holds_copies` for the first steps.
@@ -221,21 +223,33 @@ class WriteDetector:
     def _add_running(self, keeps_changing: Tensor) -> None:
         """Stops reporting the buffers that `keeps_changing`, (T,), selects. Synchronizes.
 
-        A buffer that has only just become a mask is reported until a reset has shown that to all
-        ranks. A slower one may still hold all ones, and would accept a fractional mean.
+        One that has become a mask, or has ceased to be one, is reported until a reset has shown
+        that to all ranks. They would otherwise apply its corrections by different rules.
         """
         if all(slot.section is not Section.BUFFER for slot in self.slots):
             return
         is_added = keeps_changing & self._is_buffer & ~self._is_running
-        running = set()
-        for slot in compress(self.slots, is_added.tolist()):
-            if not is_mask(slot.values()):
-                self.layout.masks.discard(slot.name)  # it may have begun as an identity matrix
-                running.add(slot.name)
-            elif slot.is_mask:
-                running.add(slot.name)
-        self._is_running |= self._select(running)
+        added = compress(self.slots, is_added.tolist())
+        self._set_running(self._running.union(filter(_has_agreed_kind, added)))
+
+    def _report_former_masks(self) -> None:
+        """Reports buffers that only began like a mask, such as counters. It may synchronize."""
+        former = {slot for slot in self._running if slot.is_mask and not _has_agreed_kind(slot)}
+        if former:
+            self._set_running(self._running - former)
+            self.mark([slot.name for slot in former])
+
+    def _set_running(self, slots: set[TensorSlot]) -> None:
+        self._running = slots
+        self._is_running = self._select({slot.name for slot in slots})
         torch.index_select(self._is_running, 0, self._owners, out=self._is_ignored)
 
     def _select(self, names: Collection[str]) -> Tensor:
         return torch.tensor([slot.name in names for slot in self.slots], device=self.layout.device)
+
+
+def _has_agreed_kind(buffer: TensorSlot) -> bool:
+    """Returns whether a buffer's values fit its treatment as a mask or as a running statistic."""
+    if buffer.is_mask:
+        return is_binary(buffer.values())
+    return not is_mask(buffer.values())

@@ -103,13 +103,16 @@ def is_outlier(replica: Tensor, latest_mean: Tensor | None, layout: FlatLayout) 
     """
     if latest_mean is None or not _has_mean(latest_mean):
         return False
-    # The latest mean is undefined for buffers, which follow the parameters in the layout.
-    buffer_begins = (slot.begin for slot in layout.slots if slot.section is Section.BUFFER)
-    end = next(buffer_begins, layout.size)
+    end = _parameter_end(layout)  # the latest mean is undefined for buffers
     mean = latest_mean[:end].cpu()
     distance = (replica[:end] - mean).norm()
     limit = MAX_RELATIVE_DISTANCE * mean.norm()
     return bool(distance > limit > 0)
+
+
+def _parameter_end(layout: FlatLayout) -> int:
+    buffer_begins = (slot.begin for slot in layout.slots if slot.section is Section.BUFFER)
+    return next(buffer_begins, layout.size)
 
 
 def _has_mean(latest_mean: Tensor | None) -> bool:
@@ -182,12 +185,15 @@ def reshard(
             "every rank held NaN or Inf when these shards were saved. Use an older checkpoint"
         )
     weights = _unflatten(average.mean, template["model"], model, layout)
+    # The residual keeps what low-precision parameters have lost by rounding.
+    residual = average.mean - _flatten(weights, model, layout)
+    residual[_parameter_end(layout) :] = 0.0
     averaging = {
         **template["averaging"],
         **_reshard_counters(counters, rank, world_size),
         "is_recovering": False,
-        # The residual keeps what low-precision weights have lost by rounding.
-        "residual": average.mean - _flatten(weights, model, layout),
+        "written": _written_names(counters, template["averaging"], layout),
+        "residual": residual,
         "latest_mean": average.latest_mean,
     }
     return {**template, "model": weights, "averaging": averaging}
@@ -230,6 +236,17 @@ class _ShardAverage:
             self._newest_round = averaging["round"]
             self._newest_mean = saved_mean
         return True
+
+
+def _written_names(
+    states: Sequence[Mapping[str, Any]], template: Mapping[str, Any], layout: FlatLayout
+) -> list[str]:
+    """Returns the pending writes of `template`, and those of any shard to the mean's parameters."""
+    parameters = {slot.name for slot in layout.slots if slot.section is not Section.BUFFER}
+    names = set(template.get("written", ()))
+    for state in states:
+        names |= parameters.intersection(state.get("written", ()))
+    return sorted(names)
 
 
 def _without_tensors(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -59,6 +59,10 @@ class MeanModelProvider:
     def apply_final_average(self) -> None:
         """Writes the completed final average into the model before the loop has ended."""
         self._context.replica.apply_final_average()
+        self.keep_final_average()
+
+    def keep_final_average(self) -> None:
+        """Copies the model, which holds the final average, for `restore_final_average`."""
         self._final_average = self._context.replica.layout.state_dict(self._model, None, False)
 
     def restore_final_average(self) -> None:

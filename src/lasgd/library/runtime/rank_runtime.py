@@ -389,7 +389,11 @@ class RankRuntime:
 
     def state_dict(self, buffers: bool) -> dict[str, Any]:
         """Implements `Averaging.state_dict`."""
-        return self._state.state_dict(buffers)
+        state = self._state.state_dict(buffers)
+        if not self.ending.has_finished:
+            # The saved model also has the writes that only the next step would detect.
+            state["written"] += [slot.name for slot in self.workers.write_monitor.changed_tensors()]
+        return state
 
     def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         """Implements `Averaging.reshard_checkpoint`."""
@@ -449,6 +453,9 @@ class RankRuntime:
         self._hooks.end_step()
         self.ending.wait_finished()
         self.mean.restore_final_average()
+        if self.has_joined and not self.counters.local_steps and self.loop.is_in_past_epoch:
+            # The script is about to repeat the end of an epoch, whose writes the model has already.
+            self.mean.keep_final_average()
         restore_common_seed(self)
         self._collective_guard.wait_finalized()
 

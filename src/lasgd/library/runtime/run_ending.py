@@ -82,6 +82,7 @@ class RunEnding:
         """Gives the communicator all that it lacks of this rank's local steps."""
         averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
         if reads_model and averages_in_background:
+            self._workers.write_monitor.undo_initial_writes()  # if the rank has taken no step
             if self._replica.is_released:
                 self._warn_of_late_writes()
             self._workers.write_monitor.check()

@@ -8,6 +8,7 @@ would show.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -217,6 +218,42 @@ def test_a_rollback_on_a_rank_that_has_missed_rounds_counts_once(seed, wire, ste
         epoch_done=roll_back, wire=wire, step_s=step_s, steps=40, faults=[fault], seed=seed
     )
     assert_trained_from(model.weight, -100.0)
+
+
+@pytest.mark.slow
+def test_a_rank_that_joins_at_the_very_end_does_not_repeat_the_writes_of_past_epochs():
+    late_steps = []
+
+    def roll_back(rank: Rank) -> None:
+        if rank.averaging.has_joined and rank.averaging.finished:
+            late_steps.append(rank.step)
+        rank.model.weight.fill_(-100.0)
+
+    fault = Fault("crash", (0,), 13.6, 1.0)
+    model, _ = train(epoch_done=roll_back, wire="fp32", steps=40, faults=[fault], seed=8)
+    assert late_steps == [0]
+    assert_trained_from(model.weight, -100.0)
+
+
+@pytest.mark.parametrize("ranks", [2, slow(3)])
+def test_a_write_just_before_a_checkpoint_is_not_amplified_after_resuming(ranks):
+    shards = {}
+
+    def write_and_save(rank: Rank) -> None:
+        rank.model.weight.fill_(-100.0)
+        rank.model.mask[rank.machine.index] = 0.0
+        state = {"model": rank.model.state_dict(), "averaging": rank.averaging.state_dict()}
+        shards[rank.averaging.rank] = copy.deepcopy(state)
+
+    def resume(rank: Rank) -> None:
+        shard = rank.averaging.reshard_checkpoint([shards[0], shards[1]])
+        rank.model.load_state_dict(shard["model"])
+        rank.averaging.load_state_dict(shard["averaging"])
+
+    train(epoch_done=write_and_save, wire="fp32", steps=16)
+    model, warnings = train(started=resume, wire="fp32", steps=30, step_s=(0.4,) * ranks)
+    assert_trained_from(model.weight, -100.0)
+    assert model.mask[:2].sort().values.tolist() == [0.0, 1.0] and not warnings
 
 
 @pytest.mark.slow
@@ -444,6 +481,35 @@ def test_masks_that_are_created_after_the_last_step_end_as_that_of_one_rank():
     assert model.mask[:2].sort().values.tolist() == [0.0, 1.0]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_expanded", [False, True])
+def test_a_script_may_assign_a_mask_that_cannot_be_changed_in_place(is_expanded):
+    def prune(rank: Rank) -> None:
+        with torch.inference_mode(not is_expanded):
+            mask = (torch.arange(32) != rank.machine.index).expand(32, 32)
+            rank.model.mask = mask if is_expanded else mask.clone()
+
+    model, warnings = train(
+        create_model=lambda: half_masked(torch.bool), epoch_done=prune, steps=24
+    )
+    assert model.mask.sum() == 31 * 32 and not warnings
+
+
+@pytest.mark.slow
+def test_a_counter_that_is_binary_in_its_first_steps_is_averaged_later():
+    def create_model() -> Model:
+        model = Model()
+        model.register_buffer("uses", torch.tensor([0.0] * 4 + [1.0]))
+        return model
+
+    def count(rank: Rank) -> None:
+        rank.model.uses[2 * rank.machine.index + rank.step % 2] += 1
+
+    model, _ = train(create_model=create_model, stepped=count, wire="fp32", steps=40)
+    assert model.uses[:4].min() > 5
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("first_step", [1, 8])
 def test_a_running_statistic_that_begins_like_a_mask_is_averaged(first_step):
     def create_model() -> Model:

@@ -196,8 +196,13 @@ class BatchIterator:
         return self._run_state.end is not None or self._counters.is_leaving
 
     @property
+    def is_in_past_epoch(self) -> bool:
+        """Whether the run has completed the current epoch, and that is not the last one."""
+        return self._run_state.progress >= self._epoch_end_progress
+
+    @property
     def _is_epoch_over(self) -> bool:
-        return self._is_over or self._run_state.progress >= self._epoch_end_progress
+        return self._is_over or self.is_in_past_epoch
 
     # Batches
 

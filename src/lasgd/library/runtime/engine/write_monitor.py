@@ -87,12 +87,16 @@ class WriteMonitor:
         else:
             self.accept()
 
-    def changed_parameters(self, ignored: Collection[str] = ()) -> list[str]:
-        """Returns the parameters that have changed since the latest step, unless `ignored`."""
+    def changed_tensors(self) -> list[TensorSlot]:
+        """Returns the tensors that have changed since the latest step. Synchronizes."""
         writes = self._replica.writes
         if writes is None or not self._checks_steps:
             return []
-        changed = _parameters(writes.wait_changed())
+        return writes.wait_changed()
+
+    def changed_parameters(self, ignored: Collection[str] = ()) -> list[str]:
+        """Returns the parameters that have changed since the latest step, unless `ignored`."""
+        changed = _parameters(self.changed_tensors())
         return [slot.name for slot in changed if slot.name not in ignored]
 
     def undo_initial_writes(self) -> None:
