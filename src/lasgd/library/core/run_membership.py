@@ -92,7 +92,7 @@ class RunMembership:
         has_new_parameters = is_requested(table, RankRequestFlags.FULL_PRECISION)
         self.some_lack_mean = has_missed_rounds or has_new_parameters
 
-    def plan_changes(self, table: np.ndarray, has_ended: bool) -> None:
+    def plan_changes(self, table: np.ndarray, has_ended: bool, has_steps_left: bool) -> None:
         """Decides what changes before the next round. Nothing does once the run `has_ended`."""
         if has_ended:
             self.leaving = frozenset()
@@ -100,7 +100,11 @@ class RunMembership:
             self.change_due = False
             return
         self.leaving = self._find_leaving(table)
-        self.extension_due = is_requested(table, RankRequestFlags.EXTEND)
+        # A script may load all weights as it unfreezes some. Those are added once every rank has
+        # done so, or their first mean would mix loaded values with old ones. That takes
+        # steps, which ranks without samples would never make.
+        awaits_writes = has_steps_left and is_requested(table, RankRequestFlags.WRITES)
+        self.extension_due = is_requested(table, RankRequestFlags.EXTEND) and not awaits_writes
         self.num_updating_frozen = int(flags_by_rank(table, RankRequestFlags.UPDATES_FROZEN).sum())
         # Without a mean, a membership change makes a returning rank the source for the others.
         needs_source = not has_mean(table) and has_health(table, Health.RETURNING)

@@ -199,7 +199,9 @@ class SharedRunState:
         self.milestones.update(self.samples, self.elapsed_s)
         self._plan_survey(table)
         self._plan_end(table)
-        self.membership.plan_changes(table, has_ended=self.end is not None)
+        self.membership.plan_changes(
+            table, has_ended=self.end is not None, has_steps_left=self.progress < 1
+        )
         if self.end is None and is_requested(table, RankRequestFlags.LEAVING):
             self.round_format.plan_departure(self.pace.step_s)
 

@@ -95,6 +95,20 @@ class WriteDetector:
         self.accept()
         self._measure_norms()
 
+    def continue_from(self, previous: WriteDetector) -> None:
+        """Inherits the pending writes and the history of the detector of an earlier layout.
+
+        Call it before the communicator knows this detector. Synchronizes.
+        """
+        # The copies that have been handed over may contain these writes already.
+        self.reported.add_(self._select(previous.wait_pending()))
+        self.repeated = previous.repeated
+        running = {slot.name for slot in previous._running}
+        self._set_running({slot for slot in self.slots if slot.name in running})
+        names = [slot.name for slot in previous.slots]
+        recent = dict(zip(names, previous._recent.tolist(), strict=True))
+        self._recent = self._recent.new_tensor([recent.get(slot.name, 0.0) for slot in self.slots])
+
     @property
     def holds_copies(self) -> bool:
         """True while a hand-over of the model would report running statistics as writes."""

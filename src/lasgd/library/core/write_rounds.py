@@ -66,8 +66,11 @@ class WriteRounds:
 
         The store must keep the latest mean.
         """
-        self.detector = WriteDetector(self._store.layout)
+        detector = WriteDetector(self._store.layout)
+        if self.detector is not None:
+            detector.continue_from(self.detector)
         self._fences.after_training()
+        self.detector = detector
 
     @torch.no_grad()
     def take_as_mean(self, slots: Iterable[TensorSlot]) -> None:
@@ -177,7 +180,10 @@ class WriteRounds:
         # dilute the write.
         waiting_since = self._copy_schedule.wants_all_since or 0
         was_absent = waiting_since - self._recovery.joined_step < MAX_WAITED_STEPS
-        counters.has_update = counters.has_writes or not (includes_writes and was_absent)
+        # Its first mask or clamp is reported too, but does not show that it has made that write.
+        routine = () if detector is None else detector.repeated
+        has_written = bool(report.initialized or set(report.written).difference(routine))
+        counters.has_update = has_written or not (includes_writes and was_absent)
         if counters.has_writes:
             self._scales = UpdateScales()  # the writes may have changed the sizes of the updates
 

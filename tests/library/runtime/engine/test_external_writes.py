@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 import lasgd
 from helpers import slow
@@ -88,7 +89,8 @@ def train(
                 for _ in averaging.batches(range(1000)):
                     machine.compute()
                     for parameter in model.parameters():
-                        parameter.grad = -torch.ones_like(parameter)
+                        if parameter.requires_grad:
+                            parameter.grad = -torch.ones_like(parameter)
                     optimizer.step()
                     rank.step += 1
                     with torch.no_grad():
@@ -254,6 +256,70 @@ def test_a_write_just_before_a_checkpoint_is_not_amplified_after_resuming(ranks)
     model, warnings = train(started=resume, wire="fp32", steps=30, step_s=(0.4,) * ranks)
     assert_trained_from(model.weight, -100.0)
     assert model.mask[:2].sort().values.tolist() == [0.0, 1.0] and not warnings
+
+
+def partly_frozen() -> Model:
+    model = Model()
+    model.other.requires_grad_(False)
+    return model
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_weights_that_are_loaded_while_others_are_unfrozen_count_once(wire):
+    def begin_second_stage(rank: Rank) -> None:
+        rank.model.other.requires_grad_(True)
+        rank.machine.compute(2 * (rank.machine.index == 0))
+        rank.model.weight.fill_(-100.0)
+        rank.model.other.fill_(-100.0)
+
+    model, _ = train(
+        create_model=partly_frozen,
+        epoch_done=begin_second_stage,
+        wire=wire,
+        steps=40,
+        step_s=(1.2, 0.4),
+    )
+    assert_trained_from(model.weight, -100.0)
+    assert_trained_from(model.other, -100.0)
+
+
+@pytest.mark.slow
+def test_a_run_ends_although_one_rank_writes_and_unfreezes_in_its_last_steps():
+    def script(machine: Machine) -> Model:
+        model = partly_frozen()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
+        loader = DataLoader(range(30), sampler=lasgd.ElasticSampler(range(30)))
+        with lasgd.attach(model, optimizer, samples=30, batch_size=1) as averaging:
+            for step, _ in enumerate(averaging.batches(loader)):
+                if (machine.index, step) == (0, 10):
+                    model.other.requires_grad_(True)
+                    model.weight.data.fill_(3.0)
+                machine.compute()
+                optimizer.zero_grad()
+                (model.weight + model.other).sum().backward()
+                optimizer.step()
+        return model
+
+    first, second = run_script(script, limit_s=60.0).values.values()
+    torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
+    assert first.weight.mean().item() == pytest.approx(2.0, abs=0.2)
+
+
+@pytest.mark.slow
+def test_the_clamps_of_a_rank_that_has_just_joined_do_not_dilute_a_rollback():
+    def roll_back(rank: Rank) -> None:
+        rank.machine.compute(2 * (rank.machine.index == 0))
+        rank.model.weight.fill_(-100.0)
+
+    model, _ = train(
+        stepped=lambda rank: rank.model.weight[0].clamp_(max=1.0),
+        epoch_done=roll_back,
+        wire="int8",
+        steps=40,
+        faults=[Fault("join", (2,), 10.2)],
+        seed=139,
+    )
+    assert_trained_from(model.weight, -100.0)
 
 
 @pytest.mark.slow

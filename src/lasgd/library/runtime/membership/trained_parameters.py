@@ -77,6 +77,7 @@ class TrainedParameterMonitor(RuntimeComponent):
             for name, parameter in layout.frozen.items():
                 if _can_sample(parameter, layout.device):
                     self._watched[name] = parameter
+        self._trainable: list[str] = []  # frozen until recently; the communicator reads it
         self._ignored: frozenset[str] = frozenset()
         self._samples: Tensor | None = None
         self._has_changed: Tensor | None = None  # on the model's device; the communicator reads it
@@ -86,7 +87,10 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._ignored = self._ignored.union(names)
 
     def step_done(self) -> None:
-        """Samples the frozen parameters after the first step, and later compares them with that."""
+        """Looks for frozen parameters that were trained, or that differ from the first step's."""
+        # This is not done by the communicator, which could see a parameter unfrozen before it can
+        # learn of what else the script has written between the same two steps.
+        self._trainable = self._find_trainable()
         if not self._watched:
             return
         self._steps += 1
@@ -111,19 +115,23 @@ class TrainedParameterMonitor(RuntimeComponent):
         cannot be averaged. With `is_last`, the training thread asks which ones have changed by the
         end of the run.
         """
-        layout = self._replica.layout
         parameters = optimizer_parameters(self._optimizers)
         if len(parameters) != self._checked:
             self._check_added(parameters)
-        frozen = layout.frozen if self._extends else self._frozen
+        frozen = self._not_averaged()
 
         names = []
         if is_last:
             self._compare()
             names += self._find_changed()
         else:
-            if frozen:
-                names += self._find_trainable(frozen, parameters)
+            names += self._trainable
+            if names and not self._extends:
+                raise ConfigurationError(
+                    f"{self._lifecycle.where}: {names[0]!r} was frozen when lasgd.attach was "
+                    "called and is trainable now. Only the algorithm lasgd without multi-GPU nodes "
+                    "supports that. Attach again after unfreezing"
+                )
             names += self._select_begun(self._find_changed())
 
         # A resumed run begins with the initial layout, and adds the checkpoint's parameters again.
@@ -135,22 +143,19 @@ class TrainedParameterMonitor(RuntimeComponent):
                     found[name] = id(frozen[name]) in optimized
         return {name: is_optimized for name, is_optimized in found.items() if name in frozen}
 
-    def _find_trainable(
-        self, frozen: Mapping[str, Tensor], parameters: Sequence[Tensor]
-    ) -> list[str]:
-        """Returns the `frozen` parameters that are among an optimizer's and get gradients."""
-        trained = set()
-        for parameter in parameters:
+    def _not_averaged(self) -> Mapping[str, Tensor]:
+        return self._replica.layout.frozen if self._extends else self._frozen
+
+    def _find_trainable(self) -> list[str]:
+        """Returns the frozen parameters that are among an optimizer's and get gradients."""
+        candidates = {}
+        for name, parameter in self._not_averaged().items():
             if parameter.requires_grad or parameter.grad is not None:
-                trained.add(id(parameter))
-        names = [name for name, parameter in frozen.items() if id(parameter) in trained]
-        if names and not self._extends:
-            raise ConfigurationError(
-                f"{self._lifecycle.where}: {names[0]!r} was frozen when lasgd.attach was called "
-                "and is trainable now. Only the algorithm lasgd without multi-GPU nodes supports "
-                "that. Attach again after unfreezing"
-            )
-        return names
+                candidates[name] = id(parameter)
+        if not candidates:
+            return []
+        optimized = set(map(id, optimizer_parameters(self._optimizers)))
+        return [name for name, key in candidates.items() if key in optimized]
 
     def _find_changed(self) -> list[str]:
         """Returns the parameters that differed from their samples in the latest comparison."""
