@@ -77,6 +77,19 @@ def test_moving_a_single_one_within_a_mask_is_detected(dtype, shape):
         detector.accept()
 
 
+def test_on_a_device_only_a_changed_version_counter_makes_the_result_be_read():
+    model = nn.Linear(3, 2)
+    detector = WriteDetector(FlatLayout(model))
+    detector._is_on_cpu = False
+    detector.accept()
+    model.bias.data.zero_()
+    detector.check()
+    assert detector.wait_unreported() == []
+    nn.init.ones_(model.weight)
+    detector.check()
+    assert detector.wait_unreported() == ["weight", "bias"]
+
+
 def test_a_perturbation_that_is_undone_up_to_rounding_is_no_write():
     noise = 0.05 * torch.randn(200, 300)
     assert detected(lambda weight: weight.add_(noise).sub_(noise)) == []

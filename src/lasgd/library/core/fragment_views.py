@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from functools import cached_property
 from itertools import compress
 from typing import NamedTuple
@@ -115,6 +115,15 @@ class FragmentViews:
     def scratch_floors(self) -> Tensor:
         """Memory for a copy of the floors, on the send buffer's device. Communicator only."""
         return torch.empty_like(self.sent_buffers)
+
+    def parameter_parts(self, names: Container[str]) -> list[slice]:
+        """Returns the positions of the named parameters within the fragment."""
+        begin = self.fragment.begin
+        parts = []
+        for rows in self.fragment.rows:
+            if rows.slot.name in names and rows.slot.section is not Section.BUFFER:
+                parts.append(slice(rows.begin - begin, rows.end - begin))
+        return parts
 
     def read_model(self, groups: Sequence[ForeachGroup]) -> None:
         """Copies the model's tensors in `groups` into the send buffer. Training thread only."""

@@ -45,6 +45,7 @@ they do nothing. They enclose every access to shared tensors:
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -273,6 +274,9 @@ class Replica:
             with self.store.lock:
                 self.fences.before_communicator_access()
                 if sent.weight:
+                    if written := self.write_rounds.cancel_corrections(views, mean):
+                        treatment = replace(treatment, unamplified=treatment.unamplified | written)
+                        momenta = treatment.momenta(fragment, momentum, self.hooks.momentum_limit)
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
                 else:
                     self._recover_fragment(entry, mean, momentum)
@@ -366,6 +370,7 @@ class Replica:
             pending = [entry for entry in store.states if entry.is_pending]
 
             self.fences.before_training_access()
+            self.write_rounds.drop_outdated_corrections()
             if replaces_model:
                 self._merge_recovery(pending)  # x <- r, which holds the other ranks' mean
             else:
@@ -474,6 +479,7 @@ class Replica:
         for entry in entries:
             entry.copy_model(step)
         if writes is not None:
+            self.write_rounds.drop_outdated_corrections()  # if their merge was deferred
             writes.publish()  # so the communicator never sees a write without its report
         self.fences.after_training_access()
 
@@ -501,6 +507,7 @@ class Replica:
             if self.is_released:
                 return
             self.fences.before_saving()
+            self.write_rounds.drop_outdated_corrections()
             for entry in self.store.states:
                 entry.absorb_model(constrained=repeated)
             if writes is not None:

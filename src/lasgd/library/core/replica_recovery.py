@@ -106,7 +106,3 @@ class Recovery:
         """Forgets earlier drift and NaN, which say nothing about weights that are being reset."""
         self.divergence.reset()
         self._first_invalid_step = None
-
-    def mark_absent(self) -> None:
-        """Makes this rank count as one that has only just joined, however many steps it has."""
-        self.joined_step = math.inf

@@ -88,6 +88,12 @@ class WriteDetector:
         self._has_changed = torch.empty_like(self._is_buffer)
         self._is_counted = torch.empty_like(self._is_buffer)
 
+        # On a GPU, reading the result of a check would synchronize. PyTorch's version counters
+        # say when that is worthwhile, although they miss writes through `.data`.
+        self._is_on_cpu = layout.device.type == "cpu"
+        self._accepted_versions = 0
+        self._may_have_unreported = False
+
         self._steps = 0
         self._has_checked = False
         self._has_changed_buffers = False
@@ -117,15 +123,25 @@ class WriteDetector:
     def accept(self) -> None:
         """Records the model's current values as the result of training."""
         self._fingerprinter.take(self._accepted)
+        if not self._is_on_cpu:
+            self._accepted_versions = self._sum_versions()
+
+    def _sum_versions(self) -> int:
+        total = 0
+        for slot in self.slots:
+            if slot.section is not Section.BUFFER and slot.name not in self.repeated:
+                total += slot.tensor()._version
+        return total
 
     def check(self) -> None:
         """Counts a write for every tensor that has changed since the latest `accept` or `check`."""
         self._apply_repeated()
         self._fingerprinter.take(self._current)
-        # Most steps follow no write. On a GPU, finding that out would synchronize.
-        if self.layout.device.type == "cpu" and self._is_unchanged():
+        if self._is_on_cpu and self._is_unchanged():  # as after most steps
             self._has_checked = True
             return
+        if self._is_on_cpu or self._sum_versions() != self._accepted_versions:
+            self._may_have_unreported = True
         change, has_changed = self._compare()
         self._accepted, self._current = self._current, self._accepted
         # A change before the first check may be a load. Only later ones show a running statistic.
@@ -170,6 +186,7 @@ class WriteDetector:
         self.reported.add_(self._unreported)
         self.reported.masked_fill_(self._is_running, 0.0)
         self._unreported.zero_()
+        self._may_have_unreported = False
 
     def discard(self) -> None:
         """Forgets all writes, because the model has been overwritten with the mean."""
@@ -179,6 +196,7 @@ class WriteDetector:
     def mark(self, names: Collection[str], count: int = 1) -> None:
         """Counts `count` writes for each of the named tensors."""
         self._unreported.add_(self._select(names), alpha=count)
+        self._may_have_unreported = True
 
     def add_repeated(self, names: Collection[str]) -> None:
         """Treats the named tensors as written repeatedly from the next `check` on."""
@@ -198,6 +216,15 @@ class WriteDetector:
         self._fingerprinter.take(self._current)
         has_changed = self._compare()[1].tolist()
         return [slot for slot, changed in zip(self.slots, has_changed, strict=True) if changed]
+
+    def wait_unreported(self) -> list[str]:
+        """Returns the names of the tensors with writes that the next `publish` reports.
+
+        It synchronizes only if there may be any.
+        """
+        if not self._may_have_unreported:
+            return []
+        return [slot.name for slot in compress(self.slots, self._unreported.tolist())]
 
     def wait_pending(self) -> list[str]:
         """Returns the names of the tensors with writes that are not in the mean yet.

@@ -19,6 +19,7 @@ from torch import Tensor
 from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, RoundPurpose
 from lasgd.library.core.copy_schedule import CopySchedule
 from lasgd.library.core.flat_layout import ModelFragment, Section, TensorSlot
+from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.masks import is_binary, is_mask
@@ -87,6 +88,20 @@ class WriteRounds:
                 latest.overwrite(slot.begin, slot.values().reshape(-1))
             self._reporter.add_initialized(slots, latest.values)
 
+    def drop_outdated_corrections(self) -> None:
+        """Zeroes the residual of the parameters that the script has just written, under the lock.
+
+        It belongs to the previous weights. After a loss spike it is large enough to spoil a
+        rollback, whereas a write to a part of a tensor loses only one correction.
+        """
+        names = set() if self.detector is None else set(self.detector.wait_unreported())
+        if not names:
+            return
+        for entry in self._store.states:
+            if entry.state in (ResidualState.CORRECTION, ResidualState.REMAINDER):
+                for part in entry.views.parameter_parts(names):
+                    entry.views.residual[part].zero_()
+
     def blocks_merge(self) -> bool:
         """Returns whether the pending corrections must wait for `restart_return_if_written`.
 
@@ -127,6 +142,17 @@ class WriteRounds:
         self._reporter.update(detector, self._counters.local_steps)
         self._counters.has_writes = self._reporter.has_writes
 
+    def cancel_corrections(self, views: FragmentViews, mean: Tensor) -> frozenset[str]:
+        """Makes m - s zero for the parameters with pending writes, and returns the written names.
+
+        The `mean` is one of weights from before those writes. Call it as `read_writes`.
+        """
+        self.read_writes()
+        names = frozenset(self._reporter.first_seen)
+        for part in views.parameter_parts(names):
+            views.sent[part].copy_(mean[part])
+        return names
+
     def measure_scales(self, views: FragmentViews, treatment: TensorTreatment) -> None:
         """Asks for a survey if the update in a snapshot no longer fits the agreed scales."""
         latest = self._store.latest_mean
@@ -145,8 +171,6 @@ class WriteRounds:
         store = self._store
         counters = self._counters
         schedule = self._copy_schedule
-        if store.is_released and schedule.wants_all_since is None:
-            self._recovery.mark_absent()  # its loop had ended before the others wrote
         schedule.request_all(counters.local_steps)
         assert schedule.wants_all_since is not None
 
@@ -176,14 +200,7 @@ class WriteRounds:
         counters.wants_survey = False
         counters.is_ready_for_reset = False
 
-        # A rank that has just joined or has ended its loop was not there to write, and must not
-        # dilute the write.
-        waiting_since = self._copy_schedule.wants_all_since or 0
-        was_absent = waiting_since - self._recovery.joined_step < MAX_WAITED_STEPS
-        # Its first mask or clamp is reported too, but does not show that it has made that write.
-        routine = () if detector is None else detector.repeated
-        has_written = bool(report.initialized or set(report.written).difference(routine))
-        counters.has_update = has_written or not (includes_writes and was_absent)
+        counters.has_update = not (includes_writes and self._was_absent(report))
         if counters.has_writes:
             self._scales = UpdateScales()  # the writes may have changed the sizes of the updates
 
@@ -192,6 +209,15 @@ class WriteRounds:
         values = report.encode(layout.slot_names, layout.dtype)
         weight = self._weight()
         return AllReduceInput(values.mul_(weight), weight, purpose=RoundPurpose.STATUS)
+
+    def _was_absent(self, report: TensorReport) -> bool:
+        """Returns whether this rank had no chance to make a write, and so must not dilute it."""
+        waiting_since = self._copy_schedule.wants_all_since or 0
+        has_just_joined = waiting_since - self._recovery.joined_step < MAX_WAITED_STEPS
+        written = {*report.written, *report.initialized}
+        if has_just_joined and self.detector is not None:
+            written -= self.detector.repeated  # its first mask or clamp is reported too
+        return not written and (has_just_joined or self._store.is_released)
 
     @torch.no_grad()
     def reset_input(

@@ -68,9 +68,18 @@ class MeanModelProvider:
     def restore_final_average(self) -> None:
         """Applies the final average again if it was applied early, to undo later changes."""
         if self._final_average is not None:
+            if self._final_vector is not None:
+                self._warn_unless_swapped_back()
             _load(self._model, self._final_average)
             self._final_average = None
             self._final_vector = None
+
+    def _warn_unless_swapped_back(self) -> None:
+        if names := self._workers.overwritten_parameters():
+            self._workers.warn(
+                f"{names[0]!r} was written after the last step, and the final average overwrites "
+                "it. Call averaging.finish() before changing the trained weights"
+            )
 
     @torch.no_grad()
     def _state_of(

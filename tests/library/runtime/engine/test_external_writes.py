@@ -258,6 +258,52 @@ def test_a_write_just_before_a_checkpoint_is_not_amplified_after_resuming(ranks)
     assert model.mask[:2].sort().values.tolist() == [0.0, 1.0] and not warnings
 
 
+@pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.parametrize("stops", [False, slow(True)])
+def test_a_rollback_keeps_nothing_of_the_large_updates_before_it(wire, stops):
+    def script(machine: Machine) -> torch.Tensor:
+        model = Model()
+        generator = torch.Generator().manual_seed(machine.index)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.9)
+        config = lasgd.AveragingConfig(wire=wire)
+        with lasgd.attach(model, optimizer, samples=50, batch_size=1, config=config) as averaging:
+            for epoch in averaging.epochs(2):
+                for _ in averaging.batches(range(1000)):
+                    machine.compute()
+                    for parameter in model.parameters():
+                        parameter.grad = torch.randn(32, 32, generator=generator) * (epoch == 0)
+                    optimizer.step()
+                if epoch == 0:
+                    machine.compute(6 * (machine.index == 0))  # it evaluates first
+                    model.load_state_dict(Model().state_dict())
+                    optimizer.state.clear()
+                if stops:
+                    averaging.stop(final_average=True)
+                    break
+        return torch.cat([model.weight, model.other]).detach()
+
+    for weights in run_script(script, (0.4, 0.5)).values.values():
+        torch.testing.assert_close(weights, torch.ones(64, 32), rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize("swaps_back", [False, True])
+def test_a_load_that_the_final_average_overwrites_gives_a_warning(swaps_back):
+    def script(machine: Machine) -> None:
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
+        with lasgd.attach(model, optimizer, samples=6, batch_size=1) as averaging:
+            while not averaging.finished:
+                machine.compute()
+                optimizer.step()
+            model.weight.data.fill_(5.0)
+            averaging.mean_weights()
+            if swaps_back:
+                model.weight.data.fill_(1.0)
+
+    warnings = run_script(script).warnings
+    assert any("'weight' was written after" in each for each in warnings) != swaps_back
+
+
 def partly_frozen() -> Model:
     model = Model()
     model.other.requires_grad_(False)
