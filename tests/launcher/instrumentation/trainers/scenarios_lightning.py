@@ -64,6 +64,12 @@ def files(folder: str) -> list[str]:
     return sorted(path.name for path in Path(folder).glob("*.ckpt"))
 
 
+def let_first_machine_save() -> None:
+    """Orders the ends of programs that stop after unequal steps, and not at a known epoch's end."""
+    while Path.cwd().name == "second" and not Path("../first/values-0.json").exists():
+        time.sleep(0.02)
+
+
 class Regression(L.LightningModule):
     """Records the samples that it trains on, and the epochs in which it validates."""
 
@@ -398,9 +404,7 @@ def limited_batches(job: Job) -> dict[str, Any]:
     module = Regression()
     trainer = new_trainer(max_epochs=3, limit_train_batches=0.5)
     trainer.fit(module, train_loader(job, 2 * SAMPLES))
-    # Both end in the middle of a pass, where the order of their reads must not be left to chance.
-    while Path.cwd().name == "second" and not Path("../first/values-0.json").exists():
-        time.sleep(0.02)
+    let_first_machine_save()
     return module.result() | {
         "fraction": len(module.seen) / job.batch_size / len(module.trainer.train_dataloader)
     }
@@ -637,7 +641,16 @@ def overfitting(job: Job) -> dict[str, Any]:
     return {"weights": module.result()["weights"]}
 
 
-@scenario({"`training_step(dataloader_iter)`": works()}, tolerance=SCHEDULE)
+@scenario(
+    {
+        "`training_step(dataloader_iter)`": differs(
+            "The loader is not recognized, so after the first epoch each rank draws its share "
+            "independently. If two machines end at the same moment, their last checkpoints can "
+            "differ, with a warning."
+        )
+    },
+    tolerance=SCHEDULE,
+)
 def iterating_step(job: Job) -> dict[str, Any]:
     class Module(Regression):
         def training_step(self, dataloader_iter: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -647,6 +660,7 @@ def iterating_step(job: Job) -> dict[str, Any]:
 
     module = Module()
     new_trainer(max_epochs=2).fit(module, train_loader(job))
+    let_first_machine_save()
     return module.counters() | module.result()
 
 
