@@ -61,6 +61,8 @@ def attach_points(values, network=None, **options):
     for model, value in zip(models, values, strict=True):
         with torch.no_grad():
             model.x.fill_(value)
+    for averaging, _ in attached:  # the values stand for training, and not for a load
+        averaging.runtime.workers.write_monitor.accept()
     return network, models, attached
 
 

@@ -31,6 +31,9 @@ from lasgd.library.core.update_scales import UpdateScales
 from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.core.write_reporter import MAX_WAITED_STEPS, WriteReporter
 
+MIN_STEPS_TO_WRITE = 3
+"""A rank whose loop ends fewer steps after another rank's write might still have made it too."""
+
 
 class ResetFactors(NamedTuple):
     """The factors of one rank's difference from the latest mean in a reset."""
@@ -212,12 +215,16 @@ class WriteRounds:
 
     def _was_absent(self, report: TensorReport) -> bool:
         """Returns whether this rank had no chance to make a write, and so must not dilute it."""
-        waiting_since = self._copy_schedule.wants_all_since or 0
+        steps = self._counters.local_steps
+        waiting_since = self._copy_schedule.wants_all_since
+        if waiting_since is None:  # the run has ended in the round that reported the write
+            waiting_since = steps
+        has_just_ended = self._store.is_released and steps - waiting_since < MIN_STEPS_TO_WRITE
         has_just_joined = waiting_since - self._recovery.joined_step < MAX_WAITED_STEPS
         written = {*report.written, *report.initialized}
         if has_just_joined and self.detector is not None:
             written -= self.detector.repeated  # its first mask or clamp is reported too
-        return not written and (has_just_joined or self._store.is_released)
+        return not written and (has_just_joined or has_just_ended)
 
     @torch.no_grad()
     def reset_input(

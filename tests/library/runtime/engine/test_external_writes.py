@@ -398,6 +398,16 @@ def test_the_boost_does_not_amplify_a_write():
 
 
 @pytest.mark.slow
+def test_a_write_on_one_rank_gives_the_mean_although_the_run_ends_before_the_wait_does():
+    def write(rank: Rank) -> None:
+        if rank.machine.index == 0 and rank.step == 5:
+            rank.model.weight.fill_(101.0)
+
+    model, _ = train(stepped=write, steps=20)
+    assert_trained_from(model.weight, 51.0)
+
+
+@pytest.mark.slow
 def test_a_write_on_one_rank_gives_the_mean_and_a_warning_that_names_the_tensor():
     def write(rank: Rank) -> None:
         if rank.machine.index == 0 and rank.step == 10:
