@@ -11,7 +11,10 @@ sparse   32 s                 2 + 4 (1 + log2(s + 1))  0.64 for s = 7, 0.011 for
 
 from __future__ import annotations
 
+import functools
+import math
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -113,46 +116,49 @@ class SparseCodec:
         # The 2 bytes of the scale, followed by the packed entries.
         self.block_bytes = 2 + self.COLUMNS // 8 * self._entry_bits
 
+    # With a small model, the number of operations decides the cost, and each is quicker without
+    # autograd's tracking of views.
+    @torch.inference_mode()
     def encode(self, values: Tensor, codes: Tensor) -> None:
-        row_numbers = torch.arange(self.sparsity, dtype=torch.int32, device=values.device)
-        row_numbers = row_numbers.unsqueeze(1)  # (s, 1)
+        tables = _sparse_tables(self._entry_bits, values.device)
         for blocks, rows in _tiles(values, codes, self.block, _tile_size(values) // self.block):
             matrices = self._as_matrices(blocks)  # (blocks, s, columns)
 
             # The bits of a magnitude order like an integer. With the row in the lowest of them, a
             # vectorized maximum replaces argmax, which is several times slower.
-            keys = matrices.to(torch.float32).view(torch.int32) & (0x7FFFFFFF - self.sparsity)
-            keys.bitwise_or_(row_numbers)
-            selected = keys.amax(1, keepdim=True).bitwise_and_(self.sparsity).long()
+            keys = matrices.float().view(torch.int32) & (0x7FFFFFFF - self.sparsity)
+            keys.bitwise_or_(tables.row_numbers)
+            selected = keys.amax(1, keepdim=True).long().bitwise_and_(self.sparsity)
             largest = matrices.gather(1, selected)  # (blocks, 1, columns)
 
             # Dividing by each block's peak prevents the squares from overflowing.
             magnitudes = largest.abs().clamp_(max=MAX_BFLOAT16)
             peaks = magnitudes.amax(2, keepdim=True).clamp_(1e-37, 3e38)
-            relative_rms = (magnitudes / peaks).square_().mean(2).sqrt_()
-            scales = (relative_rms * peaks[:, 0]).to(torch.bfloat16)  # (blocks, 1)
+            relative_rms = (magnitudes / peaks).square_().mean(2, keepdim=True).sqrt_()
+            scales = relative_rms.mul_(peaks).bfloat16()  # (blocks, 1, 1)
+            rows[:, :2].view(torch.bfloat16).copy_(scales.squeeze(1))
 
-            is_sent = 2 * magnitudes > scales.unsqueeze(1)
-            entries = (2 * selected + 2 + (largest < 0)) * is_sent
-            missing_columns = self.COLUMNS - entries.shape[2]
-            rows[:, :2].view(torch.bfloat16).copy_(scales)
-            self._pack(torch.nn.functional.pad(entries.squeeze(1), (0, missing_columns)), rows)
+            is_sent = magnitudes.mul_(2) > scales
+            entries = torch.add(largest.signbit(), selected, alpha=2).add_(2).mul_(is_sent)
+            self._pack(entries.squeeze(1), rows, tables)
 
-            decoded = largest.sign_().mul_(is_sent).mul_(scales.unsqueeze(1))
+            decoded = largest.sign_().mul_(is_sent).mul_(scales)
             matrices.zero_().scatter_(1, selected, decoded)
             self._write_back(matrices, blocks)
 
+    @torch.inference_mode()
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
+        tables = _sparse_tables(self._entry_bits, total.device)
         weights = total.new_tensor(factors).view(-1, 1, 1)
         # Only the entries are processed, and each of them takes several int64.
-        max_blocks = _tile_size(total) // (4 * len(codes) * self.COLUMNS)
+        max_blocks = _tile_size(total) // (4 * len(factors) * self.COLUMNS)
         for blocks, rows in _tiles(total, codes, self.block, max_blocks):
             matrices = self._as_matrices(blocks)
-            entries = self._unpack(rows)[..., : matrices.shape[2]]  # (tensors, blocks, columns)
-            # An entry that stands for no element adds zero to the first row.
-            signs = (1 - 2 * (entries & 1)).mul_(entries > 1)
-            values = signs * (rows[..., :2].view(torch.bfloat16) * weights)
-            row_indices = (entries >> 1).sub_(1).clamp_min_(0)
+            columns = matrices.shape[2]
+            entries = self._unpack(rows, tables)[..., :columns]  # (tensors, blocks, columns)
+            scales = rows[..., :2].view(torch.bfloat16) * weights
+            values = tables.signs.take(entries) * scales
+            row_indices = tables.rows.take(entries)
             matrices.scatter_add_(1, row_indices.transpose(0, 1), values.transpose(0, 1))
             self._write_back(matrices, blocks)
 
@@ -166,7 +172,8 @@ class SparseCodec:
         if not remainder:
             return None
         columns = ceil_div(remainder, self.sparsity)
-        for entries in self._unpack(codes[:, full_blocks]).tolist():
+        tables = _sparse_tables(self._entry_bits, codes.device)
+        for entries in self._unpack(codes[:, full_blocks], tables).tolist():
             for column, entry in enumerate(entries):
                 row = entry // 2 - 1
                 if entry and (column >= columns or row * columns + column >= remainder):
@@ -177,39 +184,78 @@ class SparseCodec:
         """Returns `blocks` in the shape (blocks, s, columns), as a view or a zero-padded copy."""
         if padding := -blocks.shape[1] % self.sparsity:
             blocks = torch.nn.functional.pad(blocks, (0, padding))
-        return blocks.view(len(blocks), self.sparsity, -1)
+        return blocks.view(blocks.shape[0], self.sparsity, -1)
 
     def _write_back(self, matrices: Tensor, blocks: Tensor) -> None:
         """Copies the result of `_as_matrices` back into `blocks`, unless it is a view of them."""
         if matrices.numel() != blocks.numel():
             blocks.copy_(matrices.view(1, -1)[:, : blocks.shape[1]])
 
-    def _digits(self, rows: Tensor) -> Iterator[tuple[int, int, Tensor, Tensor]]:
-        """Splits entries into digits of up to 7 bits, so that eight digits fit into one int64.
+    def _pack(self, entries: Tensor, rows: Tensor, tables: _SparseTables) -> None:
+        if missing_columns := self.COLUMNS - entries.shape[1]:
+            entries = torch.nn.functional.pad(entries, (0, missing_columns))
+        for digit in tables.digits:
+            bits = entries.view(-1, self.COLUMNS // 8, 8)
+            if digit.width < self._entry_bits:
+                bits = (bits >> digit.low) & digit.mask
+            words = (bits << digit.shifts).sum(2, keepdim=True)
+            digit.bytes_in(rows).copy_(words.view(torch.uint8)[..., : digit.width])
 
-        For each digit, it yields its lowest bit in an entry, its mask, the shifts of eight digits
-        within their int64, and the bytes of `rows` that hold it.
-        """
-        for low in range(0, self._entry_bits, 7):
-            width = min(7, self._entry_bits - low)
-            # One bit of all 32 entries takes 4 bytes.
-            packed = rows[..., 2 + 4 * low : 2 + 4 * (low + width)]
-            packed = packed.unflatten(-1, (self.COLUMNS // 8, width))
-            shifts = torch.arange(0, 8 * width, width, device=rows.device)
-            yield low, 2**width - 1, shifts, packed
-
-    def _pack(self, entries: Tensor, rows: Tensor) -> None:
-        for low, mask, shifts, packed in self._digits(rows):
-            digits = ((entries >> low) & mask).view(len(rows), -1, 8)
-            words = (digits << shifts).sum(2, keepdim=True)
-            packed.copy_(words.view(torch.uint8)[:, :, : packed.shape[2]])
-
-    def _unpack(self, rows: Tensor) -> Tensor:
-        entries = rows.new_zeros(*rows.shape[:-1], self.COLUMNS, dtype=torch.int64)
-        for low, mask, shifts, packed in self._digits(rows):
-            words = torch.nn.functional.pad(packed, (0, 8 - packed.shape[-1])).view(torch.int64)
-            entries |= ((words >> shifts) & mask).flatten(-2) << low
+    def _unpack(self, rows: Tensor, tables: _SparseTables) -> Tensor:
+        lowest, *others = tables.digits
+        entries = lowest.read(rows)
+        for digit in others:
+            entries |= digit.read(rows) << digit.low
         return entries
+
+
+class _Digit(NamedTuple):
+    """Up to 7 bits of every entry of the sparse codec, so that eight digits fit into one int64."""
+
+    low: int  # its lowest bit in an entry
+    width: int
+    shifts: Tensor  # of the eight digits within their int64
+
+    @property
+    def mask(self) -> int:
+        return 2**self.width - 1
+
+    def bytes_in(self, rows: Tensor) -> Tensor:
+        """Returns the view of `rows` that holds this digit, (..., 4, width)."""
+        # One bit of all 32 entries takes 4 bytes.
+        packed = rows.narrow(-1, 2 + 4 * self.low, 4 * self.width)
+        return torch.unflatten(packed, -1, (4, self.width))
+
+    def read(self, rows: Tensor) -> Tensor:
+        """Returns this digit of all entries, (..., 32)."""
+        padded = torch.constant_pad_nd(self.bytes_in(rows), (0, 8 - self.width))
+        shifted = padded.view(torch.int64) >> self.shifts
+        return shifted.bitwise_and_(self.mask).flatten(-2)
+
+
+class _SparseTables(NamedTuple):
+    """The constant tensors of a sparse codec on one device."""
+
+    row_numbers: Tensor  # (s, 1)
+    signs: Tensor  # indexed by entry
+    rows: Tensor  # indexed by entry
+    digits: list[_Digit]
+
+
+@functools.cache
+def _sparse_tables(entry_bits: int, device: torch.device) -> _SparseTables:
+    # They are computed on the CPU. A blocking copy makes them safe to read on every stream.
+    entries = torch.arange(2**entry_bits, device="cpu")
+    # An entry that stands for no element adds zero to the first row.
+    signs = ((1 - 2 * (entries & 1)) * (entries > 1)).float()
+    rows = (entries // 2 - 1).clamp_min(0)
+    row_numbers = rows[2::2].int().unsqueeze(1)
+    digits = []
+    for low in range(0, entry_bits, 7):
+        width = min(7, entry_bits - low)
+        shifts = torch.arange(0, 8 * width, width, device="cpu")
+        digits.append(_Digit(low, width, shifts.to(device)))
+    return _SparseTables(row_numbers.to(device), signs.to(device), rows.to(device), digits)
 
 
 def _tiles(
@@ -238,4 +284,5 @@ def _tile_size(values: Tensor) -> int:
 
 
 def _is_finite(values: Tensor) -> bool:
-    return bool(values.isfinite().all())
+    # The maximum is NaN if any value is. `isfinite` would take twice as many operations.
+    return not values.numel() or math.isfinite(values.abs().max().item())
