@@ -64,6 +64,13 @@ def test_no_module_branches_on_the_kind_of_policy_rendezvous_or_transport():
     ]
 
 
+def test_the_state_that_threads_share_is_changed_only_through_its_methods():
+    assignment = re.compile(
+        r"(counters|replica|run_state|store|entry|context|runtime|workers)(\.\w+)+ [-+|&]?= "
+    )
+    assert [name for name, path in MODULES.items() if assignment.search(path.read_text())] == []
+
+
 def test_no_two_modules_need_each_other():
     """Not even by an import that is hidden in a function. Raises CycleError, naming them."""
     TopologicalSorter({name: imports_of_lasgd(path) for name, path in MODULES.items()}).prepare()
@@ -102,11 +109,12 @@ def test_drivers_know_no_algorithm_by_name(package):
 
 
 def test_importing_lasgd_starts_no_thread_and_imports_nothing_it_may_not_need():
-    code = (
-        "import sys, threading, lasgd\nassert threading.active_count() == 1, "
-        "threading.enumerate()\nheavy = {'torch', 'rich', 'kornia', 'sklearn', 'cyclopts', 'PIL', "
-        "'pydantic'} & set(sys.modules)\nassert not heavy, heavy\n"
-    )
+    code = """
+import sys, threading, lasgd
+assert threading.active_count() == 1, threading.enumerate()
+heavy = {'torch', 'rich', 'kornia', 'sklearn', 'cyclopts', 'PIL', 'pydantic'} & set(sys.modules)
+assert not heavy, heavy
+"""
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 

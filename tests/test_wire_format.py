@@ -22,7 +22,7 @@ from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.key_value_service import KeyValueService
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.core import status_header
-from lasgd.library.core.rank_counters import SHARED_STATISTICS
+from lasgd.library.core.rank_counters import SHARED_STATISTICS, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport
@@ -106,7 +106,7 @@ def wire_format() -> list[str]:
     )
     lines.add(f"ends {', '.join(EndReason.__members__)}")
     lines.add(f"report {', '.join([*RankReport.model_fields, *RankSummary.model_fields])}")
-    for values in (status_header.RankStatusField, status_header.RankRequestFlags, Health):
+    for values in (status_header.RankStatusField, RankRequestFlags, Health):
         lines.add(f"values {describe(values)}")
     lines |= {
         f"samples {name} {short_hash(b''.join(TARGETS[name].seeds()))}" for name in ENCODED_SAMPLES

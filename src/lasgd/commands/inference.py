@@ -156,9 +156,13 @@ def _print_predictions(rows: list[dict[str, Any]]) -> None:
         _print_table([("image", "class", "probability"), *table])
 
 
-def _print_table(rows: list[tuple[str, ...]]) -> None:
+def _escape_newlines(row: tuple[str, ...]) -> tuple[str, ...]:
     # A file name may contain a newline, which would break its row.
-    rows = [tuple(cell.replace("\n", "\\n") for cell in row) for row in rows]
+    return tuple(cell.replace("\n", "\\n") for cell in row)
+
+
+def _print_table(rows: list[tuple[str, ...]]) -> None:
+    rows = [_escape_newlines(row) for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print_line("  ".join(map(str.ljust, row, widths)).rstrip())

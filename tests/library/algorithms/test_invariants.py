@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from helpers import alone, small_model, train_step
 from lasgd.library.common.errors import PeerError
+from lasgd.library.core.rank_counters import RankRequestFlags
 from scripted_driver import Point, Ranks, towards, vector
 
 
@@ -286,7 +287,7 @@ def test_independent_ranks_end_at_their_own_share_of_the_budget_once():
         assert ranks.run_states[0].end is None
         ranks.step(0, towards(1.0))
     assert ranks.run_states[0].end.name == "SAMPLES"
-    ranks.tallies[0].wants_stop = True
+    ranks.tallies[0].request(RankRequestFlags.END)
     ranks.step(0)
     assert ranks.run_states[0].end.name == "SAMPLES"
     assert ranks.run_states[0].checkpoint == 0

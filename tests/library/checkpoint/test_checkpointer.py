@@ -30,6 +30,7 @@ from lasgd.library.checkpoint.stateful import RngState
 from lasgd.library.checkpoint.storage import ShardStorage, load_shard
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
 from shared.attach_options import attach_arguments
@@ -267,10 +268,8 @@ def test_in_an_elastic_run_the_leader_saves_for_all_ranks_even_when_it_leaves(st
     ) == ([], 1)
     leader.save(1)
     assert complete_checkpoints(tmp_path) == [(1, 1)]
-    leader.averaging.runtime.run_state.samples, leader.averaging.runtime.counters.is_leaving = (
-        70,
-        True,
-    )
+    leader.averaging.runtime.run_state.samples = 70
+    leader.averaging.runtime.counters.request(RankRequestFlags.LEAVING)
     leader.save(1)
     resumed = start(3)
     assert resume(resumed) == [1] * 3

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
 from lasgd.library.core.communication_controller import MAX_FRAGMENTS, CommunicationController
-from lasgd.library.core.rank_counters import RankCounters, StalenessStats
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags, StalenessStats
 from lasgd.library.core.round_pace import INITIAL_ROUND_INTERVAL_S, MAX_ROUND_INTERVAL_S
 from lasgd.library.core.run_membership import HealthIncident
 from lasgd.library.core.run_state import EndReason, SharedRunState
@@ -21,8 +21,10 @@ from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import MAX_FIRST_STEP_S
 
 
-def counters(samples=0, step_s=0.0, **flags) -> RankCounters:
-    return RankCounters(1, local_steps=samples, samples=samples, recent_s=[step_s], **flags)
+def counters(samples=0, step_s=0.0, wants_stop=False, **fields) -> RankCounters:
+    result = RankCounters(1, local_steps=samples, samples=samples, recent_s=[step_s], **fields)
+    result.request(RankRequestFlags.END, wants_stop)
+    return result
 
 
 def agree(

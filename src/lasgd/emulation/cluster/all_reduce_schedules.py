@@ -86,7 +86,8 @@ def _reduce(members: Sequence[int]) -> list[AllReduceStep]:
 
 
 def _reverse(steps: Sequence[AllReduceStep]) -> list[AllReduceStep]:
-    return [
-        AllReduceStep([(target, source) for source, target in step.pairs], step.fraction)
-        for step in reversed(steps)
-    ]
+    reversed_steps = []
+    for step in reversed(steps):
+        pairs = [(target, source) for source, target in step.pairs]
+        reversed_steps.append(AllReduceStep(pairs, step.fraction))
+    return reversed_steps

@@ -33,9 +33,10 @@ def time_to_target_table(data: ComparisonData, condition: str) -> ReportTable:
         time_to_target = "not reached"
         if times:
             time_to_target = _format_range(runs, "seconds_to_target", format_seconds)
+        learning_rates = sorted({run.stats["lr"] for run in planned})
         row = {
             "algorithm": label,
-            "lr": ", ".join(f"{lr:g}" for lr in sorted({run.stats["lr"] for run in planned})),
+            "lr": ", ".join(f"{lr:g}" for lr in learning_rates),
             "time to target": time_to_target,
             "seeds that reached it": f"{len(times)} of {len(planned)}",
             f"speedup over {data.reference}": _format_speedup(data, condition, label),
@@ -124,11 +125,10 @@ def lr_grid_table(data: ComparisonData) -> ReportTable:
     cells: dict[tuple[str, str], dict[float, Mapping[str, Any]]] = {}
     for trial in data.lr_trials:
         cells.setdefault((trial["algorithm"], trial["condition"]), {})[trial["lr"]] = trial
-    rows = [
-        {"algorithm": label, "condition": condition}
-        | {f"lr {lr:g}": _format_trial(trials.get(lr)) for lr in values}
-        for (label, condition), trials in cells.items()
-    ]
+    rows = []
+    for (label, condition), trials in cells.items():
+        results = {f"lr {lr:g}": _format_trial(trials.get(lr)) for lr in values}
+        rows.append({"algorithm": label, "condition": condition} | results)
     return ReportTable(rows)
 
 

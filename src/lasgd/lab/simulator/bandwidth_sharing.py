@@ -52,10 +52,9 @@ def max_min_rates(
     # sum of their weights. A rising flow has the rate `level * weight`.
     remaining = {link: capacities[link] for link in crossing}
     rising = {link: len(crossed_by) for link, crossed_by in crossing.items()}
-    slope = {
-        link: math.fsum(weights[flow] for flow in crossed_by)
-        for link, crossed_by in crossing.items()
-    }
+    slope = {}
+    for link, crossed_by in crossing.items():
+        slope[link] = math.fsum(weights[flow] for flow in crossed_by)
     for link, capacity in remaining.items():
         if not capacity > 0:
             raise ValueError(f"capacity of {link} is {capacity}; expected more than 0")

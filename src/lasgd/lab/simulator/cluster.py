@@ -343,7 +343,7 @@ class SimulatedCluster:
         if rank.left_s is None:
             rank.left_s = self.clock.now_s
             rank.compute_s = counters.boundary_s - counters.waited_s
-            counters.has_left = True
+            counters.record_loop_end()
 
     def _close(self, coroutine: RankCoroutine) -> None:
         """Marks a coroutine as ended, and resumes the one that waits for its end, if any."""

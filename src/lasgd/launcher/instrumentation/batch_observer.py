@@ -115,7 +115,7 @@ class BatchObserver:
         self._received = [earlier for earlier in self._received if not earlier.is_evaluation]
 
     def _record_batch(self, received: Pass) -> None:
-        received.is_evaluation = not torch.is_grad_enabled()
+        received.record_mode(torch.is_grad_enabled())
         if received not in self._received:
             self._received = [*self._received, received][-MAX_RECENT_PASSES:]
         data = self._samplers.data
@@ -134,9 +134,7 @@ class BatchObserver:
             return
         # This is read first, because it includes the batch fetched ahead once the pass is closed.
         trained = self._tracker.trained
-        closed.is_closed = True
-        if closed.is_direct:
-            closed.loader.reported_length = closed.received
+        closed.close()
         if closed is self._tracker.current and not data.is_cut_short():
             self._pacing.make_up(trained, data.length - closed.received)
 
@@ -209,7 +207,7 @@ class BatchObserver:
                 self._pacing.make_up(0, data.length - stepped.received)
         if not stepped.is_shared:
             # The step shows that it is a training pass, so its batches so far count after all.
-            stepped.is_shared = True
+            stepped.share()
             self._new_batches = stepped.received
         self._unshared_steps = 0
 

@@ -56,6 +56,20 @@ class Pass:
     received_at_steps: list[int] = field(default_factory=list)
     """The first two different values that `received` had at optimizer steps."""
 
+    def record_mode(self, is_grad_enabled: bool) -> None:
+        """Records the mode in which the program has received a batch."""
+        self.is_evaluation = not is_grad_enabled
+
+    def share(self) -> None:
+        """Takes the remaining batches from the schedule."""
+        self.is_shared = True
+
+    def close(self) -> None:
+        """Ends the pass, whose loader then reports the length that it has really had."""
+        self.is_closed = True
+        if self.is_direct:
+            self.loader.report_length(self.received)
+
 
 class PassTracker:
     """Follows which batch of which pass the program is training on."""

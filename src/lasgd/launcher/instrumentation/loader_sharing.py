@@ -79,7 +79,7 @@ class LoaderSharing:
     def forget_reported_lengths(self) -> None:
         """Makes all loaders report their planned length again, instead of their last pass's."""
         for loader in list(self._loaders.values()):
-            loader.reported_length = None
+            loader.report_length(None)
 
     # Called by the patches
 
@@ -127,7 +127,7 @@ class LoaderSharing:
         loader = self._loaders.get(id(sampler))
         if loader is None or not self._role.is_active:
             return original(sampler)
-        loader.reported_length = None
+        loader.report_length(None)
         data = self._shared_data(loader)
         run = self._run
         group = self._role.group

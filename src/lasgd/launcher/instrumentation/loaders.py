@@ -76,6 +76,10 @@ class LoaderInfo:
         self._orders: dict[int, list[Any]] = {}
         self._passes: SamplerPasses | None = None
 
+    def report_length(self, batches: int | None) -> None:
+        """Makes `len` of the loader return `batches`, or with None its planned length."""
+        self.reported_length = batches
+
     @property
     def dataset(self) -> Any:
         """The loader's dataset."""
@@ -159,11 +163,11 @@ class LoaderInfo:
 def guess_training_loader(loaders: Sequence[LoaderInfo], latest: LoaderInfo) -> LoaderInfo | None:
     """Returns the likeliest training loader among `loaders`, given in the order of creation."""
     candidates = []
-    most_samples = 0
+    max_samples = 0
     for loader in loaders:
-        if loader.batches and MIN_TRAINING_RATIO * loader.samples > most_samples:
+        if loader.batches and MIN_TRAINING_RATIO * loader.samples > max_samples:
             candidates.append(loader)
-        most_samples = max(most_samples, loader.samples)
+        max_samples = max(max_samples, loader.samples)
 
     def likelihood(loader: LoaderInfo) -> tuple[bool, int, bool]:
         # In a tie `latest` wins, because the others may be left over from attempts with other

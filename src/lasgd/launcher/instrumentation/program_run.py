@@ -245,8 +245,8 @@ class ProgramRun:
         # The ranks' speeds are computed from this size. It must not follow the first step of a
         # pass, which seems larger if the program fetches ahead.
         self._step_sizes.append(samples)
-        counters.batch_size = statistics.median_low(self._step_sizes)
-        counters.samples += samples
+        counters.set_batch_size(statistics.median_low(self._step_sizes))
+        counters.add_samples(samples)
 
     def _check_for_duplicate_batches(self) -> None:
         check = self.averaging.runtime.duplicate_check
@@ -319,7 +319,7 @@ class ProgramRun:
             runtime.on_idle()
         waited_s = time.monotonic() - begin_s
         self._epoch_waits_s += waited_s
-        runtime.counters.waited_s += waited_s
+        runtime.counters.add_wait(waited_s)
 
     def _remaining_wait_s(self, position: Position, waited_s: float) -> float:
         """Returns how much longer to wait at `position`, after `waited_s` in this wait."""
@@ -392,7 +392,7 @@ class ProgramRun:
             if self._is_served(position):
                 break
         self._status = self._status._replace(wants_snapshot=False)
-        runtime.counters.waited_s += time.monotonic() - begin_s
+        runtime.counters.add_wait(time.monotonic() - begin_s)
 
     def _wait_rounds(self) -> Iterator[None]:
         """Yields whenever the exchange may have changed, until rounds have stalled.

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from lasgd.library.common.protocol import require
 from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.runtime.engine.rank_context import RankContext
 
 MAX_LEARNING_RATES = 4
@@ -191,7 +192,7 @@ class StatusExchange:
         replica = self._context.replica
         if self.ended_by is not None:
             # The run stops one round after the end, when every rank knows of it.
-            self._context.replica.counters.wants_stop = True
+            self._context.replica.counters.request(RankRequestFlags.END)
         elif ended:
             self._end_run(ended[0])
         elif self._requested is not None and replica.layout is self._layout:

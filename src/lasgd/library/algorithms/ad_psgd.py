@@ -129,4 +129,4 @@ def _average_with(peer: int, replica: Replica) -> Requests:
     pair = WeightedMean(sent, 0.5)
     pair.add(message, 0.5)
     replica.correct(fragment, sent, pair.mean())
-    replica.counters.exchanges += 1
+    replica.counters.count_exchange()

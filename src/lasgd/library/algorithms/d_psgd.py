@@ -85,7 +85,7 @@ def _mixing_steps(
             yield StepOptimizer()
         replica.correct(fragment, sent, mixed.mean())
         replica.merge()
-        replica.counters.exchanges += 1
+        replica.counters.count_exchange()
         if is_healthy:
             yield StepOptimizer()
 

@@ -75,7 +75,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
             break
         replica.correct(fragment, sent, pull_towards(message.values, sent, alpha))
         replica.merge()
-        replica.counters.exchanges += 1
+        replica.counters.count_exchange()
         steps = run_state.local_steps_between_rounds
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)

@@ -25,9 +25,10 @@ from lasgd.library.core.algorithm_requests import (
     FailedResponse,
     Requests,
 )
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import RankRequestFlags, RankStatusField, flags_by_rank
+from lasgd.library.core.status_header import RankStatusField, flags_by_rank
 from lasgd.library.core.tensor_survey import SurveyResult
 from lasgd.library.core.write_rounds import ResetFactors
 

@@ -72,4 +72,4 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
             return
         w = mixture.weight
         replica.correct(fragment, sent, mixture.mean())
-        replica.counters.exchanges += 1
+        replica.counters.count_exchange()

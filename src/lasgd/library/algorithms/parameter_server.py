@@ -73,7 +73,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
         other_updates = message.tag - version - 1  # the new version also counts this worker's
         replica.counters.staleness.add(other_updates)
-        replica.counters.exchanges += 1
+        replica.counters.count_exchange()
         server_model = message.values
         version = message.tag
         replica.adopt(fragment, AllReduceResult(server_model))

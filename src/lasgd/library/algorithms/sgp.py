@@ -70,7 +70,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         w = mixture.weight
         replica.correct(fragment, sent, mixture.mean())
         replica.merge()
-        replica.counters.exchanges += 1
+        replica.counters.count_exchange()
     yield from final_average(replica, run_state)
 
 

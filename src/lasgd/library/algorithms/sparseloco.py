@@ -110,7 +110,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
             codec.outer_step(theta, healthy, settings.outer_lr)
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()
-        replica.counters.exchanges += 1
+        replica.counters.count_exchange()
         steps = run_state.local_steps_between_rounds
 
 

@@ -76,7 +76,7 @@ class CheckpointRestorer:
                 f"the resumed run began with {', '.join(saved_lrs)} and keeps its own. To train "
                 "with other values, use another folder"
             )
-            self._origin.initial_lrs = saved_lrs
+            self._origin.record_resumed(saved_lrs)
         runtime.load_state_dict(shard.pop("averaging"))
         self._loaded = shard
 
@@ -90,7 +90,7 @@ class CheckpointRestorer:
         """Returns this rank's shard of the checkpoint that all agree on, and adds to `warnings`."""
         timeout_s = self._runtime.config.start_timeout_s
         attempts = self._group.wait_gather("attempt", _new_attempt(), timeout_s, schema=RandomId)
-        self._origin.attempt = attempts[0]
+        self._origin.begin_attempt(attempts[0])
         selector = CheckpointSelector(
             source, self._folder, self._group, self._runtime, self._objects
         )
@@ -107,7 +107,7 @@ class CheckpointRestorer:
 
     def wait_restored_after_joining(self, source: Path) -> None:
         """Restores what the run could not give this rank, from the rank's own disk."""
-        self._origin.attempt = _new_attempt()
+        self._origin.begin_attempt(_new_attempt())
         shard = self._exchange.wait_distributed(lambda: self._read_newest(source), self._objects)
         if not shard:
             return
@@ -137,7 +137,7 @@ class CheckpointRestorer:
                 f"the checkpoint in {source} belongs to another model. Use another folder"
             )
         if newest.samples > run_state.samples:
-            self._origin.samples_on_disk = newest.samples
+            self._origin.protect_checkpoint(newest.samples)
             self._warn(
                 f"this rank has joined a run at {run_state.samples:,} samples, although its "
                 f"checkpoint in {source} has {newest.samples:,}. It is kept until the run has "

@@ -47,6 +47,18 @@ class RunOrigin:
     samples_on_disk: int = 0
     """The samples of this rank's checkpoint, if it is ahead of the run that the rank has joined."""
 
+    def begin_attempt(self, attempt: str) -> None:
+        """Sets the random ID of this launch."""
+        self.attempt = attempt
+
+    def record_resumed(self, initial_lrs: list[str]) -> None:
+        """Records that the run continues one that began with these learning rates."""
+        self.initial_lrs = initial_lrs
+
+    def protect_checkpoint(self, samples: int) -> None:
+        """Keeps this rank's checkpoint of `samples` until the run has caught up with it."""
+        self.samples_on_disk = samples
+
 
 def run_budget(runtime: RankRuntime) -> list[float | None]:
     """Returns the run's budget in samples and in seconds, as a checkpoint stores it."""
@@ -88,13 +100,13 @@ class CheckpointSaver:
         # The run continues with the highest number on any disk, but that checkpoint may be
         # unusable. The loaded one must be kept until all ranks have saved a newer one.
         runtime.run_state.milestones.set_durable_checkpoint(self._last_saved)
-        runtime.counters.saved_checkpoint = self._last_saved
+        runtime.counters.record_checkpoint(self._last_saved)
         self._last_trigger = self._trigger()
 
     def save_if_due(self) -> None:
         """Implements `Checkpointer.save_if_due`."""
         runtime = self._runtime
-        runtime.counters.saved_checkpoint = self._last_saved  # for the header of the next round
+        runtime.counters.record_checkpoint(self._last_saved)  # for the header of the next round
         has_departed = runtime.run_state.end is EndReason.DEPARTED
         trigger = self._trigger()
         if trigger == self._last_trigger:
@@ -190,7 +202,7 @@ class CheckpointSaver:
         # step. Only the wait for the disk is left to the writer thread.
         complete_file = storage.start_save(number, shard)
         was_healthy = is_healthy(shard, self._averaged)
-        runtime.counters.waited_s += time.monotonic() - begin_s
+        runtime.counters.add_wait(time.monotonic() - begin_s)
 
         def complete_write() -> None:
             complete_file()

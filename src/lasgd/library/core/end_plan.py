@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from lasgd.library.core.milestones import Milestones
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import RankRequestFlags, RankStatusField
+from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import has_health, has_mean, is_requested
 
 END_SHARE = 0.04
@@ -79,14 +79,14 @@ class EndPlan:
         self, counters: RankCounters, is_budget_used: bool, milestones: Milestones
     ) -> None:
         """Replaces `decide` for ranks that never communicate, and know only their `counters`."""
-        if counters.wants_stop:
+        if counters.has_requested(RankRequestFlags.END):
             milestones.add_checkpoint()
             self.reason = EndReason.STOP
         elif counters.has_left:
             self.reason = EndReason.LEFT
         elif is_budget_used:
             self.reason = EndReason.SAMPLES
-        elif counters.wants_finish:
+        elif counters.has_requested(RankRequestFlags.FINISH):
             self.reason = EndReason.EARLY
 
     def end_now(self, reason: EndReason) -> None:

@@ -52,6 +52,7 @@ MOVES: dict[tuple[ResidualState, str], ResidualState] = {
     (ResidualState.CORRECTION, "apply"): ResidualState.EMPTY,
     (ResidualState.CORRECTION, "apply partially"): ResidualState.REMAINDER,
     (ResidualState.REPLACEMENT, "apply"): ResidualState.EMPTY,
+    (ResidualState.REPLACEMENT, "discard"): ResidualState.EMPTY,
     (ResidualState.EMPTY, "load"): ResidualState.REMAINDER,
     (ResidualState.REMAINDER, "load"): ResidualState.REMAINDER,
 }
@@ -111,6 +112,19 @@ class FragmentState:
         if self.copies is None or event != "correct":
             self.copied_step = None
         self.state = next_state
+
+    def discard_copy(self) -> None:
+        """Marks the copy of x as invalid."""
+        self.copied_step = None
+
+    def keep_copy_in(self, copies: Mapping[str, Tensor] | None) -> None:
+        """Discards the copy of x, and stores later ones in `copies`, or else in the residual."""
+        self.copies = copies
+        self.discard_copy()
+
+    def await_mean(self, is_needed: bool) -> None:
+        """Sets whether the rank needs the next mean of this fragment to recover."""
+        self.awaits_mean = is_needed
 
     # Training thread
 
@@ -190,6 +204,15 @@ class FragmentState:
                     torch._foreach_copy_(group.sent, group.views_in(self.copies))
         self._add_residual()
 
+    def read_mean(self, latest_mean: Tensor, step: int) -> None:
+        """Writes the `latest_mean` into the send buffer in place of z, after `step` local steps."""
+        self.views.sent.copy_(latest_mean)
+        self.sent_step = step
+
+    def record_averaged(self) -> None:
+        """Records that a round has given all ranks a common mean of this fragment."""
+        self.lacks_mean = False
+
     def _add_residual(self) -> None:
         """Turns x in the send buffer into z."""
         views = self.views
@@ -248,8 +271,11 @@ class FragmentState:
             views.sent_parameters.copy_(previous_mean)
         self.add_correction(mean, has_buffers=self.is_readable)
 
-    def continue_from(self, previous: Sequence[FragmentState]) -> None:
-        """Inherits the state of the fragments that covered these elements before a repartition."""
+    def continue_from(self, previous: Sequence[FragmentState], is_extended: bool = False) -> None:
+        """Inherits the state of the fragments that covered these elements before a repartition.
+
+        `is_extended` means that the layout has gained parameters, which have no mean yet.
+        """
         states = {old.state for old in previous}
         # If only some fragments hold a replacement, the rank is recovering and will receive the
         # mean of every new fragment anyway.
@@ -260,7 +286,7 @@ class FragmentState:
             ResidualState.EMPTY,
         )
         self.state = next(state for state in order if state in states)
-        self.lacks_mean = any(old.lacks_mean for old in previous)
+        self.lacks_mean = is_extended or any(old.lacks_mean for old in previous)
         pending_since = [old.pending_since_step for old in previous if old.is_pending]
         self.pending_since_step = min(pending_since, default=0)
         self.sent_step = min(old.sent_step for old in previous)

@@ -170,8 +170,7 @@ class FragmentStore:
         with self.lock:
             self.copies = copies
             for entry in self.states:
-                entry.copies = copies
-                entry.copied_step = None
+                entry.keep_copy_in(copies)
 
     def _needs_own_copies(self, fragments: int) -> bool:
         # A copy in the residual's memory is lost with the next correction. So the latest mean must
@@ -219,22 +218,21 @@ class FragmentStore:
         self._set_states(partition.states)
 
         for entry in self.states:
-            entry.copies = partition.copies
+            entry.keep_copy_in(partition.copies)
             if partition.new_layout is None:
                 _inherit_from_overlapping(entry, old_states)
             else:
                 # Offsets have changed, so the elements may come from any of the old fragments.
-                entry.continue_from(old_states)
-                entry.lacks_mean = True
-            entry.awaits_mean = awaits_mean
+                entry.continue_from(old_states, is_extended=True)
+            entry.await_mean(awaits_mean)
 
     def _move_to(self, layout: FlatLayout, residual: Tensor) -> None:
         """Copies the residual and the latest mean into vectors of another layout."""
         for entry in self.states:
             if entry.state is ResidualState.REPLACEMENT and not self.is_released:
-                entry.state = ResidualState.EMPTY  # it lacks the new parameters
+                entry.move("discard")  # it lacks the new parameters
             entry.clear_unused(entry.views.fragment)
-            entry.copied_step = None
+            entry.discard_copy()
         layout.convert(self.residual, self.layout, residual, from_model=self.is_released)
         if self.latest_mean is not None:
             self.latest_mean.relocate(

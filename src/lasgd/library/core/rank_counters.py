@@ -6,6 +6,7 @@ import math
 from array import array
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import IntFlag
 from typing import NamedTuple
 
 from lasgd.library.common.protocol import MAX_SECONDS
@@ -15,6 +16,27 @@ RECENT_STEPS = 9
 
 RECENT_MERGES = 10
 """The approximate window, in merges, of the moving average of staleness."""
+
+
+class RankRequestFlags(IntFlag):
+    """The actions that one rank can request from all, in the status header of a round."""
+
+    END = 1  # stop the run early
+    CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
+    LEAVING = 4  # this rank is about to leave, so rounds run back to back
+    ABORT = 8  # stop the run early because of an error in the script, but with a final average
+    FINISH = 16  # end the run as if its budget were used
+    WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
+    # add parameters to the flat vector after this round, because this rank has unfrozen them
+    EXTEND = 64
+    FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
+    # let the other ranks carry the outer momentum, because this rank sends the latest mean
+    NO_UPDATE = 256
+    SURVEY = 512  # agree on the scales at which the updates of each tensor are compressed
+    CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
+    WRITES = 2048  # pause averaging, because the script has written to this rank's weights
+    RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
+    UPDATES_FROZEN = 8192  # average a frozen module that changes. Only if all ranks set it
 
 
 @dataclass(slots=True)
@@ -45,7 +67,10 @@ class StalenessStats:
 
 @dataclass(slots=True)
 class RankCounters:
-    """One rank's counts, timings and requests, which any thread may read without a lock."""
+    """One rank's counts, timings and requests, which any thread may read without a lock.
+
+    Only its methods change them.
+    """
 
     batch_size: int
     rank: int = 0
@@ -60,55 +85,10 @@ class RankCounters:
     """The mean of the losses that this rank logged recently, or NaN before the first one."""
     has_left: bool = False
     """True once the rank's training loop has ended. Its replica still participates in rounds."""
-    wants_stop: bool = False
-    """True if this rank requests that all ranks stop early, for example after Ctrl-C."""
-    wants_abort: bool = False
-    """True if this rank requests an early stop with a final average, because its script cannot
-    continue."""
-    wants_finish: bool = False
-    """True if this rank requests that the run ends as if its budget were used, as in early
-    stopping."""
-    wants_change: bool = False
-    """True if this rank requests a membership change, because a rank waits to join or leave."""
-    wants_extension: bool = False
-    """True if this rank trains parameters that are not averaged yet."""
-    lacks_mean: bool = False
-    """True if such parameters have been added, and not all fragments have been averaged since."""
-    updates_frozen: bool = False
-    """True if this rank's script updates a frozen module that is not averaged yet."""
-    has_update: bool = True
-    """False if this rank sends the latest mean in the current round, because it has no new weights
-    to send."""
-    has_writes: bool = False
-    """True if the script has written to this rank's weights, and the ranks have not averaged that
-    yet."""
-    is_ready_for_reset: bool = False
-    """True if this rank has handed over all its weights, and the others need not wait for it to
-    write to them."""
-    wants_survey: bool = False
-    """True if the scales at which updates are compressed no longer suit this rank's updates."""
-    wants_weighting: bool = False
-    """True if this rank has found that the ranks' data differs, and requests weighting by shard."""
-    can_correct_drift: bool = False
-    """True once this rank is ready to accumulate its drift from the mean."""
-    is_leaving: bool = False
-    """True if this rank is about to leave the run while the others continue."""
     saved_checkpoint: int = 0
     """Number of the newest checkpoint that this rank has on disk, free of NaN and Inf."""
-
-    upload_s: float = 0.0
-    """The value of the header's `UPLOAD_COLUMN`. Written by the communicator."""
     first_batch: int = 0
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
-    checksum: int = 0
-    """The checksum of the latest average that this rank received; 0 if there is none."""
-    scalar: tuple[int, float] = (0, 0.0)
-    """The key and the value of the user's scalar that the next round sends. Written by the
-    communicator."""
-
-    sampler_report: tuple[float, ...] = ()
-    """The header columns for the sample schedule, which the communicator sets before a round; empty
-    without one."""
 
     started_s: float | None = None
     """The time.monotonic() at which training started, or None before that."""
@@ -120,6 +100,71 @@ class RankCounters:
         default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False
     )
     """A ring buffer of the seconds that recent local steps took; 0 for steps not yet taken."""
+    # Several threads make requests. Adding to a set is atomic, and `|=` on an integer is not.
+    _requests: set[RankRequestFlags] = field(default_factory=set, init=False)
+
+    # Requests to the other ranks
+
+    def request(self, flag: RankRequestFlags, is_wanted: bool = True) -> None:
+        """Sets or clears a flag, which every round carries from now on. Thread- and signal-safe."""
+        if is_wanted:
+            self._requests.add(flag)
+        else:
+            self._requests.discard(flag)
+
+    def has_requested(self, flag: RankRequestFlags) -> bool:
+        """Returns whether this rank's `flag` is set."""
+        return flag in self._requests
+
+    @property
+    def requests(self) -> int:
+        """The combination of all flags that are set."""
+        return sum(self._requests.copy())
+
+    @property
+    def is_leaving(self) -> bool:
+        """True if this rank is about to leave the run while the others continue."""
+        return RankRequestFlags.LEAVING in self._requests
+
+    # Events
+
+    def add_samples(self, samples: int) -> None:
+        """Corrects the sample count, in which each step has `batch_size`. It may be negative."""
+        self.samples += samples
+
+    def set_batch_size(self, batch_size: int) -> None:
+        """Sets the samples that each of the following steps counts."""
+        self.batch_size = batch_size
+
+    def add_wait(self, seconds: float) -> None:
+        """Counts time for which the training thread has waited."""
+        self.waited_s += seconds
+
+    def count_exchange(self) -> None:
+        """Counts a completed point-to-point exchange."""
+        self.exchanges += 1
+
+    def record_loss(self, loss: float) -> None:
+        """Records the mean of the recently logged losses."""
+        self.loss = loss
+
+    def record_first_batch(self, batch_hash: int) -> None:
+        """Records the hash of the first batch."""
+        self.first_batch = batch_hash
+
+    def record_checkpoint(self, number: int) -> None:
+        """Records that this rank no longer needs any checkpoint before `number`."""
+        self.saved_checkpoint = number
+
+    def record_loop_end(self) -> None:
+        """Records that this rank takes no more local steps."""
+        self.has_left = True
+
+    # Steps and time
+
+    def continue_clock(self, elapsed_s: float) -> None:
+        """Counts the seconds for which the run has trained before this rank joined it."""
+        self.earlier_s = elapsed_s
 
     def count_step(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
@@ -212,7 +257,7 @@ class StepTimer:
         step's first wait and "update" after it. `drops_step` means that the current local step will
         not be completed.
         """
-        self.counters.waited_s += end_s - begin_s
+        self.counters.add_wait(end_s - begin_s)
         if self.has_gradient:
             self._record_until(begin_s, before)
             self._since_s = end_s

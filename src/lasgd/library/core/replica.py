@@ -62,7 +62,7 @@ from lasgd.library.core.fragment_state import FragmentState, ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health, NodeHealth
 from lasgd.library.core.replica_hooks import NO_HOOKS, ReplicaHooks
 from lasgd.library.core.replica_recovery import Recovery
@@ -140,7 +140,7 @@ class Replica:
         """
         store = self.store
         self._copy_schedule.count_round()
-        self.counters.is_ready_for_reset = False
+        self.counters.request(RankRequestFlags.RESET, is_wanted=False)
         with self.fences.side_stream():
             store.separate_copies_if_needed()  # here, because a step boundary must not allocate
             entry = store.states[fragment.index]
@@ -148,7 +148,7 @@ class Replica:
                 self.fences.before_communicator_access()
                 self.write_rounds.read_writes(treatment)
                 # Outer momentum would amplify an external write, so separate rounds average it.
-                has_copy = entry.is_readable and not self.counters.has_writes
+                has_copy = entry.is_readable and not self.write_rounds.has_writes
                 if has_copy:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()
@@ -156,8 +156,8 @@ class Replica:
             self.write_rounds.restart_return_if_written()
             is_usable = has_copy and self._check_copy(entry, treatment)
             if not is_usable:
-                entry.views.sent.copy_(store.latest_mean_of(fragment))  # s <- m'
-                entry.sent_step = self.counters.local_steps
+                latest = store.latest_mean_of(fragment)
+                entry.read_mean(latest, self.counters.local_steps)  # s <- m'
 
             # A recovering rank sends zeros instead of either (`_create_input`). It counts as having
             # an update, because `correct` would otherwise leave out its outer momentum.
@@ -209,7 +209,7 @@ class Replica:
             views.sent.zero_()  # weight 0 alone would not keep NaN out of the sum
         if self.latest_mean is not None:
             self.latest_mean.save_previous(views)
-        self.counters.has_update = has_update
+        self.counters.request(RankRequestFlags.NO_UPDATE, not has_update)
         values = views.sent if self.sends_from_device else self.store.to_host(views.sent)
         return AllReduceInput(
             values,
@@ -262,7 +262,7 @@ class Replica:
         views = entry.views
         latest = self.latest_mean
         assert not momentum or latest is not None, "created without keeps_mean"
-        entry.lacks_mean = False
+        entry.record_averaged()
 
         with self.fences.side_stream():
             received = self._to_residual_device(outcome.values)
@@ -332,7 +332,7 @@ class Replica:
             entry.catch_up(mean, previous, 1.0 - momentum)  # z <- m + (1 - beta) (z - m')
         else:
             entry.replace(mean)  # z <- m
-        entry.awaits_mean = False
+        entry.await_mean(False)
 
     def _own_momenta(
         self,
@@ -357,8 +357,8 @@ class Replica:
         """Applies all pending corrections to the model: x <- x + r ;  r <- 0.
 
         Call it on the training thread, between two optimizer steps. Corrections that cannot be
-        applied now stay pending for the next call. It allocates no tensors, and blocks only when a
-        multi-GPU node finishes a recovery.
+        applied now stay pending for the next call. Only the end of a recovery may allocate tensors,
+        or block on a multi-GPU node.
         """
         store = self.store
         if not self._acquire_for_merge():
@@ -461,7 +461,7 @@ class Replica:
             return
         with self.store.lock:
             for entry in self.store.states:
-                entry.copied_step = None
+                entry.discard_copy()
             self._copy(self.store.states)
 
     def request_all_copies(self) -> None:
@@ -544,7 +544,7 @@ class Replica:
             with self.store.lock:
                 self.fences.before_communicator_access()
                 entry.replace(outcome.values)
-                entry.awaits_mean = False
+                entry.await_mean(False)
             self.fences.wait_side_stream()  # after sparse rounds, this is a copy within the device
 
     @torch.no_grad()

@@ -34,7 +34,7 @@ def wait_state(
             f"the communicator did not release the residual within {timeout_s:g} s, so its "
             "state cannot be saved. Raise timeout_s if the machine is busy"
         )
-    counters.waited_s += time.monotonic() - begin_s
+    counters.add_wait(time.monotonic() - begin_s)
     try:
         store.fences.before_saving()
         state = {"residual": _copy_corrections(store), "is_recovering": recovery.is_recovering}

@@ -91,7 +91,7 @@ class Recovery:
             if is_needed:
                 self.latest_reason = reason
             for entry in self._store.states:
-                entry.awaits_mean = is_needed
+                entry.await_mean(is_needed)
 
     def cancel_if_diverged(self) -> None:
         """Lets a rank that has diverged, but is finite, continue with its own weights."""

@@ -14,8 +14,9 @@ import numpy as np
 
 from lasgd.library.core.codecs import Codec, find_codec
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS, CommunicationController
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.run_membership import RunMembership
-from lasgd.library.core.status_header import RankRequestFlags, RankStatusField, flags_by_rank
+from lasgd.library.core.status_header import RankStatusField, flags_by_rank
 from lasgd.library.core.status_table import is_requested, upload_times_s
 from lasgd.library.core.upload_shares import UploadShares
 

@@ -11,8 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import RankRequestFlags, RankStatusField, flags_by_rank
+from lasgd.library.core.status_header import RankStatusField, flags_by_rank
 from lasgd.library.core.status_table import has_health, has_mean, is_requested, unhealthy_ranks
 
 

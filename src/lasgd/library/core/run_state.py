@@ -43,7 +43,7 @@ from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.end_plan import EndPlan, EndReason
 from lasgd.library.core.milestones import Milestones
 from lasgd.library.core.ranges import count
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.round_format import RoundFormat, wire_name
 from lasgd.library.core.round_pace import RoundPace
@@ -54,8 +54,9 @@ from lasgd.library.core.sample_schedule import SampleSchedule, check_datasets
 from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
-    RankRequestFlags,
+    NO_REPORT,
     RankStatusField,
+    RoundReport,
     full_row,
 )
 from lasgd.library.core.status_table import is_requested
@@ -156,6 +157,7 @@ class SharedRunState:
         health: Health,
         round_s: float,
         num_fragments: int,
+        report: RoundReport = NO_REPORT,
     ) -> Tensor:
         """Returns the status header for the next all-reduce, with only this rank's row filled.
 
@@ -168,7 +170,8 @@ class SharedRunState:
         # busy threads than cores the communicator would wait milliseconds to get it back.
         table = self._header.numpy()
         table.fill(0.0)
-        table[self.members.index(rank)] = full_row(counters, weight, health, round_s, num_fragments)
+        row = full_row(counters, weight, health, round_s, num_fragments, report)
+        table[self.members.index(rank)] = row
         return self._header
 
     def agree(self, outcome: AllReduceResult | FailedResponse) -> None:

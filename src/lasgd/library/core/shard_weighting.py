@@ -17,7 +17,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from lasgd.library.core.status_header import RankRequestFlags, RankStatusField
+from lasgd.library.core.rank_counters import RankRequestFlags
+from lasgd.library.core.status_header import RankStatusField
 
 WINDOW_STEPS = 50
 """Steps are counted with exponential forgetting, over this many steps of the average rank."""

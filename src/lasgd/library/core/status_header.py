@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from enum import IntEnum, IntFlag, auto
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 import numpy as np
 
 from lasgd.library.common.protocol import MAX_SECONDS, malformed
 from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
-from lasgd.library.core.rank_counters import SHARED_STATISTICS, RankCounters
+from lasgd.library.core.rank_counters import SHARED_STATISTICS, RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.sample_schedule import SamplerReport
 
@@ -36,27 +36,6 @@ class RankStatusField(IntEnum):
     REQUESTS = 8  # a combination of RankRequestFlags flags
     SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
     ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
-
-
-class RankRequestFlags(IntFlag):
-    """The flags in the REQUESTS column, with which one rank requests an action from all."""
-
-    END = 1  # stop the run early
-    CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
-    LEAVING = 4  # this rank is about to leave, so rounds run back to back
-    ABORT = 8  # stop the run early because of an error in the script, but with a final average
-    FINISH = 16  # end the run as if its budget were used
-    WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
-    # add parameters to the flat vector after this round, because this rank has unfrozen them
-    EXTEND = 64
-    FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
-    # let the other ranks carry the outer momentum, because this rank sends the latest mean
-    NO_UPDATE = 256
-    SURVEY = 512  # agree on the scales at which the updates of each tensor are compressed
-    CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
-    WRITES = 2048  # pause averaging, because the script has written to this rank's weights
-    RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
-    UPDATES_FROZEN = 8192  # average a frozen module that changes. Only if all ranks set it
 
 
 STATISTIC_COLUMNS = {
@@ -155,26 +134,6 @@ def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
     return (requests & int(flag)) != 0
 
 
-def _request_flags(counters: RankCounters) -> int:
-    requests = (
-        (RankRequestFlags.END, counters.wants_stop),
-        (RankRequestFlags.FINISH, counters.wants_finish),
-        (RankRequestFlags.CHANGE, counters.wants_change),
-        (RankRequestFlags.EXTEND, counters.wants_extension),
-        (RankRequestFlags.UPDATES_FROZEN, counters.updates_frozen),
-        (RankRequestFlags.FULL_PRECISION, counters.lacks_mean),
-        (RankRequestFlags.WEIGHT_BY_SHARD, counters.wants_weighting),
-        (RankRequestFlags.CORRECT_DRIFT, counters.can_correct_drift),
-        (RankRequestFlags.NO_UPDATE, not counters.has_update),
-        (RankRequestFlags.SURVEY, counters.wants_survey),
-        (RankRequestFlags.WRITES, counters.has_writes),
-        (RankRequestFlags.RESET, counters.is_ready_for_reset),
-        (RankRequestFlags.LEAVING, counters.is_leaving),
-        (RankRequestFlags.ABORT, counters.wants_abort),
-    )
-    return sum(flag for flag, is_set in requests if is_set)
-
-
 def header_row(
     counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
 ) -> tuple[float, ...]:
@@ -188,24 +147,41 @@ def header_row(
         weight,
         health,
         counters.has_left,
-        _request_flags(counters),
+        counters.requests,
         counters.saved_checkpoint,
         counters.elapsed_s,
     )
 
 
+class RoundReport(NamedTuple):
+    """The values of a real rank's row that its communicator collects just before a round."""
+
+    checksum: int = 0
+    scalar: tuple[int, float] = (0, 0.0)  # the key and the value
+    sampler: tuple[float, ...] = ()  # empty without a sample schedule
+    upload_s: float = 0.0
+
+
+NO_REPORT = RoundReport()
+
+
 def full_row(
-    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+    counters: RankCounters,
+    weight: float,
+    health: Health,
+    round_s: float,
+    num_fragments: int,
+    report: RoundReport = NO_REPORT,
 ) -> tuple[float, ...]:
     """Returns a real rank's row: `header_row`, then the monitoring, sampler and upload columns."""
-    sampler = counters.sampler_report or NO_SAMPLER
+    sampler = report.sampler or NO_SAMPLER
     statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
     return (
         *header_row(counters, weight, health, round_s, num_fragments),
         *statistics,
         counters.first_batch,
-        counters.checksum,
-        *counters.scalar,
+        report.checksum,
+        *report.scalar,
         *sampler,
-        counters.upload_s,
+        report.upload_s,
     )

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.sample_schedule import SamplerReport
 from lasgd.library.core.status_header import (
     SAMPLER_COLUMN,
     UPLOAD_COLUMN,
-    RankRequestFlags,
     RankStatusField,
 )
 

@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.library.core.status_header import RankRequestFlags, flags_by_rank
+from lasgd.library.core.rank_counters import RankRequestFlags
+from lasgd.library.core.status_header import flags_by_rank
 from lasgd.library.core.status_table import is_requested
 from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorTreatment
 

@@ -183,6 +183,8 @@ class WriteDetector:
 
         Call it together with handing over copies of the model.
         """
+        if self._is_on_cpu and not self._may_have_unreported and not self._running:
+            return  # as after most steps
         self.reported.add_(self._unreported)
         self.reported.masked_fill_(self._is_running, 0.0)
         self._unreported.zero_()

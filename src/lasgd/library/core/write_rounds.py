@@ -23,7 +23,7 @@ from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.masks import is_binary, is_mask
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_recovery import Recovery
 from lasgd.library.core.tensor_survey import TensorReport, TensorTreatment
@@ -62,6 +62,11 @@ class WriteRounds:
         so the communicator reads this attribute only once per method."""
         self._reporter = WriteReporter()
         self._scales = UpdateScales()
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the copies contain external writes that the ranks have not averaged yet."""
+        return self._counters.has_requested(RankRequestFlags.WRITES)
 
     # Training thread
 
@@ -128,12 +133,12 @@ class WriteRounds:
         with self._fences.side_stream(), self._store.lock:
             self._fences.before_communicator_access()
             self.read_writes()
-            must_restart = self._counters.has_writes and not self._recovery.is_healthy
+            must_restart = self.has_writes and not self._recovery.is_healthy
         if must_restart:
             self._recovery.start(Health.JOINING)
 
     def read_writes(self, treatment: TensorTreatment | None = None) -> None:
-        """Learns of the external writes that are in the copies, and sets `counters.has_writes`.
+        """Learns of the external writes that are in the copies, and sets `has_writes`.
 
         Call it under the lock, on the side stream.
         """
@@ -143,7 +148,7 @@ class WriteRounds:
         if treatment is not None:
             detector.add_repeated(treatment.unamplified)
         self._reporter.update(detector, self._counters.local_steps)
-        self._counters.has_writes = self._reporter.has_writes
+        self._counters.request(RankRequestFlags.WRITES, self._reporter.has_writes)
 
     def cancel_corrections(self, views: FragmentViews, mean: Tensor) -> frozenset[str]:
         """Makes m - s zero for the parameters with pending writes, and returns the written names.
@@ -162,7 +167,8 @@ class WriteRounds:
         if latest is None:
             return
         if self._scales.measure_if_due(views, latest.of(views.fragment)):
-            self._counters.wants_survey = self._scales.differs_from(treatment.exponents)
+            are_outdated = self._scales.differs_from(treatment.exponents)
+            self._counters.request(RankRequestFlags.SURVEY, are_outdated)
 
     # Communicator thread, in the rounds of a reset
 
@@ -184,8 +190,8 @@ class WriteRounds:
             is_current = all(entry.copied_step == schedule.handed_step for entry in store.states)
         has_waited = counters.local_steps - schedule.wants_all_since >= MAX_WAITED_STEPS
         self.restart_return_if_written()
-        is_ready = is_current and (counters.has_writes or has_waited)
-        counters.is_ready_for_reset = is_ready or store.is_released
+        is_ready = is_current and (self.has_writes or has_waited)
+        counters.request(RankRequestFlags.RESET, is_ready or store.is_released)
         return AllReduceInput(store.residual[:0], self._weight(), purpose=RoundPurpose.STATUS)
 
     def survey_input(self, includes_writes: bool) -> AllReduceInput:
@@ -200,11 +206,11 @@ class WriteRounds:
                 report = self._reporter.begin_survey(detector)
                 self._fences.after_communicator_access()
         self.restart_return_if_written()
-        counters.wants_survey = False
-        counters.is_ready_for_reset = False
+        counters.request(RankRequestFlags.SURVEY, is_wanted=False)
+        counters.request(RankRequestFlags.RESET, is_wanted=False)
 
-        counters.has_update = not (includes_writes and self._was_absent(report))
-        if counters.has_writes:
+        counters.request(RankRequestFlags.NO_UPDATE, includes_writes and self._was_absent(report))
+        if self.has_writes:
             self._scales = UpdateScales()  # the writes may have changed the sizes of the updates
 
         report = replace(report, exponents=self._scales.exponents())

@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import decode_text
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.fallback_model import save_fallback_model
 from lasgd.library.runtime.monitoring.stall_detector import format_frame, user_frames
@@ -133,7 +134,7 @@ class CollectiveGuard:
             # once this rank has helped the others to finish.
             if in_loop or verdict == DIFFERENT:
                 self._problem = f"rank {self._context.group.rank} called {call}"
-                self._context.replica.counters.wants_abort = True
+                self._context.replica.counters.request(RankRequestFlags.ABORT)
             self._end_run()
         elif self._in_batches and not self._has_warned:
             self._has_warned = True

@@ -139,7 +139,7 @@ class MeanModelProvider:
         timeout_s = 0 if algorithm.communicate is None else context.timeout_s
         begin_s = time.monotonic()
         vector = context.means.wait_vector(timeout_s, is_over)
-        context.replica.counters.waited_s += time.monotonic() - begin_s
+        context.replica.counters.add_wait(time.monotonic() - begin_s)
         if vector is not None:
             return vector
 

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.mean_collector import MeanSnapshot
-from lasgd.library.core.rank_counters import IntervalCallback
+from lasgd.library.core.rank_counters import IntervalCallback, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.timeouts import NoProgressTimeout
 from lasgd.library.runtime.checkpoint_resharding import reshard
@@ -28,7 +28,11 @@ from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.mean_model import MeanModelProvider
-from lasgd.library.runtime.monitoring.usage_checks import DuplicateBatchDetector, LocalScheduleCheck
+from lasgd.library.runtime.monitoring.usage_checks import (
+    DuplicateBatchDetector,
+    LocalScheduleCheck,
+    UnattachedOptimizerCheck,
+)
 from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
@@ -115,6 +119,7 @@ class RankRuntime:
             plan.role.module, self.counters, self.ensure_started
         )
         self._collective_guard = CollectiveGuard(plan, self.workers, self._start_and_wait_end)
+        self._optimizer_check = UnattachedOptimizerCheck(self.workers.optimizers, self.rank)
         self._schedule_check = None
         if plan.program is None:  # the instrumentation keeps the learning rates on one schedule
             mean_of_ranks = functools.partial(self.context.scalars.reduce, op="mean")
@@ -300,6 +305,8 @@ class RankRuntime:
         # Otherwise a loop that catches the errors of optimizer.step() would never end.
         self.lifecycle.raise_failure()
         self.duplicate_check.observe(batch)
+        if batch is not None:
+            self._optimizer_check.count_batch()
         if self.workers.shard_detector is not None:
             self.workers.shard_detector.observe(batch)
         self.ensure_started()
@@ -336,6 +343,7 @@ class RankRuntime:
             self.context.shared_data.step_done(skipped)
         self.mean.restore_final_average()
 
+        self._optimizer_check.step_done()
         if self._schedule_check is not None:
             self._schedule_check.step_done()
         members, _, latest = self.context.peer_stats.headers
@@ -361,7 +369,7 @@ class RankRuntime:
     def _wait_enough_ranks(self) -> None:
         """Pauses training, but only if the user has asked for that with `wait_for_ranks`."""
         if waited_s := self.workers.min_ranks.wait(self._is_pause_over):
-            self.counters.waited_s += waited_s
+            self.counters.add_wait(waited_s)
             self.counters.start_clock(time.monotonic())
 
     def _is_pause_over(self) -> bool:
@@ -432,9 +440,9 @@ class RankRuntime:
     def stop(self, final_average: bool = False) -> None:
         """Implements `Averaging.stop`. Signal-safe."""
         if final_average:
-            self.counters.wants_finish = True
+            self.counters.request(RankRequestFlags.FINISH)
         else:
-            self.counters.wants_stop = True
+            self.counters.request(RankRequestFlags.END)
         self.workers.communicator.begin()  # the request travels in a round
 
     def leave(self) -> None:

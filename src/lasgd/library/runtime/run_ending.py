@@ -60,7 +60,7 @@ class RunEnding:
         self._wait_final_weights()
         self.has_finished = True
         end_s = self._communicator.end_agreed_s or begin_s
-        self._counters.waited_s += max(0.0, end_s - begin_s)
+        self._counters.add_wait(max(0.0, end_s - begin_s))
 
         if self._run_state.end is not EndReason.DEPARTED:
             for component in self._workers.components:
@@ -98,7 +98,7 @@ class RunEnding:
 
     def _end_local_steps(self) -> None:
         """Tells the other ranks that this one takes no more steps."""
-        self._counters.has_left = True
+        self._counters.record_loop_end()
         if not self._algorithm.shares_run_state:
             self._run_state.update_locally(self._counters)
         # A rank that has never stepped must still take part in rounds.

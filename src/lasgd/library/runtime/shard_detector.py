@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.monitoring.model_inputs import batch_tensors, register_input_hook
@@ -154,7 +155,8 @@ class ShardDetector(RuntimeComponent):
         if self._names and not self._differs and num_received != self._num_received:
             self._num_received = num_received
             self._differs = any(map(self._has_disjoint_intervals, self._names))
-            self._context.replica.counters.wants_weighting = self._differs and self._can_weight
+            counters = self._context.replica.counters
+            counters.request(RankRequestFlags.WEIGHT_BY_SHARD, self._differs and self._can_weight)
         if self._differs and not self._has_warned:
             self._warn_if_speeds_differ()
 

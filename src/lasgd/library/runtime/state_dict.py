@@ -156,7 +156,9 @@ class AveragingStateSaver:
         """Restores this rank's state, and agrees on the run's progress. Collective."""
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
-        agreed = {key: max(scalars[key] for scalars in all_scalars) for key in all_scalars[0]}
+        agreed = {}
+        for key in all_scalars[0]:
+            agreed[key] = max(scalars[key] for scalars in all_scalars)
 
         state = self._wait_common_mean(state)
         self._averager.load_state(state)

@@ -15,7 +15,7 @@ from lasgd.library.communication.rendezvous.membership_policy import MembershipP
 from lasgd.library.core.communication_controller import fewest_fragments
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.replica_hooks import ReplicaHooks, TensorTest
@@ -132,6 +132,7 @@ class RankWorkers:
             plan.group,
             replica,
             run_state,
+            self.warn,
             shared_data,
             plan.role.is_member,
         )
@@ -224,8 +225,6 @@ class RankWorkers:
             warn=self._plan.warn,
         )
         self.components += [self.metrics_logger, context.scalars]
-        context.peer_stats.stall_detector.set_logger(context.group.rank, self.warn)
-        context.peer_stats.checksum_verifier.set_logger(context.group.rank, self.warn)
         self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self.warn)
         if config.keep_mean:
             context.means.keep()
@@ -273,7 +272,7 @@ class RankWorkers:
             return
         if plan.weighting == "shard" and self.override is not None:
             context.run_state.track_shards(is_active=True)
-            context.replica.counters.wants_weighting = True
+            context.replica.counters.request(RankRequestFlags.WEIGHT_BY_SHARD)
         elif plan.weighting == "auto" and not plan.algorithm.is_synchronous:
             detector = ShardDetector(context, plan.role.module, plan.can_weight, self.warn)
             self.shard_detector = detector

@@ -4,6 +4,8 @@ runs.
 
 from __future__ import annotations
 
+from itertools import islice
+
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
@@ -227,6 +229,25 @@ def attached(n: int, **options):
         ]
     )
     return models, optimizers, raise_any(made)
+
+
+@pytest.mark.parametrize("earlier_steps", [0, 5])
+def test_training_with_an_optimizer_that_is_not_attached_is_an_error(earlier_steps):
+    [model], [optimizer], [averaging] = attached(1)
+    batches = averaging.batches([batch(0)])
+    train(model, optimizer, islice(batches, earlier_steps))
+    rebuilt = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    with pytest.raises(ConfigurationError, match="rank 0: the weights keep changing"), averaging:
+        train(model, rebuilt, islice(batches, 100))
+
+
+def test_writes_during_a_long_gradient_accumulation_are_not_taken_for_another_optimizer():
+    [model], _, [averaging] = attached(1)
+    for number, _ in enumerate(islice(averaging.batches([batch(0)]), 100)):
+        next(model.parameters()).data.add_(0.1)  # as a codebook does in its forward pass
+        if number == 20:
+            model.load_state_dict(small_model(seed=1).state_dict())
+    averaging.close()
 
 
 def test_an_ordinary_loop_over_batches_needs_nothing_else_to_end_with_identical_replicas():

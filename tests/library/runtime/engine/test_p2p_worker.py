@@ -263,7 +263,7 @@ def make_worker(
     replica = Replica(torch.nn.Linear(1, 1, bias=False), RankCounters(1), 1)
     group = lasgd.RankGroup.from_transport(network.group(0))
     context = RankContext(
-        registry.find("sgp"), lasgd.AveragingConfig(), timeout_s, group, replica, run_state
+        registry.find("sgp"), lasgd.AveragingConfig(), timeout_s, group, replica, run_state, print
     )
     if is_over():
         context.lifecycle.move("close")

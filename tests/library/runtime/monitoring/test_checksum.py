@@ -51,8 +51,8 @@ def test_a_checksum_fits_into_a_header_whatever_the_bytes_are():
     ],
 )
 def test_the_rank_that_differs_is_named(told, said):
-    notes, received = [], ChecksumVerifier()
-    received.set_logger(1, notes.append)
+    notes = []
+    received = ChecksumVerifier(1, notes.append)
     table = np.zeros((3, HEADER_COLUMNS))
     table[:, RankMetricField.CHECKSUM] = told
     received.update((1, 3, 7), table)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
 
 
@@ -14,7 +14,10 @@ def test_an_orphan_stops_a_static_run_but_only_leaves_an_elastic_one(monkeypatch
         counters, 0, (lambda: departures.append(True)) if is_elastic else None
     )
     watchdog.step_done()
-    assert not counters.wants_stop and not departures
+    assert not counters.has_requested(RankRequestFlags.END) and not departures
     monkeypatch.setattr("os.getppid", lambda: -1)
     watchdog.step_done()
-    assert (counters.wants_stop, len(departures)) == (not is_elastic, is_elastic)
+    assert (counters.has_requested(RankRequestFlags.END), len(departures)) == (
+        not is_elastic,
+        is_elastic,
+    )

@@ -20,8 +20,7 @@ class SimulatedRounds:
 
     def __init__(self, rank: int = 0, step_s: float = 0.1) -> None:
         self.notes: list[str] = []
-        self.detector = StallDetector()
-        self.detector.set_logger(rank, self.notes.append)
+        self.detector = StallDetector(rank, self.notes.append)
         self.table = np.zeros((3, HEADER_COLUMNS))
         self.table[:, RankStatusField.STEP_S] = step_s
         self.now_s = 0.0

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_hooks import ReplicaHooks
@@ -93,8 +93,9 @@ def test_corrected_sgd_reaches_the_optimum_with_gradients_that_have_almost_vanis
 
 def test_the_mean_is_not_biased_if_one_rank_detects_the_difference_before_the_other_is_ready():
     def before_round(round_: int, first: RankCounters, second: RankCounters) -> None:
-        first.wants_weighting = round_ >= 10
-        second.can_correct_drift &= round_ >= 20
+        first.request(RankRequestFlags.WEIGHT_BY_SHARD, round_ >= 10)
+        if round_ < 20:
+            second.request(RankRequestFlags.CORRECT_DRIFT, is_wanted=False)
 
     x = train(False, STEPS["backward"], sgd, 80, before_round)
     assert x[:2].tolist() == pytest.approx([0.5, -0.5], abs=0.01)

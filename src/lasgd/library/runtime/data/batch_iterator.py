@@ -356,7 +356,7 @@ class BatchIterator:
             return math.inf
         if has_waited:
             if self._counters.local_steps:
-                self._counters.waited_s += time.monotonic() - begin_s
+                self._counters.add_wait(time.monotonic() - begin_s)
             # The wait must not count towards the duration of the next step.
             self._counters.start_clock(time.monotonic())
         return position

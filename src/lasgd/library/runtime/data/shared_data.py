@@ -198,7 +198,7 @@ class SharedData:
 
         # No step may follow for the rest: it was dropped by drop_last, or began an incomplete
         # gradient accumulation.
-        self._counters.samples += self._yielded_samples
+        self._counters.add_samples(self._yielded_samples)
         self._reset_yielded()
         cursor.mark_trained(cursor.untrained)
 
@@ -258,7 +258,7 @@ class SharedData:
             self.cursor.mark_trained(self._yielded_positions)
         self.cursor.expect_step(self._yielded_positions)
         counted_samples = (1 - skipped) * self._counters.batch_size
-        self._counters.samples += self._yielded_samples - counted_samples
+        self._counters.add_samples(self._yielded_samples - counted_samples)
         self._reset_yielded()
 
     def report_from(self, cursor: SampleCursor) -> None:

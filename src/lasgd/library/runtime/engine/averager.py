@@ -62,6 +62,10 @@ class Averager:
         self._buffer = StagingBuffer(replica.fences.host_buffer)
         self.mean_transfer: MeanTransfer | None = None
         """Sends the latest mean to joining ranks. Only compressed rounds need that."""
+        self.checksum = 0
+        """The checksum of the latest average that this rank received, or 0 if there is none."""
+        self.upload_s = 0.0
+        """The value of the status header's `UPLOAD_COLUMN`."""
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -81,7 +85,7 @@ class Averager:
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
         weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
-        self._replica.counters.checksum = checksum_if_cheap([vector], header)
+        self.checksum = checksum_if_cheap([vector], header)
         if not weight:  # no rank has contributed
             return AllReduceResult(None, header), arrived_s
         return AllReduceResult(vector.div_(weight), header), arrived_s
@@ -108,7 +112,7 @@ class Averager:
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the checksum and the communication buffers after a membership change."""
-        self._replica.counters.checksum = 0  # some members may have missed the latest round
+        self.checksum = 0  # some members may have missed the latest round
         self._buffer.release()  # Gloo may still write into the buffer of a failed round
 
 
@@ -154,7 +158,7 @@ class CompressingAverager(Averager):
             result = self._wait_compressed(codec, sent, header, timeout_s)
         else:
             result = self._wait_uncompressed(request, header, timeout_s)
-        self._replica.counters.upload_s = self._upload_s()
+        self.upload_s = self._estimate_upload_s()
         return result
 
     # Rounds in full precision
@@ -318,7 +322,7 @@ class CompressingAverager(Averager):
         arrived_s = self._group.wait_scatter_gather(header, host_segments, timeout_s)
 
         all_gathered = [row for segment in host_segments for row in segment.gathered]
-        self._replica.counters.checksum = checksum_if_cheap(all_gathered, header)
+        self.checksum = checksum_if_cheap(all_gathered, header)
         for segment in segments:
             mirror.to_device(segment.gathered)
             self._abort_on_error(segment.check_gathered)
@@ -392,7 +396,7 @@ class CompressingAverager(Averager):
             arrived_s = buffers.arrived_s
         return AllReduceResult(latest, header), arrived_s
 
-    def _upload_s(self) -> float:
+    def _estimate_upload_s(self) -> float:
         """Returns the upload time from which the ranks detect a thin uplink, or 0 if unknown."""
         codec = self._run_state.codec
         links = self._group.links()

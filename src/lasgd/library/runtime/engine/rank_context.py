@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -58,6 +58,8 @@ class RankContext:
     group: RankGroup
     replica: Replica
     run_state: SharedRunState
+    warn: Callable[[str], None]
+    """Reports a problem that does not end the run. Thread-safe."""
     shared_data: SharedData | None = None
     """None if ranks take equally many steps or have their own data, so that no samples are
     rebalanced."""
@@ -69,7 +71,7 @@ class RankContext:
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
         self.means = MeanCollector(layout.size, layout.dtype, self.replica.latest_mean)
-        self.peer_stats = RankStatusHistory(self.run_state.members)
+        self.peer_stats = RankStatusHistory(self.run_state.members, self.group.rank, self.warn)
         self.scalars = ScalarReducer(self.group, self.timeout_s)
         self.interval_callbacks: list[IntervalCallback] = []
 

@@ -23,7 +23,7 @@ from lasgd.library.core.algorithm_requests import (
     RoundPurpose,
 )
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import HEADER_COLUMNS, check_header
+from lasgd.library.core.status_header import HEADER_COLUMNS, RoundReport, check_header
 from lasgd.library.core.timeouts import AdaptiveTimeout
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
@@ -126,11 +126,23 @@ class RoundExecutor:
         if not sent.weight and health == Health.HEALTHY:
             # A healthy rank sends weight 0 if it has just found NaN or Inf in these values.
             health = Health.NOT_FINITE
-        counters.scalar = context.scalars.next_entry()
+        sampler_report = ()
         if context.shared_data is not None:
-            counters.sampler_report = context.shared_data.report(time.monotonic())
+            sampler_report = context.shared_data.report(time.monotonic())
+        report = RoundReport(
+            checksum=self._averager.checksum,
+            scalar=context.scalars.next_entry(),
+            sampler=sampler_report,
+            upload_s=self._averager.upload_s,
+        )
         header = context.run_state.header(
-            context.group.rank, counters, sent.weight, health, self._round_s, self._round_fragments
+            context.group.rank,
+            counters,
+            sent.weight,
+            health,
+            self._round_s,
+            self._round_fragments,
+            report,
         )
         if self._extension is None:
             return header

@@ -119,7 +119,7 @@ class StepDriver:
         self._timer.step_done(now_s)
         # The timer adds one batch of samples for every step, which is too many for skipped ones.
         counters = self._replica.counters
-        counters.samples -= skipped * counters.batch_size
+        counters.add_samples(-skipped * counters.batch_size)
 
         if self.has_ended:
             return

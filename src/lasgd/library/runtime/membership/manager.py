@@ -39,6 +39,7 @@ from lasgd.library.core.membership_transition import (
     MemberSyncState,
     plan_transition,
 )
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.round_format import MAX_DEPARTURE_S
@@ -151,11 +152,12 @@ class MembershipManager:
         """Sets the requests that the round's status header carries to all members."""
         counters = self._replica.counters
         self._unfrozen = self._find_unfrozen()
-        counters.wants_extension = bool(self._unfrozen)
-        counters.lacks_mean = self._replica.store.lacks_mean
+        counters.request(RankRequestFlags.EXTEND, bool(self._unfrozen))
+        counters.request(RankRequestFlags.FULL_PRECISION, self._replica.store.lacks_mean)
         # Ranks hear from the lighthouse at different times. Acting on that directly would make
         # them leave the generation after different rounds.
-        counters.wants_change = self._rendezvous.is_change_requested or self._departure.is_due
+        is_change_due = self._rendezvous.is_change_requested or self._departure.is_due
+        counters.request(RankRequestFlags.CHANGE, is_change_due)
 
     def _record_round(self, request: AllReduceMean, mean: AllReduceResult) -> None:
         replica = self._replica
@@ -297,10 +299,10 @@ class MembershipManager:
         self._run_state.load_state_dict(state)
         self._departure.restart()
         # The durable checkpoint is the minimum over all ranks, which this rank must not hold back.
-        counters.saved_checkpoint = self._run_state.checkpoint
+        counters.record_checkpoint(self._run_state.checkpoint)
         is_new = not self._generation
         if is_new:  # its clock starts at the time that the run has reached
-            counters.earlier_s = self._run_state.elapsed_s
+            counters.continue_clock(self._run_state.elapsed_s)
 
     # The departure of this rank
 

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.model_fingerprint import sampling_stride
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -98,7 +99,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         is_due = is_power_of_two or self._steps % MAX_STEPS_BETWEEN_COMPARISONS == 0
         if self._samples is None:
             self._samples = self._sample()
-        elif is_due or self._replica.counters.wants_extension:
+        elif is_due or self._replica.counters.has_requested(RankRequestFlags.EXTEND):
             self._compare()
 
     def _compare(self) -> None:
@@ -175,7 +176,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         """
         shared_modules = set(map(_top_module, self._replica.layout.added))
         begun = [name for name in changed if _top_module(name) in shared_modules]
-        self._replica.counters.updates_frozen = len(begun) < len(changed)
+        self._replica.counters.request(RankRequestFlags.UPDATES_FROZEN, len(begun) < len(changed))
         if self._run_state.membership.num_updating_frozen == self._run_state.world_size:
             return changed
         return begun

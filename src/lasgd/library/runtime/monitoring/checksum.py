@@ -52,12 +52,7 @@ class ChecksumVerifier:
     Used by the communicator thread.
     """
 
-    def __init__(self) -> None:
-        self._rank = 0
-        self._warn: Callable[[str], None] = lambda message: None
-
-    def set_logger(self, rank: int, warn: Callable[[str], None]) -> None:
-        """Sets this rank's number, and the function that receives its warnings."""
+    def __init__(self, rank: int, warn: Callable[[str], None]):
         self._rank = rank
         self._warn = warn
 

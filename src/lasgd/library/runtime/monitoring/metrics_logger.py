@@ -192,7 +192,7 @@ class MetricsLogger(RuntimeComponent):
     def _write(self) -> None:
         logged = self._read_logged()
         # The next status header carries the loss to the other ranks, even if there is no sink.
-        self._counters.loss = logged.get("loss", self._counters.loss)
+        self._counters.record_loss(logged.get("loss", self._counters.loss))
         if self._sinks:
             entry = LogEntry(self._stats(), logged, self._read_evaluations())
             for sink in self._sinks:

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable
 
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 
 
@@ -29,7 +29,7 @@ class ParentWatchdog(RuntimeComponent):
             return
         self._parent_pid = None
         if self._leave is None:
-            self._counters.wants_stop = True
+            self._counters.request(RankRequestFlags.END)
             outcome = "all ranks end their training early"
         else:
             self._leave()

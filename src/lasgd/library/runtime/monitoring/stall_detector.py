@@ -43,7 +43,7 @@ class StallDetector:
     The communicator updates it; any thread may read it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, rank: int, warn: Callable[[str], None]):
         """Creates the detector.
 
         Call it on the training thread, whose stack is reported when this rank stalls.
@@ -52,8 +52,8 @@ class StallDetector:
         """Maps each stalled rank to its seconds without a local step, as of the latest round."""
         self.limit_s = FIRST_STEP_S
         """The largest stall threshold of any rank, in seconds without a local step."""
-        self._warn: Callable[[str], None] = lambda message: None
-        self._rank = 0
+        self._rank = rank
+        self._warn = warn
         self._training_thread = threading.get_ident()
 
         self._members: Sequence[int] = ()
@@ -61,11 +61,6 @@ class StallDetector:
         self._steps = np.zeros(0)
         self._last_step_s = np.zeros(0)  # the end of the round that last showed a new step
         self._longest_pause_s = np.zeros(0)
-
-    def set_logger(self, rank: int, warn: Callable[[str], None]) -> None:
-        """Sets this rank's number, and the function that receives its warnings."""
-        self._rank = rank
-        self._warn = warn
 
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
         """Checks the step counts in the status `table` of a round that ended at `now_s`."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from numbers import Real
 from typing import Any, Literal, NamedTuple
@@ -172,11 +172,11 @@ class RankStatusHistory:
     replaced in one assignment and its tables are never modified.
     """
 
-    def __init__(self, members: Sequence[int]) -> None:
+    def __init__(self, members: Sequence[int], rank: int, warn: Callable[[str], None]) -> None:
         self.round_limit_s: float | None = None
         """The timeout of the latest round in seconds."""
-        self.stall_detector = StallDetector()
-        self.checksum_verifier = ChecksumVerifier()
+        self.stall_detector = StallDetector(rank, warn)
+        self.checksum_verifier = ChecksumVerifier(rank, warn)
         empty = np.zeros((0, HEADER_COLUMNS))
         self.headers = StatusHeaders((), empty, empty)
         # The last row of every rank that has been a member, in case it returns.

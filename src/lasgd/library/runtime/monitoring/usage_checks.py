@@ -1,4 +1,4 @@
-"""Detects mistakes in a training script: local schedules and unsharded data."""
+"""Detects mistakes in a training script: local schedules, unsharded data, other optimizers."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.library.common.errors import format_ranks
+from lasgd.library.common.errors import ConfigurationError, format_ranks
+from lasgd.library.core.flat_layout import local_tensor
+from lasgd.library.core.model_fingerprint import MAX_SAMPLED_ELEMENTS, sampling_stride
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.status_header import RankMetricField
 from lasgd.library.runtime.monitoring.model_inputs import batch_tensors, register_input_hook
+from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
 MIN_SCHEDULE_STEPS = 10
 """A learning rate that changes in this many consecutive steps is taken to follow a schedule."""
@@ -26,6 +29,64 @@ WARN_AFTER_DIFFERENCES = 20
 
 HASHED_ELEMENTS = 4096
 """The approximate number of elements of each tensor that enter a batch's hash."""
+
+BATCHES_BETWEEN_COMPARISONS = 16
+"""While no attached optimizer steps, the weights are compared after every so many batches."""
+
+
+class UnattachedOptimizerCheck:
+    """Raises an error if the model is trained without a step of an attached optimizer.
+
+    That happens if a script creates a new optimizer during the run. No step boundary would apply
+    the corrections, so each rank would train alone.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], rank: int):
+        self._optimizers = optimizers
+        self._rank = rank
+        self.step_done()
+
+    def step_done(self) -> None:
+        """Observes a step of the attached optimizers."""
+        self._batches = 0
+        self._samples: dict[Tensor, Tensor] = {}
+        self._has_changed = False
+
+    def count_batch(self) -> None:
+        """Observes a batch. Synchronizes if many have passed without a step.
+
+        Raises ConfigurationError.
+        """
+        self._batches += 1
+        if self._batches % BATCHES_BETWEEN_COMPARISONS:
+            return
+        # A single change may be a load during a long gradient accumulation.
+        had_changed = self._has_changed
+        self._has_changed = self._have_most_changed()
+        if had_changed and self._has_changed:
+            raise ConfigurationError(
+                f"rank {self._rank}: the weights keep changing, but the optimizer that was passed "
+                f"to lasgd.attach has not stepped for {self._batches - 1} batches, so this rank "
+                "trains alone. Instead of creating another optimizer, change the param_groups of "
+                "the attached one, or finish the run and attach the new one. After an update "
+                "without an optimizer, call averaging.step_boundary()"
+            )
+
+    def _have_most_changed(self) -> bool:
+        """Compares with the previous call. A few parameters may change in every forward pass."""
+        previous = self._samples
+        self._samples = {}
+        num_changed = 0
+        for parameter in optimizer_parameters(self._optimizers):
+            if not parameter.requires_grad or not local_tensor(parameter).numel():
+                continue
+            values = local_tensor(parameter).detach().reshape(-1)
+            stride = sampling_stride(len(values), MAX_SAMPLED_ELEMENTS)
+            sample = values[::stride].to("cpu", copy=True)
+            self._samples[parameter] = sample
+            if not sample.allclose(previous.get(parameter, sample), atol=1e-7, equal_nan=True):
+                num_changed += 1
+        return num_changed > max(1, len(self._samples) / 2)
 
 
 class LocalScheduleCheck:
@@ -104,7 +165,7 @@ class DuplicateBatchDetector:
         """Hashes `batch` if it is the first one, and ignores later batches."""
         if not self._needs_batch:
             return
-        self._counters.first_batch = _hash_batch(batch)
+        self._counters.record_first_batch(_hash_batch(batch))
         # If the batch has no tensors, the hook stays, and hashes the model's inputs instead.
         if self._counters.first_batch:
             self.close()

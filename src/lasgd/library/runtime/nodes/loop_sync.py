@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from lasgd.library.core.flat_layout import ModelFragment
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import NodeHealth
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -57,7 +58,7 @@ class LoopSync(RuntimeComponent):
 
     def request_leave(self) -> None:
         """Makes this rank leave the run. Signal-safe."""
-        self._context.replica.counters.is_leaving = True
+        self._context.replica.counters.request(RankRequestFlags.LEAVING)
 
     def wait_attached(self) -> None:
         """Gives all ranks of the node the initial model and state."""

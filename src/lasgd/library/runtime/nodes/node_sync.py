@@ -27,6 +27,7 @@ from torch import Tensor, nn
 
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
 from lasgd.library.core.flat_layout import ModelFragment, memory_key
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import NodeHealth
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks, LoopSync
@@ -38,8 +39,8 @@ MAX_SYNC_OVERHEAD = 0.02
 MAX_SYNC_INTERVAL = 4
 """The maximum number of steps between two status exchanges."""
 
-REQUESTS = ("wants_stop", "wants_finish", "wants_abort")
-"""The flags of `RankCounters` that any rank sets for the whole node."""
+REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH | RankRequestFlags.ABORT
+"""The requests that any rank makes for the whole node."""
 
 LAST_ROUNDS = 3
 """In so many rounds before the expected end, the leader's copy of a sharded model is kept entirely
@@ -144,7 +145,7 @@ class NodeSync(LoopSync):
         """Passes the last local steps and requests to the leader, before the run ends."""
         self._node.wait_gathered("the end of the loop", None)
         self.wait_collected()
-        self._replica.counters.has_left = True
+        self._replica.counters.record_loop_end()
         self.wait_synchronized()
 
     def wait_ended(self) -> None:
@@ -173,8 +174,8 @@ class NodeSync(LoopSync):
         self.loop_state.load_state_dict(statuses[0]["run"])
         self._callbacks.set_members(self.loop_state.members)
         for status in statuses:
-            for request in status["requests"]:
-                setattr(counters, request, True)
+            for flag in RankRequestFlags(status["requests"]):
+                counters.request(flag)
         self._wait_applied(statuses)
         if any(status["has_recovered"] for status in statuses):
             self._callbacks.reset_optimizers()
@@ -182,11 +183,11 @@ class NodeSync(LoopSync):
 
     def _status(self) -> Status:
         counters = self._replica.counters
-        requests = [name for name in REQUESTS if getattr(counters, name)]
+        requests = counters.requests & REQUESTS
         if self._wants_leave:
-            requests.append("is_leaving")
+            requests |= RankRequestFlags.LEAVING
         status: Status = {
-            "requests": requests,
+            "requests": int(requests),
             "health": self._own_health().name,
             "has_recovered": self._has_recovered,
             "steps": self._interval.steps,

@@ -32,6 +32,7 @@ from torch.optim import Optimizer
 from lasgd.library.core.flat_layout import real_view
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.outer_momentum import is_normalized
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -130,7 +131,7 @@ class DriftCorrection(RuntimeComponent):
         counters = self._replica.counters
         if self._first_step is None:
             self._first_step = counters.local_steps
-        counters.can_correct_drift = counters.local_steps > self._first_step
+        counters.request(RankRequestFlags.CORRECT_DRIFT, counters.local_steps > self._first_step)
 
     def _correct_parameter(self, parameter: Tensor, group: dict[str, Any], lr: float) -> None:
         gradient = parameter.grad
