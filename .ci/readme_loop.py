@@ -2,7 +2,7 @@
 
     torchrun --standalone --nproc-per-node 2 .ci/readme_loop.py
 
-`.ci/run` does so where `pip install lasgd` has been given no extra. So this imports only torch and
+`.ci/run` does so where the package is installed without an extra. So this imports only torch and
 lasgd.
 """
 

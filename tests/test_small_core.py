@@ -1,4 +1,4 @@
-"""`pip install lasgd` brings torch, msgspec, numpy and pyzmq; whatever needs more says in one line
+"""The package alone brings torch, msgspec, numpy and pyzmq; whatever needs more says in one line
 what to install.
 """
 

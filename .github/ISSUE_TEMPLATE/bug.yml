@@ -24,6 +24,7 @@ body:
     id: doctor
     attributes:
       label: The output of `lasgd doctor` on each machine
+      description: If the command asks for the `train` extra, install it as the message says.
       render: text
     validations:
       required: true

@@ -297,3 +297,10 @@ def test_a_table_of_several_calls_says_when_and_how_each_was_made():
         "`python benchmarks/accuracy/comparison.py x --seeds 0`; "
         "2026-01-02 at commit bbb, `python benchmarks/accuracy/comparison.py x --seeds 1`." in shown
     )
+
+
+def test_every_stored_result_names_a_script_that_exists():
+    from shared.reporting import read_results
+
+    scripts = {result["card"]["command"].split()[1] for result in read_results().values()}
+    assert {script for script in scripts if not (BENCHMARKS.parent / script).exists()} == set()

@@ -9,9 +9,9 @@ from helpers import wait_all
 from lasgd.commands.multi_gpu_options import collapse_nodes, reject_nodes, resolve_nodes
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.recipe.intra_node_ddp import _wait_check_gpus, wait_agreed_nodes
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from scripted_network import ScriptedNetwork
 
 
 def nodes(environment: dict[str, str] | None = None, **settings) -> int | None:

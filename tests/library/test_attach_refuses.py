@@ -9,9 +9,9 @@ from torch import nn
 import lasgd
 from helpers import alone, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from scripted_driver import vector
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 

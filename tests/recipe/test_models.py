@@ -129,9 +129,11 @@ def test_a_model_in_the_current_folder_is_found_even_if_it_imports_more_of_it_wh
     module("my_own_helpers", "def doubled(x): return 2 * x\n")
     module(
         "my_own_models",
-        "class Net(nn.Linear):\n    def __init__(self, num_classes): super().__init__(4, "
-        "num_classes)\n    def forward(self, x):\n        import my_own_helpers\n        return "
-        "my_own_helpers.doubled(x)\n",
+        "class Net(nn.Linear):\n"
+        "    def __init__(self, num_classes): super().__init__(4, num_classes)\n"
+        "    def forward(self, x):\n"
+        "        import my_own_helpers\n"
+        "        return my_own_helpers.doubled(x)\n",
     )
     model = build_model("my_own_models:Net", num_classes=6, channels=3, norm="group")
     assert model(torch.ones(1)) == 2

@@ -14,7 +14,7 @@ from torch import nn
 
 import lasgd
 from lasgd.library.checkpoint.storage import list_shards
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 LIMIT_S = 60.0

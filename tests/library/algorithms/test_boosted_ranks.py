@@ -16,13 +16,13 @@ import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
 from lasgd.library.core.outer_momentum import default_outer_settings
 from lasgd.library.core.replica_health import Health
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from scripted_driver import Ranks
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 SGD = {"momentum": 0.9, "dampening": 0}

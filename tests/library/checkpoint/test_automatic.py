@@ -19,7 +19,7 @@ import lasgd
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, values, wait_all
 from lasgd.library.checkpoint import saving, transfer
 from lasgd.library.checkpoint.storage import list_shards, load_shard
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 N = 400

@@ -29,10 +29,10 @@ from helpers import (
 from lasgd.library.checkpoint.stateful import RngState
 from lasgd.library.checkpoint.storage import ShardStorage, load_shard
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 

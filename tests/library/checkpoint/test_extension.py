@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.run_folder.records import read_run
+from scripted_network import ScriptedNetwork
 
 N, LR = 48, 0.1
 DATA = torch.arange(N)

@@ -15,7 +15,6 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.run_membership import MembershipChange
 from lasgd.library.recording.rank_reports import member_events
 from lasgd.library.recording.trackers import TrackerSink
@@ -23,6 +22,7 @@ from lasgd.library.run_folder.lock import RankFolderLock, lock_folder
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.nodes.role import LoneRank
+from scripted_network import ScriptedNetwork
 
 
 @pytest.fixture

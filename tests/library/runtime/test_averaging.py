@@ -20,7 +20,6 @@ from lasgd.library.common.errors import (
     InternalError,
     PeerError,
 )
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import EndReason, SharedRunState
@@ -28,6 +27,7 @@ from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from scripted_driver import Point, vector
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 from shared.replica_digests import wait_identical
 

@@ -16,10 +16,10 @@ from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_lease import MembershipLease
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, ShardRank
 from lasgd.library.runtime.nodes.role import LoneRank
+from scripted_network import ScriptedNetwork
 
 
 def is_leader(

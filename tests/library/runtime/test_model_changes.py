@@ -33,11 +33,11 @@ from lasgd.library.communication.rendezvous.lighthouse_client import LighthouseR
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 HEAD = 14

@@ -12,7 +12,7 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 Components = dict[str, Any]

@@ -10,7 +10,7 @@ import torch
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 

@@ -19,7 +19,7 @@ from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 
 
 class ShrinkingRendezvous(StaticRendezvous):

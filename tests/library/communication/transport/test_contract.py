@@ -19,9 +19,9 @@ from lasgd.library.communication.transport import gloo_process_group as gloo
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.gloo_process_group import GlooProcessGroup
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from messengers import messengers
+from scripted_network import ScriptedNetwork
 
 
 class TestScripted(GroupContract):

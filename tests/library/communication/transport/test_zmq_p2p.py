@@ -11,10 +11,10 @@ from helpers import LIMIT_S
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.transport import zmq_p2p
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.communication.transport.zmq_p2p import _HEADER, ZmqP2PTransport
 from messengers import SECRET
 from p2p_contract import P2PContract
+from scripted_network import ScriptedNetwork
 
 
 def zmq_transports(world_size: int) -> list[ZmqP2PTransport]:

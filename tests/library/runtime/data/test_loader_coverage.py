@@ -25,13 +25,13 @@ from tqdm import tqdm
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, DataError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.sample_schedule import SamplerReport
 from lasgd.library.runtime.data.loader_wrapper import find_wrapped
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.data.shared_loader import SharedLoader
+from scripted_network import ScriptedNetwork
 
 N, EPOCHS = 240, 3
 DATA = torch.arange(N)

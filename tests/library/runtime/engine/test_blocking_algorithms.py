@@ -19,8 +19,8 @@ from helpers import (
     values,
 )
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.run_state import EndReason
+from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
 WAITING = ["local_sgd", "sync_sgd"]

@@ -14,10 +14,10 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
 from lasgd.library.core import end_plan, run_state
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedSegment
+from scripted_network import ScriptedNetwork, ScriptedTransport
 
 RANKS, WIDTH, ROUNDS = 3, 200, 40
 

@@ -13,7 +13,6 @@ from torch import nn
 from helpers import LIMIT_S, raise_any, run_attached, train_step, values, wait_all
 from lasgd.library.communication.network.messenger import LinkStatus
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
 from lasgd.library.core import upload_shares
 from lasgd.library.core.algorithm_requests import AllReduceMean
 from lasgd.library.core.rank_counters import RankCounters
@@ -21,6 +20,7 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.engine.averager import CompressingAverager
+from scripted_network import ScriptedNetwork, ScriptedTransport
 
 BLOCK = 256
 SIZE = 8 * BLOCK

@@ -14,8 +14,8 @@ import lasgd
 from helpers import LIMIT_S, raise_any, train_step, values, wait_all
 from lasgd.library.checkpoint.transfer import wait_newest
 from lasgd.library.common.transfer_progress import TransferProgress
-from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
 from lasgd.library.runtime.membership.broadcast import PIECE_BYTES, wait_broadcast
+from scripted_network import ScriptedNetwork, ScriptedTransport
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from helpers import raise_any, run_attached, train_step
-from lasgd.library.communication.transport.scripted import ScriptedNetwork, ScriptedTransport
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField, RankStatusField
 from lasgd.library.runtime.monitoring.checksum import (
     PRIME,
@@ -18,6 +17,7 @@ from lasgd.library.runtime.monitoring.checksum import (
     checksum,
     checksum_if_cheap,
 )
+from scripted_network import ScriptedNetwork, ScriptedTransport
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])

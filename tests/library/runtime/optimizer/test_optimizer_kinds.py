@@ -16,8 +16,8 @@ from torch import nn
 import lasgd
 from helpers import raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core.algorithm_requests import AllReduceResult
+from scripted_network import ScriptedNetwork
 from shared import optimizer_tasks as tasks
 
 

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import lasgd
 from helpers import LIMIT_S, alone, raise_any, small_model, wait_all
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 from training_runs import wait_until
 
 TURNS = 24

@@ -11,5 +11,5 @@ Read `base` for the interfaces, and `selection` for the choice between their two
     zmq_transport         encrypted ZeroMQ messages, between sites
 
 Both use `zmq_p2p` for point-to-point messages. `cost` has formulas for the duration and the traffic
-of collectives, and `scripted` is a fake transport for tests.
+of collectives.
 """

@@ -11,9 +11,9 @@ from PIL import Image
 
 from helpers import wait_all
 from lasgd import ConfigurationError, RankGroup
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.dataset_consistency import wait_same_data
+from scripted_network import ScriptedNetwork
 
 HOSTS = 3
 

@@ -21,7 +21,6 @@ from torch import nn
 import lasgd
 from fake_gpu import NONSENSE, FakeGpu
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
 from lasgd.library.core import replica as replica_module
 from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
 from lasgd.library.core.rank_counters import RankCounters
@@ -30,6 +29,7 @@ from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
 from lasgd.library.core.stream_fences import StreamFences, _CudaFences, _OffloadFences
 from lasgd.library.runtime.engine.averager import CompressingAverager
+from scripted_network import ScriptedNetwork
 
 STRIDE = 1024
 SIZE = 5

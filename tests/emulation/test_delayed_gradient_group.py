@@ -9,7 +9,7 @@ from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.cost import ring_all_reduce_s
-from lasgd.library.communication.transport.scripted import ScriptedNetwork
+from scripted_network import ScriptedNetwork
 from virtual_clock import VirtualClock
 
 RING_S = ring_all_reduce_s(4000, 4, 0.01, 1000.0)  # of 1000 float32
