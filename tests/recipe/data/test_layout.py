@@ -85,12 +85,36 @@ def test_hosts_whose_held_out_images_differ_have_different_descriptions(tmp_path
     assert describe_dataset(open_data(str(tmp_path / "b"))) != describe_dataset(first)
 
 
+@pytest.mark.parametrize(
+    "classes_in, other",
+    [
+        ("train", "val"),
+        ("Train", "Val"),
+        ("vehicles/Train", "vehicles/val"),
+        ("", "__MACOSX/bus"),
+        ("vehicles", "__MACOSX/vehicles/train/x"),
+        ("", "train/steam"),
+    ],
+)
+def test_a_folder_without_images_changes_neither_the_classes_nor_the_splits(
+    tmp_path, classes_in, other
+):
+    write_classes(tmp_path / classes_in)
+    (tmp_path / other).mkdir(parents=True)
+    data = open_data(str(tmp_path))
+    assert (data.classes, len(data.train), len(data.val)) == (tuple(COUNTS), 26, 7)
+    evaluated = open_validation(
+        str(tmp_path), data.classes, data.preprocessing, was_trained_on=True
+    )
+    assert contents(evaluated.val) == contents(data.val)
+
+
 def test_a_large_dataset_holds_out_a_smaller_share():
     labels = np.repeat([0, 1], [150_000, 50_000])
     assert np.bincount(labels[layout.hold_out(labels)]).tolist() == [7500, 2500]
 
 
-@pytest.mark.parametrize("name", ["val", "valid", "validation"])
+@pytest.mark.parametrize("name", ["val", "valid", "validation", "Val", "VALIDATION"])
 def test_classes_may_be_missing_from_the_validation_split(tmp_path, name):
     write_classes(tmp_path / "train")
     write_classes(tmp_path / name, {"ship": 0, "tram": 2})

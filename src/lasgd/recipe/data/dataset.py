@@ -28,7 +28,14 @@ from lasgd.recipe.data.images import (
     list_classes,
     open_image,
 )
-from lasgd.recipe.data.layout import VALIDATION_NAMES, find_splits, hold_out, list_splits
+from lasgd.recipe.data.layout import (
+    VALIDATION_NAMES,
+    find_splits,
+    find_subfolder,
+    hold_out,
+    is_empty,
+    list_splits,
+)
 from lasgd.recipe.data.preprocessing import MAX_PIXELS, Preprocessing, used_bit_depth
 from lasgd.recipe.data.webdataset import find_shards
 
@@ -227,23 +234,31 @@ def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
     children = list_classes(folder)
     if len(children) == 1 and children[0] not in classes and any(folder.glob("*/*/")):
         folder /= children[0]
-        if children == ["train"]:
+        if folder.name.lower() == "train":
             return None
-    elif any(folder.glob("*/train/*/")):
+    elif any(_find_train(folder / child) for child in children):
         folder = find_splits(folder)[0].parent
 
     for name in VALIDATION_NAMES:
-        if _is_split(folder / name, classes):
-            return folder / name
-    if _is_split(folder / "train", classes) and any(folder.glob("train/*/")):
+        val = find_subfolder(folder, name)
+        if val and not is_empty(val) and _is_split(val, classes):
+            return val
+    train = _find_train(folder)
+    if train and _is_split(train, classes):
         return None
     return folder
 
 
+def _find_train(folder: Path) -> Path | None:
+    """Returns train/ in `folder`, if it has subfolders."""
+    train = find_subfolder(folder, "train")
+    if train and any(train.glob("*/")):
+        return train
+    return None
+
+
 def _is_split(folder: Path, classes: tuple[str, ...]) -> bool:
     """Returns whether `folder` is a split, and not a class with a name such as `train`."""
-    if not folder.is_dir():
-        return False
     if folder.name not in classes:
         return True
     return any((folder / class_name).is_dir() for class_name in classes)

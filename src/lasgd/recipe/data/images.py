@@ -321,15 +321,18 @@ def list_images(folder: bytes) -> list[bytes]:
     return sorted(paths)
 
 
+def is_hidden(name: str) -> bool:
+    """Returns whether a name is hidden, or that of the metadata in a ZIP file from macOS."""
+    return name.startswith(".") or name == "__MACOSX"
+
+
 def list_classes(split: Path) -> list[str]:
     """Returns the sorted names of the class folders in train/ or val/.
 
     Raises DataError if there are none.
     """
     with os.scandir(split) as entries:
-        children = [
-            (entry.name, entry.is_dir()) for entry in entries if not entry.name.startswith(".")
-        ]
+        children = [(entry.name, entry.is_dir()) for entry in entries if not is_hidden(entry.name)]
     names = [name for name, is_folder in children if is_folder]
     if not names:
         hint = ""

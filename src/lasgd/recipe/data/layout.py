@@ -16,6 +16,7 @@ from lasgd.recipe.data.images import (
     ImageFiles,
     ImageFileSubset,
     format_names,
+    is_hidden,
     list_classes,
 )
 from lasgd.recipe.data.webdataset import WebDatasetFiles, find_shards
@@ -122,7 +123,7 @@ def find_splits(folder: Path) -> tuple[Path, Path | None]:
     root = subfolders[0] if len(subfolders) == 1 else folder
     if not candidates and _holds_classes(root):
         return root, None
-    children = sorted(child.name for child in folder.iterdir() if not child.name.startswith("."))
+    children = sorted(child.name for child in folder.iterdir() if not is_hidden(child.name))
     found = format_names(children)
     if candidates:
         found += f", of which {format_names(candidates)} each contain a dataset"
@@ -134,15 +135,30 @@ def find_splits(folder: Path) -> tuple[Path, Path | None]:
 
 def _named_splits(folder: Path) -> tuple[Path, Path | None] | None:
     """Returns train/ and the validation folder in `folder`, or None if it has no such splits."""
-    train = folder / "train"
-    if not train.is_dir():
+    train = find_subfolder(folder, "train")
+    if train is None:
         return None
     for name in VALIDATION_NAMES:
-        if (folder / name).is_dir():
-            return train, folder / name
-    if not _subfolders(train):  # it may be the class of pictures of trains
+        val = find_subfolder(folder, name)
+        if val and not is_empty(val):
+            return train, val
+    if not _subfolders(train) or _holds_classes(folder):  # it is the class of pictures of trains
         return None
     return train, None
+
+
+def find_subfolder(folder: Path, name: str) -> Path | None:
+    """Returns the subfolder with a lowercase `name`, which may also be capitalized, or None."""
+    # Listing `folder` instead would be slow if it is a class with many images.
+    for spelling in (name, name.capitalize(), name.upper()):
+        if (folder / spelling).is_dir():
+            return folder / spelling
+    return None
+
+
+def is_empty(folder: Path) -> bool:
+    """Returns whether a folder has only hidden entries."""
+    return all(map(is_hidden, os.listdir(folder)))
 
 
 def _holds_classes(folder: Path) -> bool:
@@ -161,5 +177,5 @@ def _has_images(folder: Path) -> bool:
 
 def _subfolders(folder: Path) -> list[Path]:
     with os.scandir(folder) as entries:
-        visible = [entry for entry in entries if not entry.name.startswith(".")]
+        visible = [entry for entry in entries if not is_hidden(entry.name)]
         return sorted(folder / entry.name for entry in visible if entry.is_dir())
