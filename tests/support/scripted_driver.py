@@ -22,7 +22,7 @@ from lasgd.library.core.algorithm_requests import (
     FailedResponse,
     StepOptimizer,
     StopResponse,
-    WaitHandOver,
+    WaitLastStep,
     WaitNextRound,
 )
 from lasgd.library.core.rank_counters import RankCounters
@@ -181,7 +181,7 @@ class Ranks:
     def _answer(self, rank: int, answer) -> None:
         try:
             self.pending[rank] = self._communicate[rank].send(answer)
-            if isinstance(self.pending[rank], WaitHandOver):
+            if isinstance(self.pending[rank], WaitLastStep):
                 self.replicas[rank].release()
                 self.pending[rank] = self._communicate[rank].send(None)
         except StopIteration:

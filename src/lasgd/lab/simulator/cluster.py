@@ -9,7 +9,7 @@ order, so simulations are deterministic.
     StepOptimizer     immediately; the optimizer's time is included in the step time
     WaitNextRound     `not_before_s` after the latest all-reduce finished, but not before the
                       rank's first gradient
-    WaitHandOver      immediately; the local step in progress is discarded
+    WaitLastStep      immediately; the local step in progress is discarded
     AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the
                       overlap with the backward pass
     StartAllReduce    immediately; the all-reduce proceeds in the background
@@ -304,7 +304,7 @@ class SimulatedCluster:
             case WaitNextRound():
                 self._schedule_round(coroutine, request)
                 return PENDING
-            case requests.WaitHandOver():
+            case requests.WaitLastStep():
                 coroutine.rank.replica.release()
                 return None
             case AllReduceMean():

@@ -15,7 +15,7 @@ from lasgd.library.core.algorithm_requests import (
     Requests,
     StepOptimizer,
     StopResponse,
-    WaitHandOver,
+    WaitLastStep,
     WaitNextRound,
 )
 from lasgd.library.core.replica import Replica
@@ -84,7 +84,7 @@ def background_final_average(replica: Replica, run_state: SharedRunState) -> Req
     if run_state.has_final_average:
         # This thread must not read the model, so it needs the last local step from the training
         # thread. The wait is bounded; if it times out, the latest copies are averaged instead.
-        yield WaitHandOver()
+        yield WaitLastStep()
         replica.release_copies()
     yield from final_average(replica, run_state)
 

@@ -1,4 +1,4 @@
-"""LASGD: local steps that never wait, with exact averaging in the background.
+"""LASGD: local steps that never wait, with an all-reduce of all replicas in the background.
 
 Source: T. Avidor, N. Tal Israel, "Locally Asynchronous Stochastic Gradient Descent for
 Decentralised Deep Learning", arXiv 2203.13085 (2022).
@@ -163,7 +163,7 @@ def average_fragment(
     run_state.agree(outcome)
 
     # r_i <- r_i + (m - s_i) + beta / p (m - m'), where p is `updating_share`: the fraction of the
-    # ranks that sent new weights and not m'. Only they add the last term, so its mean has beta.
+    # contributing ranks that sent a whole update. Only they add that term, so its mean has beta.
     replica.correct(
         fragment,
         sent,
@@ -178,7 +178,7 @@ def average_fragment(
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
     """Returns kappa for the current members of the run."""
     if run_state.membership.some_lack_mean:
-        # The boost must be equal on all ranks, and a joining rank lacks its statistics. The pause
-        # resets them everywhere, so they need not be transferred.
+        # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength
+        # of 0 resets them everywhere, so they need not be transferred.
         return 0.0
     return boost_strength(settings.boost, run_state.world_size, settings.outer_momentum)

@@ -42,7 +42,7 @@ class WaitNextRound:
 
 
 @dataclass(frozen=True)
-class WaitHandOver:
+class WaitLastStep:
     """Requests a bounded wait until the training thread has handed over its last local step.
 
     The response is None.
@@ -217,7 +217,7 @@ Request = (
     ComputeGradient
     | StepOptimizer
     | WaitNextRound
-    | WaitHandOver
+    | WaitLastStep
     | AllReduceMean
     | StartAllReduce
     | WaitAllReduce

@@ -12,8 +12,8 @@ training thread owns x, and a background thread, the communicator, runs the roun
 
 Why an outdated snapshot s is harmless, even if it is just the latest mean:
  1. The correction adds m - s to r, never s itself, so z changes by exactly m - s whatever s was.
- 2. With equal weights sum_i (m - s_i) = 0, so only local steps change the sum of all z. Local steps
-    that are missing from s stay in x, and enter a later snapshot.
+ 2. With equal weights sum_i (m - s_i) = 0, so this term does not change the sum of all z. Local
+    steps that are missing from s stay in x, and enter a later snapshot.
 
 A rank that has diverged, or has missed rounds, is recovering. It sends zeros of weight 0 for one
 cycle, collects the other ranks' means in r, and then merges all of them at once.
@@ -36,10 +36,12 @@ thread leaves the merge and the hand-over to the next boundary. It waits for the
 one case: when the ranks of a multi-GPU node finish a recovery, which they must do at the same step.
 
 On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
-they do nothing. They enclose every access to shared tensors:
+they do nothing. They enclose the accesses to shared tensors during training:
 
     communicator      before_communicator_access                ...   after_communicator_access
     training thread   before_training_access or before_saving   ...   after_training_access
+
+`after_training` marks the end of other work on the training stream, such as an optimizer step.
 """
 
 from __future__ import annotations
@@ -79,6 +81,8 @@ Momenta = list[tuple[int, float]]
 class Replica:
     """Takes snapshots of one rank's model for averaging, and stores and applies the corrections.
 
+    Ordinary training uses four methods: `snapshot_of_copy`, `correct`, `merge` and `hand_over`.
+
     Args:
         model: The module, or a layout that says which of its tensors are averaged.
         counters: This rank's step count and status flags, which the replica reads and updates.
@@ -106,9 +110,12 @@ class Replica:
         self.counters = counters
         self.hooks = hooks
         self.sends_from_device = sends_from_device
-        self.initial_layout = layout  # which checkpoints use, even after `extend`
-        self.resumed_additions: Mapping[str, bool] = {}  # what the resumed run had added to it
-        self.deferred_merges = 0  # because the communicator held the lock
+        self.initial_layout = layout
+        """The layout of checkpoints, which does not grow when parameters are unfrozen."""
+        self.resumed_additions: Mapping[str, bool] = {}
+        """The parameters that a resumed run had added to that layout."""
+        self.deferred_merges = 0
+        """The number of merges that were postponed because the communicator held the lock."""
 
         self.fences = create_fences(layout.device, averages_on_host)
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
@@ -140,6 +147,7 @@ class Replica:
         """
         store = self.store
         self._copy_schedule.count_round()
+        # An ordinary round ends any wait for external writes (write_rounds.py).
         self.counters.request(RankRequestFlags.RESET, is_wanted=False)
         with self.fences.side_stream():
             store.separate_copies_if_needed()  # here, because a step boundary must not allocate
@@ -160,7 +168,7 @@ class Replica:
                 entry.read_mean(latest, self.counters.local_steps)  # s <- m'
 
             # A recovering rank sends zeros instead of either (`_create_input`). It counts as having
-            # an update, because `correct` would otherwise leave out its outer momentum.
+            # an update, so that it resumes with the same outer momentum as the others.
             has_update = is_usable or self.is_recovering
             return self._create_input(entry.views, momentum, treatment, has_update)
 
@@ -238,8 +246,8 @@ class Replica:
 
             r <- r + (m - s) + beta (m - m') ;  m' <- m
 
-        m' is the fragment's previous mean. The last term is left out for buffers, and while m' is
-        unknown. Call it after each round, before the next snapshot.
+        m' is the fragment's previous mean. The last term is left out for buffers, while m' is
+        unknown, and as `_own_momenta` says. Call it after each round, before the next snapshot.
 
         Args:
             fragment: The fragment that the round has averaged.
@@ -250,12 +258,12 @@ class Replica:
                 (boost_preconditioner.py). It must be equal on all ranks.
             treatment: The exceptions for single tensors on which the ranks have agreed. It names
                 those that get no outer momentum and no boost.
-            updating_share: The fraction of the ranks that sent new weights. Only they add outer
-                momentum, with beta / updating_share, so that the mean still gets beta.
+            updating_share: The fraction of the contributing ranks that sent a whole update. Only
+                they add outer momentum, with beta / updating_share, so that the mean gets beta.
         """
         if isinstance(outcome, FailedResponse):
             return
-        if outcome.values is None:  # all ranks had weight 0, so there is no mean to recover from
+        if outcome.values is None:  # all ranks had weight 0, or this one cannot decode the mean yet
             self.recovery.cancel_if_diverged()
             return
         entry = self.store.states[fragment.index]
@@ -281,8 +289,8 @@ class Replica:
                 else:
                     self._recover_fragment(entry, mean, momentum)
                 if latest is not None:
-                    betas = self._own_momenta(momenta, sent, outcome, updating_share)
-                    latest.add_momentum(views, mean, betas)  # r <- r + beta (m - m') ;  m' <- m
+                    own = self._own_momenta(momenta, sent, outcome, updating_share)
+                    latest.add_momentum(views, mean, own)  # r <- r + beta (m - m') ;  m' <- m
                 self.fences.after_communicator_access()
             self.fences.wait_side_stream()  # the next round overwrites `outcome.values`
 
@@ -319,7 +327,8 @@ class Replica:
             mean = self.latest_mean.apply_boost(
                 views, mean, outcome.shared, strength=boost, momentum=momentum, excluded=excluded
             )
-        # Otherwise the next merge would make the training stream wait for the float64 kernels.
+        # The boost's float64 kernels are slow. They must finish before the correction is published,
+        # or the next merge would make the training stream wait for them.
         if boost:
             self.fences.wait_side_stream()
         return mean
@@ -361,7 +370,7 @@ class Replica:
         or block on a multi-GPU node.
         """
         store = self.store
-        if not self._acquire_for_merge():
+        if not self._acquire_for_merge():  # which takes the lock that `finally` releases
             return
         try:
             if not self._may_merge():
@@ -372,7 +381,7 @@ class Replica:
             self.fences.before_training_access()
             self.write_rounds.drop_outdated_corrections()
             if replaces_model:
-                self._merge_recovery(pending)  # x <- r, which holds the other ranks' mean
+                self._replace_model(pending)  # x <- r, which holds the other ranks' mean
             else:
                 self._apply(pending)  # x <- x + r ;  r <- 0
             # Copies with their own memory are renewed now, because there may be no latest mean to
@@ -420,7 +429,7 @@ class Replica:
             self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
             self.store.apply(entry, skips=self.hooks.tensors_in_use())
 
-    def _merge_recovery(self, entries: Iterable[FragmentState]) -> None:
+    def _replace_model(self, entries: Iterable[FragmentState]) -> None:
         """Overwrites the whole model with the means that a recovery has collected."""
         self._apply(entries)
         if self.writes is not None:
@@ -479,7 +488,8 @@ class Replica:
         for entry in entries:
             entry.copy_model(step)
         if writes is not None:
-            self.write_rounds.drop_outdated_corrections()  # if their merge was deferred
+            # If the merge was deferred, corrections of overwritten weights are still pending.
+            self.write_rounds.drop_outdated_corrections()
             writes.publish()  # so the communicator never sees a write without its report
         self.fences.after_training_access()
 
@@ -560,7 +570,8 @@ class Replica:
     def apply_final_average(self) -> None:
         """Overwrites the model with the adopted means, which are bit-identical on all ranks.
 
-        Where ranks differ in a mask, each keeps its own values.
+        The exception is a buffer of zeros and ones, such as a pruning mask (masks.py). Where ranks
+        differ in it, each keeps its own values instead of a fraction.
         """
         if self.writes is not None:
             self.layout.find_masks()  # the script may have pruned for the first time just now
@@ -687,5 +698,8 @@ class Replica:
 
     @property
     def health(self) -> Health:
-        """The reason why this rank is recovering, or HEALTHY if it is not."""
+        """The reason why this rank is recovering, as its status header reports it.
+
+        It is HEALTHY once all means have arrived, which is one merge earlier than `is_healthy`.
+        """
         return self.recovery.reason if self.is_recovering else Health.HEALTHY

@@ -65,13 +65,15 @@ from lasgd.library.core.survey_plan import SurveyPlan
 __all__ = ["PARTS", "EndReason", "SharedRunState"]
 
 PARTS = ("milestones", "pace", "round_format", "membership", "surveys", "end_plan")
-"""The attributes that hold the parts. The end is loaded last, because other threads act on it."""
+"""The attributes that hold the parts. `load_state_dict` loads `end_plan` last, because other
+threads act on it."""
 
 
 class SharedRunState:
     """The progress, schedule and membership of a run, of which every rank has an equal copy.
 
     Any thread may read the attributes, also those of the parts, but only methods change them.
+    During training, only the thread that runs the algorithm's rounds calls those methods.
     """
 
     # With slots, assigning a part's attribute to this object by mistake raises AttributeError.
@@ -242,11 +244,12 @@ class SharedRunState:
             table, finished_codec, some_lacked_mean, round_s, step_s, self.pace.steps_per_round
         )
 
-        # While the link is being measured, a pause would let a rate limiter pass another burst.
+        # After a pause, routers that limit the rate pass a burst at full speed. That would make a
+        # link that is being measured look faster than it is.
         is_measuring = bool(step_s) and self.round_format.is_measuring_link
-        # A leaving rank has little time to send its progress. But it may have to repeat a round in
-        # which some rank had no update (runtime/membership/departure.py), so such a rank gets the
-        # usual pause in which to take a step.
+        # A leaving rank has little time to send its progress, so rounds do not pause. But if a rank
+        # had no new weights, the round may have to be repeated (runtime/membership/departure.py).
+        # The pause then gives that rank time for a step.
         is_leaving = is_requested(table, RankRequestFlags.LEAVING)
         is_urgent = is_leaving and not is_requested(table, RankRequestFlags.NO_UPDATE)
 
@@ -319,7 +322,7 @@ class SharedRunState:
 
     @property
     def periods(self) -> list[int]:
-        """Each member's role in the next round, if it is compressed. See `RoundFormat.periods`."""
+        """Over how many cycles each member spreads its upload. See `RoundFormat.periods`."""
         return self.round_format.periods(self.membership, is_sparse=self.wire == "sparse")
 
     # Progress and the end

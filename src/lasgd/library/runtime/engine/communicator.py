@@ -3,9 +3,10 @@
 It runs the algorithm's `communicate` coroutine and answers its requests, so that the training
 thread does not wait for the network:
 
-    WaitNextRound     sleep until the round is due, and apply any membership change
-    AllReduceMean     run one round (rounds.py)
-    WaitHandOver      wait for the training loop's last step, before the final average
+    request         action                                          answer
+    WaitNextRound   sleep until it is due, and change the members   None or StopResponse
+    AllReduceMean   run one round (rounds.py)                       the mean or FailedResponse
+    WaitLastStep    wait for the end of the training loop           None
 
 A round passes through several layers, whose methods are all called `wait_mean`: each blocks until
 the mean of all ranks has arrived. Baselines that block have no such coroutine, and send their
@@ -27,7 +28,7 @@ from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     Answer,
     StopResponse,
-    WaitHandOver,
+    WaitLastStep,
     WaitNextRound,
 )
 from lasgd.library.core.run_state import EndReason
@@ -38,10 +39,10 @@ from lasgd.library.runtime.lifecycle.component import BackgroundComponent
 from lasgd.library.runtime.membership.manager import MembershipManager
 
 LOOP_END_STEPS = 3
+"""At the end of the run, the final average waits this many steps for the training loop to end."""
 MIN_LOOP_END_S = 2.0
 MAX_LOOP_END_S = 5.0
-"""At the end of the run, the final average waits this many steps for the training loop to end,
-within these limits."""
+"""The limits of that wait."""
 
 CHECKPOINT_STEPS = 2
 """The training thread saves a checkpoint within this many local steps after it has become due."""
@@ -106,7 +107,7 @@ class Communicator(BackgroundComponent):
             self._serve_blocking_rounds()
 
         if self._is_active():
-            self._check_end()
+            self._enter_ending_if_agreed()
             # The final average itself may have found that no rank has finite values.
             self._raise_if_diverged()
             self._rounds.wait_final_confirmed()
@@ -114,12 +115,12 @@ class Communicator(BackgroundComponent):
 
     def _handle(self, request: Any) -> Answer:
         """Answers one request of the `communicate` coroutine."""
-        self._check_end()
+        self._enter_ending_if_agreed()
         if isinstance(request, WaitNextRound):
             return self._wait_between_rounds(request.not_before_s)
         if isinstance(request, AllReduceMean):
             return self._rounds.wait_mean(request, collects_mean=True)
-        if isinstance(request, WaitHandOver):
+        if isinstance(request, WaitLastStep):
             return self._wait_last_step()
         raise InternalError(
             f"{self._lifecycle.where}: the communicator cannot answer {type(request).__name__}"
@@ -147,7 +148,7 @@ class Communicator(BackgroundComponent):
 
         # Ranks join and leave here. This one may depart, or learn that the run has ended.
         self._membership.wait_between_rounds()
-        self._check_end()
+        self._enter_ending_if_agreed()
         if not self._is_active():
             return StopResponse()
         return None
@@ -192,13 +193,13 @@ class Communicator(BackgroundComponent):
 
     def _serve_blocking_rounds(self) -> None:
         """Runs the all-reduces that a baseline requests on the training thread, until it ends."""
-        self._check_end()
+        self._enter_ending_if_agreed()
         for submitted in self.blocking_rounds.wait_requests():
             if self._is_active():
-                self._check_end()
+                self._enter_ending_if_agreed()
             self.blocking_rounds.answer(submitted)
 
-    def _check_end(self) -> None:
+    def _enter_ending_if_agreed(self) -> None:
         """Moves the lifecycle to its ending phase, the first time that the run state has an end.
 
         The algorithm and the membership manager set that end without telling this class. So call

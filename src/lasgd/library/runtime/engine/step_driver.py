@@ -17,11 +17,13 @@ requests until a hook reports that the script has done the work:
 Any other request, such as an all-reduce, is answered inside the hook by a component, and may block.
 LASGD makes none. Its communication runs on another thread (communicator.py).
 
-Components are the objects that have work to do around each step. runtime/workers.py lists them:
+Components are the objects that have work to do around each step. `_create_step_components` in
+runtime/workers.py lists them:
 
     Communicator              begins its rounds at the first gradient
     ParentWatchdog            checks that torchrun is still alive
     TrainedParameterMonitor   looks for frozen parameters that have begun to change
+    FrozenWeightServer        sends frozen weights to joining ranks
     LoopSync                  keeps the ranks of a multi-GPU node in step
     BlockingRounds, DDPGradientSync and P2PWorker answer the requests of the baselines
 """
