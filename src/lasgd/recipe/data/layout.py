@@ -142,7 +142,8 @@ def _named_splits(folder: Path) -> tuple[Path, Path | None] | None:
         val = find_subfolder(folder, name)
         if val and not is_empty(val):
             return train, val
-    if not _subfolders(train) or _holds_classes(folder):  # it is the class of pictures of trains
+    # It may be the class of pictures of trains.
+    if _has_images(train) and (not _subfolders(train) or _holds_classes(folder)):
         return None
     return train, None
 
