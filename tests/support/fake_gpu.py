@@ -18,7 +18,12 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
+from lasgd.library.core import codec_implementations
+from lasgd.library.core.codec_implementations import _sparse_tables
+
 NONSENSE = 12_345_678.0
+COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+INDEX_ARGUMENTS = {torch.ops.aten.gather.default: 2, torch.ops.aten.take.default: 1}
 
 Work = Callable[[], object]
 
@@ -46,7 +51,7 @@ class Stream:
     def go_on(self) -> None:
         following = self.queue[self.done]
         if not isinstance(following, Event):
-            with _disable_current_modes(), torch.no_grad():
+            with _disable_current_modes(), torch.inference_mode():
                 following()
         self.done += 1
 
@@ -94,6 +99,8 @@ class FakeGpu(TorchDispatchMode):
         monkeypatch.setattr(torch.cuda, "current_stream", lambda device=None: self.current)
         monkeypatch.setattr(torch.cuda, "stream", self.on)
         monkeypatch.setattr(torch.cuda, "device", lambda device: contextlib.nullcontext())
+        # On a real GPU, a blocking copy completes these constants before they are cached.
+        monkeypatch.setattr(codec_implementations, "_sparse_tables", _complete_sparse_tables)
 
     def _new_stream(self) -> Stream:
         self.streams.append(Stream(self))
@@ -162,6 +169,10 @@ class FakeGpu(TorchDispatchMode):
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         kwargs = dict(kwargs or {})
+        # Autograd usually decomposes composite operations, and inference mode skips autograd.
+        if func.has_kernel_for_dispatch_key(COMPOSITE):
+            with self:
+                return func._op_dk(COMPOSITE, *args, **kwargs)
         is_pinned = kwargs.pop("pin_memory", None)
         tensors = list(_tensors((*args, *kwargs.values())))
         is_view, written, makes_tensor = _kind(func)
@@ -183,11 +194,9 @@ class FakeGpu(TorchDispatchMode):
             self.synchronize()  # a copy on the host, or a number
             found = func(*args, **kwargs)
             return self._on_host(found) if makes_tensor else found
-        shapes = (
-            (*args[:2], torch.zeros_like(args[2]))
-            if func is torch.ops.aten.gather.default
-            else args
-        )
+        shapes = list(args)
+        if position := INDEX_ARGUMENTS.get(func):
+            shapes[position] = torch.zeros_like(args[position])
         # new memory, which a queued operation fills; indices may not exist yet
         found = func(*shapes, **kwargs)
         values = None if tensors else found.clone()
@@ -200,6 +209,11 @@ class FakeGpu(TorchDispatchMode):
     def synchronize(self) -> None:
         """Waits for the current stream."""
         self.wait(Event(self, (self.current, len(self.current.queue))))
+
+
+def _complete_sparse_tables(entry_bits: int, device: torch.device) -> Any:
+    with _disable_current_modes():
+        return _sparse_tables(entry_bits, device)
 
 
 def _is_asynchronous(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
@@ -228,5 +242,5 @@ def _kind(func: Any) -> tuple[bool, list[tuple[int, str]], bool]:
     written = [
         (place, argument.name) for place, argument in aliases if argument.alias_info.is_write
     ]
-    is_view = bool(aliases) and not written and schema.name != "aten::to"  # which mostly copies
+    is_view = bool(aliases) and not written
     return is_view, written, [str(made.type) for made in schema.returns] == ["Tensor"]
