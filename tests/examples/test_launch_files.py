@@ -10,6 +10,7 @@ import shlex
 import pytest
 
 from lasgd.commands.app import app
+from ports import free_port
 from shared.examples import EXAMPLES
 from training_runs import Command, running
 
@@ -78,6 +79,8 @@ def test_submitit_starts_two_ranks_on_this_machine(tmp_path):
         "--out",
         "run",
     ]
-    with running(Command(*options, command=command, cwd=tmp_path)) as job:
+    # Otherwise submitit draws a port that the kernel may have given to another test's socket.
+    port = str(free_port())
+    with running(Command(*options, command=command, cwd=tmp_path, MASTER_PORT=port)) as job:
         assert job.wait() == 0, job.out + job.err
         assert "replicas identical  yes" in job.out
