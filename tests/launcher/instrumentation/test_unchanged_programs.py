@@ -211,7 +211,7 @@ def test_a_program_that_takes_only_its_planned_batches_is_warned_of_a_slow_machi
 
 PLANNED_BATCHES_ONLY = """
 from itertools import islice
-epoch(islice(loader, len(loader)))
+epoch(islice(loader, len(loader)), lambda: print("trained on", len(result["seen"][0]), "samples"))
 save()
 """
 
@@ -225,6 +225,18 @@ def test_a_machine_with_too_small_a_share_does_not_end_the_run_before_the_others
     # Without the wait, the run would end after 160 of the 400 samples.
     [samples, _] = re.findall(r"finished after (\d+) samples", machines.errors)
     assert int(samples) > 300
+
+
+@pytest.mark.slow
+def test_a_machine_that_joins_with_too_small_a_share_does_not_end_the_run_early(machines):
+    machines.write(PLANNED_BATCHES_ONLY)
+    first = machines.start("a", "--speed=9", "../program.py", machines=1, STEP_S="0.3")
+    wait_output(first, "trained on 80 samples")
+    machines.start("b", STEP_S="0.3")
+    machines.results("a", "b")
+    # Without the wait, the run would end after about 200 samples.
+    [samples, _] = re.findall(r"finished after (\d+) samples", machines.errors)
+    assert int(samples) > 350
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from lasgd.launcher.instrumentation.speed import Speed, relative_speeds
 from lasgd.library.common.errors import DataError
-from lasgd.library.common.protocol import Count, decode, decode_all, encode
+from lasgd.library.common.protocol import Count, Rank, decode, decode_all, encode
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.runtime.data.fingerprint import differs
 
@@ -53,7 +53,7 @@ class Proposal(NamedTuple):
     data: DataDescription
 
 
-_Proposals = Annotated[list[Proposal], Meta(min_length=1)]
+_Proposals = Annotated[list[tuple[Rank, Proposal]], Meta(min_length=1)]
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,9 @@ class Plan:
     seed: int
     """The seed from which all ranks derive the order of the samples."""
     shares: dict[int, float]
-    """The expected fraction of the work, by rank. A rank that joins later knows only its own."""
+    """The expected fraction of the work, by rank. A rank that joins later lists only its own."""
+    initial_shares: dict[int, float]
+    """The shares of the ranks that have started the run."""
     basis: str
     """How the speeds were determined, for messages."""
 
@@ -74,29 +76,30 @@ def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
     Collective. Raises DataError if their data differs, and PeerError.
     """
 
-    def exchange() -> list[Proposal]:
+    def exchange() -> dict[int, Proposal]:
         if not group.is_joining:
             payloads = group.wait_exchange("data", encode(own), timeout_s)
             proposals = decode_all(payloads, group.members, "its data and speed", schema=Proposal)
-            group.rendezvous.share_startup_value("plan", encode(proposals))
-            return proposals
+            by_rank = dict(zip(group.members, proposals, strict=True))
+            group.rendezvous.share_startup_value("plan", encode(list(by_rank.items())))
+            return by_rank
         # A rank that joins later reads what the initial ranks have stored.
         stored = group.rendezvous.share_startup_value("plan", b"") or b""
-        return decode(stored, "the lighthouse", "the plan", schema=_Proposals)
+        return dict(decode(stored, "the lighthouse", "the plan", schema=_Proposals))
 
     initial = group.wait_retrying(exchange, timeout_s)
-    seed = initial[0].seed
-    initial_speeds = [proposal.speed for proposal in initial]
+    first = initial[min(initial)]
+    initial_speeds = [proposal.speed for proposal in initial.values()]
+    speeds, basis = relative_speeds(initial_speeds)
+    shares = {rank: speed / sum(speeds) for rank, speed in zip(initial, speeds, strict=True)}
     if group.is_joining:
-        _check_same_data(["the running job", "this machine"], [initial[0].data, own.data])
+        _check_same_data(["the running job", "this machine"], [first.data, own.data])
         speeds, basis = relative_speeds([*initial_speeds, own.speed])
         own_share = min(1.0, speeds[-1] / sum(speeds[:-1]))
-        return Plan(seed, {group.rank: own_share}, basis)
-    owners = [f"rank {rank}" for rank in group.members]
-    _check_same_data(owners, [proposal.data for proposal in initial])
-    speeds, basis = relative_speeds(initial_speeds)
-    shares = {rank: speed / sum(speeds) for rank, speed in zip(group.members, speeds, strict=True)}
-    return Plan(seed, shares, basis)
+        return Plan(first.seed, {group.rank: own_share}, initial_shares=shares, basis=basis)
+    owners = [f"rank {rank}" for rank in initial]
+    _check_same_data(owners, [proposal.data for proposal in initial.values()])
+    return Plan(first.seed, shares, initial_shares=shares, basis=basis)
 
 
 def wait_batchings(group: RankGroup, own: Batching | None, timeout_s: float) -> dict[int, Batching]:

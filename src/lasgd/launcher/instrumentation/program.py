@@ -167,7 +167,7 @@ class Program:
     def _start_run(self, optimizer: Optimizer) -> None:
         group = self.role.group
         assert group is not None
-        shares = self.role.plan.shares
+        shares = self.role.plan.initial_shares | self.role.plan.shares
         exit_monitor = self.role.exit_monitor
 
         objects = self._registry.find_trained(optimizer, self._trial_optimizers)

@@ -151,6 +151,13 @@ class ProgramRun:
         return Position(self._data.epochs, self.steps)
 
     @property
+    def _position_in_run(self) -> Position:
+        """The position including the epochs before this rank has joined."""
+        if self._data is None:
+            return self.position
+        return Position(self._data.first_epoch + self._data.epochs, self.steps)
+
+    @property
     def has_shown_model(self) -> bool:
         """Whether the program has evaluated or saved its model since its first step."""
         return self._shown_at_step is not None
@@ -210,7 +217,7 @@ class ProgramRun:
         own_rank = self.averaging.rank
         others.pop(own_rank, None)
         times = self._epoch_times()
-        if times is not None and times.is_awaited(own_rank):
+        if times is not None and not self.averaging.has_joined and times.is_awaited(own_rank):
             # A rank with a smaller share can be ahead only until it waits for this one.
             for rank, share in self._shares.items():
                 if share < self._shares[own_rank]:
@@ -220,7 +227,7 @@ class ProgramRun:
     def _epoch_times(self) -> EpochTimes | None:
         """Returns the durations of an epoch, or None unless the ranks' shares are fixed."""
         schedule = self.averaging.runtime.run_state.sample_schedule
-        if schedule is None or self.exchange.is_flexible or self.averaging.has_joined:
+        if schedule is None or self.exchange.is_flexible:
             return None
         return EpochTimes(self._shares, schedule)
 
@@ -303,7 +310,7 @@ class ProgramRun:
     def _wait_epoch_covered(self) -> None:
         """Waits for ranks that are still training on their share of this epoch (epoch_times.py)."""
         runtime = self.averaging.runtime
-        position = self.position
+        position = self._position_in_run
         if not self._remaining_wait_s(position, waited_s=0.0):
             return
         runtime.replica.renew_copies()  # for the snapshot that the last rank will request
@@ -355,12 +362,11 @@ class ProgramRun:
 
     def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:
         """Returns the snapshot for this program's position, or the result of an ended run."""
-        position = self.position
-        if self._data is not None and self._data.first_epoch > 0:
+        position = self._position_in_run
+        if position != self.position:
             # A program that has resumed after a restart ends in the same epoch of the run as the
             # others, and must save the same snapshot. Its learning rate does not belong to that
             # epoch.
-            position = position._replace(epochs=self._data.first_epoch + position.epochs)
             self._status = self._status._replace(learning_rates=())
         if not self._is_served(position):
             self._wait_served(position, reads_model)
