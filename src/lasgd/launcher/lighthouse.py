@@ -78,10 +78,12 @@ class Lighthouse(contextlib.AbstractContextManager):
         `ranks` ranks. An empty `command` is not printed. Raises ConfigurationError.
         """
         announced = _ANNOUNCED_ADDRESS.fullmatch(options.address or "")
-        if announced is None or options.machines < 1:
+        if announced is None:
             raise ConfigurationError(
-                "--address should be HOST or HOST:PORT, and --machines at least 1"
+                f"--address should be HOST or HOST:PORT, got {options.address!r}"
             )
+        if options.machines < 1:
+            raise ConfigurationError(f"--machines should be at least 1, got {options.machines}")
         announced_host, announced_port = announced.groups()
         key = hashlib.sha256(os.fsencode(f"{os.getcwd()} {name} {options.port}")).hexdigest()[:12]
         folder = private_folder()
