@@ -164,6 +164,7 @@ class Replica:
             self.write_rounds.restart_return_if_written()
             is_usable = has_copy and self._check_copy(entry, treatment)
             if not is_usable:
+                self.recovery.check_node()
                 latest = store.latest_mean_of(fragment)
                 entry.read_mean(latest, self.counters.local_steps)  # s <- m'
 
