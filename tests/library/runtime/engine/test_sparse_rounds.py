@@ -17,6 +17,7 @@ from lasgd.library.common.errors import PeerError
 from lasgd.library.core import end_plan, run_state
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedSegment
+from lasgd.library.runtime.engine.averager import CompressingAverager
 from scripted_network import ScriptedNetwork, ScriptedTransport
 
 RANKS, WIDTH, ROUNDS = 3, 200, 40
@@ -34,13 +35,19 @@ def no_time_for_an_exact_end(monkeypatch):
 def dense(monkeypatch) -> list[int]:
     """The elements of every uncompressed tensor that is all-reduced or broadcast."""
     sizes = [0]
-    for name, index in (("wait_all_reduce", 1), ("wait_broadcast", 0)):
+    collectives = [
+        (ScriptedTransport, "wait_all_reduce", 1),
+        (ScriptedTransport, "wait_broadcast", 0),
+        # The final average uses this one if some rank has had no update for the last rounds.
+        (CompressingAverager, "_wait_sum_without_thin_ranks", 1),
+    ]
+    for owner, name, index in collectives:
 
-        def recorded(self, *arguments, index=index, collective=getattr(ScriptedTransport, name)):  # noqa: B008
+        def recorded(self, *arguments, index=index, collective=getattr(owner, name)):  # noqa: B008
             sizes.append(arguments[index].numel())
             return collective(self, *arguments)
 
-        monkeypatch.setattr(ScriptedTransport, name, recorded)
+        monkeypatch.setattr(owner, name, recorded)
     return sizes
 
 
@@ -122,7 +129,9 @@ def test_without_any_update_the_model_keeps_its_bits():
 
 
 @pytest.mark.slow
-def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense):
+@pytest.mark.parametrize("periods", [[0, 0, 0], [0, 1, 0]], ids=["all reduce", "one only sends"])
+def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense, periods):
+    monkeypatch.setattr(run_state.SharedRunState, "periods", periods)
     monkeypatch.setattr(end_plan, "MIN_END_S", math.inf)
     raise_any(train(models := [create_model() for _ in range(RANKS)]))
     assert_identical(models)
