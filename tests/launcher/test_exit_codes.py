@@ -165,7 +165,8 @@ def test_a_machine_that_gives_up_on_a_lost_lighthouse_saves_its_model_and_ends(
     first.close()
     if is_preempted:
         second.signal(signal.SIGTERM)
-    assert second.wait(60) == exit_code, second.err
+    # If Gloo misses that its peer has exited, the round fails only after its timeout of 60 s.
+    assert second.wait(100) == exit_code, second.err
     [name] = models(tmp_path)
     assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import MalformedMessageError, format_ranks
 from lasgd.library.common.protocol import decode_text
+from lasgd.library.common.rank_state_file import is_run_over
 from lasgd.library.communication.network.store_client import StoreRequestError
 
 T = TypeVar("T")
@@ -60,8 +61,12 @@ class FailureReports:
 
     def has_failure(self) -> bool:
         """Returns whether any rank has reported a failure or the store's process has exited."""
+        # Gloo may miss that a peer has exited while this rank was suspended. After the end of the
+        # run, no lighthouse is left to report that.
+        if self._is_aborted or is_run_over():
+            return True
         try:
-            return self._is_aborted or bool(self.has_keys("failure"))
+            return bool(self.has_keys("failure"))
         except STORE_ERRORS:
             return True
 
