@@ -96,6 +96,7 @@ class Command:
         """Waits for the command and returns its exit code."""
         code = self.process.wait(timeout_s)
         if code is None:
+            self.process.print_stacks()
             raise TimeoutError(
                 f"still runs after {timeout_s:g} s, with this output:\n{self.out}\n{self.err}"
             )

@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import faulthandler
 import importlib
 import inspect
 import multiprocessing
@@ -20,12 +21,16 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing import context, forkserver, resource_tracker, util
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
+
+STACKS_SIGNAL = signal.SIGURG
+"""Makes a forked process print its stacks. Other processes ignore this signal by default."""
 
 
 class _Forked(context.ForkServerProcess):
@@ -107,6 +112,13 @@ class Python:
             (status.started, pid) for pid, status in _processes() if status.parent == self.pid
         ]
         return [pid for _, pid in sorted(started)]
+
+    def print_stacks(self) -> None:
+        """Makes it, and all that it has started, write the stacks of their threads to stderr."""
+        for pid in sorted({self.pid, *self.session()}):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, STACKS_SIGNAL)
+            time.sleep(0.3)  # keeps the output of the processes apart
 
     def close(self) -> None:
         """SIGKILL for it and for all that it has started."""
@@ -238,6 +250,7 @@ def _become(
             signal.signal(number, signal.SIG_DFL)
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    faulthandler.register(STACKS_SIGNAL, file=2)
     multiprocessing.process._parent_process = None  # type: ignore[attr-defined]
     atexit._clear()
     atexit.register(util._exit_function)  # type: ignore[attr-defined]  # ends the processes that it has started
