@@ -173,9 +173,11 @@ def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders
     sent, send_pieces = [], MeanTransfer._send_pieces
 
     def failing(self, peer, missing, round_bytes):
-        sent.append(len(missing))
-        if len(sent) == 5:
-            self._group.leave()
+        # A member that has missed the round in which the first sender was lost gets pieces too.
+        if peer == 3:
+            sent.append(len(missing))
+            if len(sent) == 5:
+                self._group.leave()
         send_pieces(self, peer, missing, 0)
 
     monkeypatch.setattr(MeanTransfer, "_send_pieces", failing)
