@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from itertools import chain, islice
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,7 +14,12 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker, create_schedule
+from lasgd.launcher.instrumentation.data_sharing import (
+    Pass,
+    PassTracker,
+    SharedEpochs,
+    create_schedule,
+)
 from lasgd.launcher.instrumentation.discovery import TRIAL_FUNCTION, Registry
 from lasgd.launcher.instrumentation.learning_rate import (
     LearningRateOverride,
@@ -29,6 +35,7 @@ from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.instrumentation.speed import Speed, relative_speeds
 from lasgd.launcher.instrumentation.status_exchange import Position, ProgramStatus, StatusExchange
 from lasgd.library.common.errors import PeerError
+from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.runtime.data.fingerprint import summarize
 
 
@@ -69,6 +76,34 @@ def test_ranks_with_any_batch_sizes_cover_every_epoch_together(batch_sizes):
     assert set(seen) == set(range(101)) and len(seen) < 101 + max(batch_sizes)
     assert len({info.order_hash(5) for info in infos}) == 1
     assert infos[0].order_hash(5) != described(loaders[0]).order_hash(6)
+
+
+def first_epoch(rank: int, skipped: int) -> list[list[int]]:
+    """Returns the batches of a program that skips some before its first step, as when resuming."""
+    shares = {0: 0.75, 1: 0.25}
+    loader = DataLoader(list(range(160)), 4, shuffle=True)
+    info = described(loader)
+    never = dict.fromkeys(["is_flexible", "may_exceed_length", "is_cut_short"], lambda: False)
+    data = SharedEpochs(info, 5, shares[rank], PassTracker(), **never)
+    current = Pass(info, is_shared=False)
+    batches = data.iterate(current, data.initial_order(info, rank, shares))
+    first_batch = next(islice(batches, skipped, None))
+
+    schedule = create_schedule(dict.fromkeys(shares, info.batching), shares)
+    context: Any = SimpleNamespace(
+        run_state=SimpleNamespace(sample_schedule=schedule),
+        replica=SimpleNamespace(counters=RankCounters(4, rank)),
+        shared_data=SimpleNamespace(report_from=lambda cursor: None),
+    )
+    data.start(context, current, has_joined=False)
+    current.share()
+    return [first_batch, *batches]
+
+
+def test_programs_that_resume_within_the_first_epoch_train_on_exactly_its_rest():
+    before = first_epoch(0, skipped=0)[:17] + first_epoch(1, skipped=0)[:4]
+    after = first_epoch(0, skipped=17) + first_epoch(1, skipped=4)
+    assert sorted(chain(*before, *after)) == list(range(160))
 
 
 def test_a_sample_is_the_same_wherever_its_file_is_stored(tmp_path):

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from scenario import (
     LONG_STEP_S,
     LOSS,
+    RESUMES,
     Job,
     Stream,
     dataset,
@@ -403,9 +404,6 @@ def resume_between_epochs(job: Job):
             job.interrupt(seen=training.seen)
     values["checkpoints"] = sorted(path.name for path in Path("project/checkpoints").iterdir())
     return values | training.result() | {"seen": training.seen, "rate": scheduler.get_last_lr()[0]}
-
-
-RESUMES = works("Near the end of an epoch, its rest may repeat some samples in place of others.")
 
 
 def resume_within_an_epoch(job: Job, shuffle: bool):

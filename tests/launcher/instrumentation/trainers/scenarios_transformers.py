@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from scenario import (
     LONG_STEP_S,
     LOSS,
+    RESUMES,
     SAMPLES,
     Job,
     SizedStream,
@@ -453,12 +454,12 @@ def resume_between_epochs(job: Job):
 
 
 @scenario(
-    {"`resume_from_checkpoint` from within an epoch": works()},
+    {"`resume_from_checkpoint` from within an epoch": RESUMES},
     tolerance=SCHEDULE,
     is_interrupted=True,
 )
 def resume_within_an_epoch(job: Job):
-    return resumed(job, rows(640), num_train_epochs=1, save_steps=0.75)
+    return resumed(job, rows(640), num_train_epochs=1, save_steps=0.9)
 
 
 @scenario(
