@@ -165,8 +165,7 @@ def test_a_machine_that_gives_up_on_a_lost_lighthouse_saves_its_model_and_ends(
     first.close()
     if is_preempted:
         second.signal(signal.SIGTERM)
-    # If Gloo misses that its peer has exited, the round fails only after its timeout of 60 s.
-    assert second.wait(100) == exit_code, second.err
+    assert second.wait(60) == exit_code, second.err
     [name] = models(tmp_path)
     assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()
 

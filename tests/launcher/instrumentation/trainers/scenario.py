@@ -50,7 +50,7 @@ def not_tested(note: str) -> Row:
     return Row("Not tested", note)
 
 
-RESUMES = works("Near the end of an epoch, its rest may repeat some samples in place of others.")
+RESUMES = works("The rest of that epoch may repeat some samples in place of others.")
 """A pause of one rank moves samples to the other, which a program's checkpoint does not record. So
 these scenarios save late enough for any schedule, and test_parts.py checks the exact samples."""
 

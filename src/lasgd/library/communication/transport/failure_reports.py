@@ -60,7 +60,7 @@ class FailureReports:
         self._is_aborted = True
 
     def has_failure(self) -> bool:
-        """Returns whether any rank has reported a failure or the store's process has exited."""
+        """Returns whether a rank has reported a failure, the store is gone, or the run is over."""
         # Gloo may miss that a peer has exited while this rank was suspended. After the end of the
         # run, no lighthouse is left to report that.
         if self._is_aborted or is_run_over():
