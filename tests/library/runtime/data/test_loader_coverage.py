@@ -319,7 +319,8 @@ def test_every_batch_is_trained_on_once_if_passes_differ_in_their_number_of_samp
         def __iter__(self):
             return iter(pack(range(self.samples), budget=110))
 
-    ranks = simulate(lambda r: SharedLoader(DataLoader(DATA, batch_sampler=Growing())))
+    with pytest.warns(UserWarning, match="240 in pass 2, but every pass counts as 120"):
+        ranks = simulate(lambda r: SharedLoader(DataLoader(DATA, batch_sampler=Growing())))
     assert [samples_of(ranks, epoch) for epoch in range(EPOCHS)] == [
         ONE_PASS[:120],
         ONE_PASS,

@@ -26,6 +26,7 @@ class BatchOrder:
         """
         self.batches = [batch for batch in batches if len(batch)]
         *offsets, samples = accumulate(map(len, self.batches), initial=0)
+        self.samples = samples
         self.positions = positions or samples
         self._starts = [offset * self.positions // samples for offset in offsets]
         bounds = [*self._starts, self.positions]

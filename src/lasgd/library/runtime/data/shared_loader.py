@@ -6,6 +6,7 @@ import functools
 import itertools
 import json
 import math
+import warnings
 import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized
@@ -43,6 +44,9 @@ Draw = Callable[[int], Ranges]
 
 HASHED_ITEMS = 64
 """How many of the first indices or batches of a pass enter `SharedLoader.order_hash`."""
+
+MAX_SIZE_DIFFERENCE = 0.25
+"""The relative difference between the samples of a batch sampler's passes that gets no warning."""
 
 _BEYOND_ALL_POSITIONS = 2**62
 
@@ -97,6 +101,7 @@ class SharedLoader:
         """Whether the sampler yields whole batches instead of single indices."""
         self.drop_last = not self.has_own_batches and getattr(batch_sampler, "drop_last", False)
         self._mean_batch_size = 0  # of a custom batch sampler
+        self._has_warned_of_size = False
 
         self._stream: StreamReader | None = None
         if isinstance(self.dataset, IterableDataset):
@@ -467,7 +472,9 @@ class SharedLoader:
             # This is DataLoader(dataset, batch_size=None, sampler=BatchSampler(...)).
             self.has_own_batches = True
         if self.has_own_batches:
-            return BatchOrder(items, self.size)
+            order = BatchOrder(items, self.size)
+            self._warn_of_other_size(order, number)
+            return order
         if self.size not in (0, len(items)):  # the size is 0 until the first pass is known
             raise DataError(
                 f"{type(sampler).__name__} yields {self.size:,} samples in the first pass and "
@@ -475,6 +482,20 @@ class SharedLoader:
                 "length. Yield the same number in each pass"
             )
         return items
+
+    def _warn_of_other_size(self, order: BatchOrder, number: int) -> None:
+        """Warns once if a pass has so many more or fewer samples that the budget is misleading."""
+        is_similar = math.isclose(order.samples, order.positions, rel_tol=MAX_SIZE_DIFFERENCE)
+        if is_similar or self._has_warned_of_size:
+            return
+        self._has_warned_of_size = True
+        warnings.warn(
+            f"{type(self._sampler).__name__} yields {self.size:,} samples in the first pass and "
+            f"{order.samples:,} in pass {number + 1}, but every pass counts as {self.size:,} "
+            "samples of the budget. For one pass per epoch, pass samples=epochs * loader.size to "
+            "lasgd.attach",
+            stacklevel=2,
+        )
 
     def _standard_order(self, number: int) -> Any:
         """Returns the indices of a pass of one of PyTorch's own samplers, without running it."""
