@@ -300,7 +300,7 @@ class ProgramRun:
             self._say_once(FOREIGN_WEIGHTS)
             return
         run_state = self.averaging.runtime.run_state
-        if run_state.surveys.treatment.unamplified and len(run_state.members) > 1:
+        if run_state.surveys.treatment.repeated and len(run_state.members) > 1:
             self._say_once(WRITTEN_WEIGHTS)
         if self._final is None and self.position.is_epoch_end:
             self._wait_epoch_covered()
@@ -357,7 +357,7 @@ class ProgramRun:
         An example is a moving average that it loads for evaluation.
         """
         runtime = self.averaging.runtime
-        repeatedly_written = runtime.run_state.surveys.treatment.unamplified
+        repeatedly_written = runtime.run_state.surveys.treatment.repeated
         return bool(runtime.workers.write_monitor.changed_parameters(repeatedly_written))
 
     def _wait_snapshot(self, reads_model: bool = True) -> Snapshot:

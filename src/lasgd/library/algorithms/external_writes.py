@@ -13,8 +13,9 @@ momentum, the boost and the gain of sparse rounds would amplify the difference. 
 
 Setting the previous mean m' keeps the write out of the momentum. Written buffers, such as pruning
 masks, get the values of the first rank that wrote, as with DDP. Tensors that are written repeatedly
-are averaged without amplification from then on, and need no further reset. Local steps continue
-throughout. See docs/design/0037-external-writes.md.
+are averaged without amplification from then on, and need no further reset. Those that are written
+periodically lose their amplification too, but are still reset. Local steps continue throughout.
+See docs/design/0037-external-writes.md.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def _reset(
     names = written
     if is_final:
         # The tensors that are written repeatedly must end with an exact mean too.
-        names = written | result.treatment.unamplified
+        names = written | result.treatment.repeated
 
     for fragment in replica.fragments:
         sent = replica.write_rounds.reset_input(fragment, names, written, factors)

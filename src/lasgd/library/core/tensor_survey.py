@@ -28,6 +28,7 @@ class TreatmentState(TypedDict):
     """The result of `TensorTreatment.state_dict`."""
 
     unamplified: list[str]
+    repeated: list[str]
     exponents: dict[str, Annotated[int, Meta(ge=-MAX_EXPONENT, le=MAX_EXPONENT)]]
 
 
@@ -36,8 +37,10 @@ class TensorTreatment:
     """How individual tensors are averaged, by name. It is equal on all ranks."""
 
     unamplified: frozenset[str] = frozenset()
-    """The tensors that the script writes repeatedly. They get no outer momentum, sparse gain or
-    boost."""
+    """The tensors that the script writes repeatedly or periodically. They get no outer momentum,
+    sparse gain or boost."""
+    repeated: frozenset[str] = frozenset()
+    """Those of them that are written so often that their writes are averaged like local steps."""
     exponents: Mapping[str, int] = field(default_factory=dict)
     """The power of two by which a tensor's update is multiplied while it is compressed with its
     neighbours."""
@@ -75,12 +78,18 @@ class TensorTreatment:
 
     def state_dict(self) -> TreatmentState:
         """Returns the treatment in a JSON-serializable form, for a joining rank."""
-        return {"unamplified": sorted(self.unamplified), "exponents": dict(self.exponents)}
+        return {
+            "unamplified": sorted(self.unamplified),
+            "repeated": sorted(self.repeated),
+            "exponents": dict(self.exponents),
+        }
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> TensorTreatment:
         """Returns the treatment whose `state_dict` is `state`."""
-        return cls(frozenset(state["unamplified"]), dict(state["exponents"]))
+        return cls(
+            frozenset(state["unamplified"]), frozenset(state["repeated"]), dict(state["exponents"])
+        )
 
 
 UNIFORM = TensorTreatment()
@@ -103,11 +112,19 @@ class TensorReport:
     exponents: Mapping[str, float] = field(default_factory=dict)
     """The base-2 logarithm of the typical update's size over that of each tensor's update, where it
     is known."""
+    periodic: Collection[str] = ()
+    """The written tensors whose latest writes have followed each other at short intervals."""
 
     def encode(self, names: Sequence[str], dtype: torch.dtype) -> Tensor:
-        """Returns the report as a flat CPU vector of 5 len(names) + DIGEST_BITS elements."""
+        """Returns the report as a flat CPU vector of 6 len(names) + DIGEST_BITS elements."""
         values = [float(self.digest >> bit & 1) for bit in range(DIGEST_BITS)]
-        for marked in (self.written, self.repeated, self.initialized, self.exponents):
+        for marked in (
+            self.written,
+            self.repeated,
+            self.periodic,
+            self.initialized,
+            self.exponents,
+        ):
             values += [float(name in marked) for name in names]
         values += [self.exponents.get(name, 0.0) for name in names]
         return torch.tensor(values, dtype=dtype)
@@ -130,9 +147,10 @@ class SurveyResult:
         digests_agree = all(bit in (0.0, 1.0) for bit in mean[:DIGEST_BITS].tolist())
         columns = mean[DIGEST_BITS:].view(-1, len(names)).tolist()
         unamplified = set(previous.unamplified)
+        repeated_names = set(previous.repeated)
         exponents = dict(previous.exponents)
         written = {}
-        for name, wrote, repeated, initialized, has_exponent, exponent_sum in zip(
+        for name, wrote, repeated, periodic, initialized, has_exponent, exponent_sum in zip(
             names, *columns, strict=True
         ):
             if digests_agree and initialized == 1.0:
@@ -141,6 +159,8 @@ class SurveyResult:
             if wrote or initialized:
                 written[name] = max(wrote, initialized)
             if repeated:
+                repeated_names.add(name)
+            if repeated or periodic:
                 unamplified.add(name)
             if has_exponent:
                 # This is the mean over the ranks that have measured the tensor.
@@ -149,4 +169,5 @@ class SurveyResult:
         exponents = {
             name: exponent for name, exponent in exponents.items() if abs(exponent) >= MIN_EXPONENT
         }
-        return cls(TensorTreatment(frozenset(unamplified), exponents), written)
+        treatment = TensorTreatment(frozenset(unamplified), frozenset(repeated_names), exponents)
+        return cls(treatment, written)

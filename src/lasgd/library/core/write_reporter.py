@@ -18,6 +18,11 @@ was averaged."""
 REPEAT_COUNT = 3
 """A tensor is also written repeatedly if this many writes to it are pending."""
 
+MAX_PERIOD_STEPS = 200
+"""A tensor is written periodically after three writes that are on average at most this many
+steps apart. Each write discards its outer momentum, which is worth tens of steps, so such a
+parameter learns faster with the optimizer's own momentum."""
+
 MAX_WAITED_STEPS = 50
 """The other ranks wait for a rank to make the same write until it has taken this many local steps
 without it."""
@@ -37,7 +42,8 @@ class WriteReporter:
         self._frequent: list[TensorSlot] = []
         self._initialized: list[str] = []
         self._digest = 0
-        self._averaged_steps: dict[str, int] = {}
+        # the local steps at which each tensor's latest two writes were averaged
+        self._averaged_steps: dict[str, list[int]] = {}
         # the counts of the writes that are being averaged
         self._in_survey: tuple[WriteDetector, Tensor] | None = None
 
@@ -72,12 +78,17 @@ class WriteReporter:
         """Returns the report of the pending writes. They stay pending until `finish_survey`."""
         self._in_survey = detector, detector.reported.clone()
         repeated = []
+        periodic = []
         for name, step in self.first_seen.items():
-            averaged_step = self._averaged_steps.get(name)
-            if averaged_step is not None and step - averaged_step < REPEAT_STEPS:
+            earlier = self._averaged_steps.get(name, [])
+            if earlier and step - earlier[-1] < REPEAT_STEPS:
                 repeated.append(name)
+            if len(earlier) == 2 and step - earlier[0] <= 2 * MAX_PERIOD_STEPS:
+                periodic.append(name)
         repeated += [slot.name for slot in self._frequent]
-        return TensorReport(set(self.first_seen), repeated, set(self._initialized), self._digest)
+        return TensorReport(
+            set(self.first_seen), repeated, set(self._initialized), self._digest, periodic=periodic
+        )
 
     def finish_survey(self, averaged: Collection[str], step: int) -> None:
         """Records that the writes in the latest report are now in the mean.
@@ -87,7 +98,9 @@ class WriteReporter:
         if self._in_survey is not None:
             detector, counts = self._in_survey
             detector.count_reset(counts)
-        self._averaged_steps.update(dict.fromkeys(averaged, step))
+        for name in averaged:
+            earlier = self._averaged_steps.get(name, [])
+            self._averaged_steps[name] = [*earlier[-1:], step]
         self.first_seen = {}
         self._initialized = []
         self._digest = 0

@@ -146,7 +146,7 @@ class WriteRounds:
         if detector is None:
             return
         if treatment is not None:
-            detector.add_repeated(treatment.unamplified)
+            detector.add_repeated(treatment.repeated)
         self._reporter.update(detector, self._counters.local_steps)
         self._counters.request(RankRequestFlags.WRITES, self._reporter.has_writes)
 

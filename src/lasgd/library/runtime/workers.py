@@ -344,7 +344,8 @@ class RankWorkers:
 
     def overwritten_parameters(self) -> list[str]:
         """Returns the parameters that were written since the last step, unless they always are."""
-        return self.write_monitor.changed_parameters(self._unamplified)
+        repeated = self.sync.loop_state.surveys.treatment.repeated
+        return self.write_monitor.changed_parameters(repeated)
 
     # Called by the workers
 

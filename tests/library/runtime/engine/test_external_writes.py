@@ -805,3 +805,14 @@ def test_a_write_at_the_end_of_an_epoch_survives_a_resume_or_a_join_at_that_mome
 
     model, _ = train(epoch_done=write, faults=[fault], saves=True, step_s=(0.4, 0.4))
     assert_trained_from(model.weight, 100.0, bound=1.0)
+
+
+@pytest.mark.parametrize("wire", WIRES)
+def test_a_write_after_every_short_epoch_does_not_slow_training_down(wire):
+    def halve(rank: Rank) -> None:
+        rank.model.weight.mul_(0.5)
+
+    model, warnings = train(epoch_done=halve, wire=wire, epochs=8, steps=8 * 25)
+    # Under DDP, an epoch adds 0.25, so the weight approaches w = w / 2 + 0.25.
+    assert model.weight.mean().item() == pytest.approx(0.5, rel=0.08)
+    assert not warnings
