@@ -3,9 +3,11 @@
 The vector holds, in this order, the trainable parameters of its own dtype, those of a lower
 precision (bf16 in a float32 vector), and the buffers. Those are the floating-point ones, and
 boolean masks in the shape of a parameter. Buffers that contain infinity, such as attention masks,
-are excluded. Offsets follow each tensor's logical order rather than its memory format, so they are
-equal on all ranks. Fragment boundaries fall between rows (indices of the first dimension), because
-a range of rows is a view for any strides. A complex tensor takes two elements per number, as in
+are excluded, and so are the singular vectors of spectral normalization.
+
+Offsets follow each tensor's logical order rather than its memory format, so they are equal on all
+ranks. Fragment boundaries fall between rows (indices of the first dimension), because a range of
+rows is a view for any strides. A complex tensor takes two elements per number, as in
 `torch.view_as_real`.
 """
 
@@ -26,6 +28,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.float64_buffers import keep_if_rounded
 from lasgd.library.core.masks import is_mask, replace_mask
 
 MAX_FINITE = 1e30
@@ -119,7 +122,8 @@ class TensorSlot:
     def view_in(self, vector: Tensor) -> Tensor:
         """Returns this tensor's part of a flat `vector`, shaped like the model's.
 
-        A complex one is a copy. So is a mask, which has the model's values where ranks differ.
+        A complex one is a copy. So is a mask, which has the model's values where ranks differ, and
+        a buffer that is more precise than the vector.
         """
         values = vector[self.begin : self.end].view(self.shape)
         if self.tensor().is_complex():
@@ -128,7 +132,13 @@ class TensorSlot:
             mask = self.values().to(values, copy=True)
             replace_mask(mask, values, scratch=torch.empty_like(mask))
             return mask
+        if self.is_rounded_in(vector):
+            return keep_if_rounded(self.values(), values)
         return values
+
+    def is_rounded_in(self, vector: Tensor) -> bool:
+        """Returns whether this is a float64 buffer, and the flat `vector` has less precision."""
+        return self.dtype == torch.float64 and vector.dtype != torch.float64
 
     @property
     def is_mask(self) -> bool:
@@ -473,7 +483,7 @@ def _model_tensors(
             seen.add(memory_key(tensor))
             if key not in persistent:
                 parameters.append(_ModelTensor(name, owner, key, tensor))
-            elif _can_average(tensor, masked_shapes):
+            elif _can_average(tensor, masked_shapes) and not _is_singular_vector(owner, key):
                 buffers.append(_ModelTensor(name, owner, key, tensor))
     return parameters, buffers
 
@@ -483,6 +493,17 @@ def _can_average(buffer: Tensor, masked_shapes: Container[torch.Size]) -> bool:
         # Others are mostly constant attention masks, which would cost memory and traffic.
         return buffer.shape in masked_shapes
     return buffer.is_floating_point() and not _has_infinity(buffer)
+
+
+def _is_singular_vector(owner: nn.Module, key: str) -> bool:
+    """Returns whether a buffer is a vector of either of PyTorch's `spectral_norm` functions.
+
+    Its sign is arbitrary, so its mean may vanish. Each rank derives its own from the weights.
+    """
+    weight_name, _, suffix = key.rpartition("_")
+    is_parametrization = owner._buffers.keys() == {"_u", "_v"}
+    has_hook = f"{weight_name}_orig" in owner._parameters
+    return suffix in ("u", "v") and (is_parametrization or has_hook)
 
 
 def _trained_parameters(

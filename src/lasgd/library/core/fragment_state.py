@@ -231,7 +231,9 @@ class FragmentState:
         Without `has_buffers`, buffers get none.
         """
         views = self.views
-        if not has_buffers and not self.is_pending:
+        if has_buffers:
+            views.cancel_rounding_errors(mean)
+        elif not self.is_pending:
             # This memory may hold a copy of x or an applied correction.
             views.residual_buffers.zero_()
         end = len(mean) if has_buffers else views.parameter_end

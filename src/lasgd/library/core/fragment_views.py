@@ -17,6 +17,7 @@ from lasgd.library.core.flat_layout import (
     TensorRowRange,
     TensorSlot,
 )
+from lasgd.library.core.float64_buffers import keep_if_rounded
 from lasgd.library.core.masks import correct_mask, replace_mask
 
 
@@ -30,6 +31,11 @@ class ForeachGroup(NamedTuple):
     # the same memory as `residual`, unless that is offloaded to the host
     device_residual: list[Tensor]
     floors: list[Tensor]  # for `add_to_buffers`; empty for parameters
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether the tensors are more precise than the flat buffers (float64_buffers.py)."""
+        return self.rows[0].slot.is_rounded_in(self.sent[0])
 
     def tensors(self) -> list[Tensor]:
         """Returns views of the model's tensors in this group.
@@ -130,6 +136,16 @@ class FragmentViews:
         for group in groups:
             torch._foreach_copy_(group.sent, group.tensors())
 
+    def cancel_rounding_errors(self, mean: Tensor) -> None:
+        """Makes m - s zero in float64 buffers wherever it is a rounding error of the `mean`."""
+        begin = self.fragment.begin
+        for group in self.buffer_groups:
+            if not group.is_rounded:
+                continue
+            for rows in group.rows:
+                part = slice(rows.begin - begin, rows.end - begin)
+                self.sent[part] = keep_if_rounded(mean[part], self.sent[part])
+
     def set_floors(self, mean: Tensor) -> None:
         """Derives the floors for `add_to_buffers` from the `mean` of the fragment's buffers."""
         is_offloaded = self.floors.device != mean.device
@@ -194,6 +210,8 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
         return
 
     if replace:
+        if group.is_rounded:
+            residuals = list(map(keep_if_rounded, tensors, residuals))
         torch._foreach_copy_(tensors, residuals)
     elif group.section is Section.BUFFER:
         add_to_buffers(tensors, residuals, floors)
