@@ -29,6 +29,7 @@ from lasgd.library.checkpoint.storage import ShardFile
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import decode, encode
 from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorReport, TreatmentState
 from lasgd.library.recording.rank_reports import RankReport, rank_record
@@ -40,6 +41,7 @@ from lasgd.library.runtime.membership.broadcast import (
     wait_broadcast,
     wait_resized,
 )
+from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.initial_sync import compare_details
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.state_dict import wait_loaded_states
@@ -131,6 +133,27 @@ def buffer_shapes() -> Process:
 
 def buffer_shape_seeds() -> list[bytes]:
     return [sequence([[2], [3, 4]]), sequence([[2], [1]])]
+
+
+@contextlib.contextmanager
+def filled_buffers() -> Process:
+    """The messages are the other rank's report, and the exchanges of a broadcast."""
+    model = torch.nn.Linear(1, 1)
+    layout = FlatLayout(model)
+
+    def process(data: bytes) -> None:
+        buffers = FilledBuffers(group_of(data), model, layout, timeout_s=0.0)
+        buffers._copies = {"table": torch.zeros(3)}
+        buffers.wait_broadcast(report_timeout_s=0.0)
+        assert not buffers.needs_broadcast
+
+    yield process
+
+
+def filled_buffer_seeds() -> list[bytes]:
+    listing = b"".join(Pieces([torch.ones(3)]).digests)
+    sizes = {"table": 12}
+    return [sequence([True, sizes], listing, b"\0"), sequence([False, sizes], b"", b"\x80")]
 
 
 SURVEYED = ("weight", "bias")
@@ -332,6 +355,7 @@ TARGETS = [
     Target("settings", settings, settings_seeds),
     Target("weights", weights, weights_seeds),
     Target("buffer_shapes", buffer_shapes, buffer_shape_seeds),
+    Target("filled_buffers", filled_buffers, filled_buffer_seeds),
     Target("surveys", surveys, survey_seeds),
     Target("checkpoint_files", checkpoint_files, checkpoint_file_seeds),
     Target("checkpoint_selection", checkpoint_selection, checkpoint_selection_seeds),

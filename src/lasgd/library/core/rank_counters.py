@@ -37,6 +37,7 @@ class RankRequestFlags(IntFlag):
     WRITES = 2048  # pause averaging, because the script has written to this rank's weights
     RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
     UPDATES_FROZEN = 8192  # average a frozen module that changes. Only if all ranks set it
+    BROADCAST_BUFFERS = 16384  # after this round, because its first forward pass has filled some
 
 
 @dataclass(slots=True)

@@ -30,6 +30,7 @@ from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.engine.step_driver import StepDriver
 from lasgd.library.runtime.engine.write_monitor import WriteMonitor
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.frozen_weights import FrozenWeightServer
 from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -160,6 +161,9 @@ class RankWorkers:
             context.lifecycle,
             extends=plan.algorithm.supports_fragments and plan.role.is_alone,
         )
+        self._filled_buffers = FilledBuffers(
+            plan.group, plan.role.averaged, plan.layout, plan.config.start_timeout_s
+        )
         membership = MembershipManager(
             plan.group,
             replica,
@@ -169,6 +173,7 @@ class RankWorkers:
             on_members=self._set_members,
             on_layout=self._set_layout,
             find_unfrozen=self.trained_parameters.find,
+            buffers=self._filled_buffers,
         )
         self._extension: HeaderExtension | None = None
         if plan.program is not None:
@@ -193,6 +198,9 @@ class RankWorkers:
         leave = self.sync.request_leave if group.policy.survives_lost_rank else None
         self.components.append(ParentWatchdog(context.replica.counters, group.rank, leave))
         self.components.append(self.trained_parameters)
+        if self.write_monitor.checks_steps and self._has_peers:
+            self._filled_buffers.record_initial_values()
+            self.components.append(self._filled_buffers)
         if group.rendezvous.messenger:
             self.components.append(self._create_weight_server())
         self.components.append(self.sync)

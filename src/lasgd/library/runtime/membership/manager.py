@@ -45,7 +45,9 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.round_format import MAX_DEPARTURE_S
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.run_state_schema import RunStateDict, check_run_state
+from lasgd.library.core.status_table import is_requested
 from lasgd.library.runtime.membership.departure import Departure
+from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 
@@ -82,6 +84,7 @@ class MembershipManager:
         on_members: Callable[[Sequence[int]], None] = lambda members: None,
         on_layout: Callable[[FlatLayout], None] = lambda layout: None,
         find_unfrozen: Callable[[], dict[str, bool]] = dict,
+        buffers: FilledBuffers | None = None,
     ):
         """Creates the manager of one rank.
 
@@ -95,6 +98,7 @@ class MembershipManager:
             on_layout: Called with the new layout after the averaged parameters have changed.
             find_unfrozen: Returns the parameters that this rank wants to add to the layout, in the
                 form of `FlatLayout.added`.
+            buffers: Broadcasts the buffers that are not averaged, when some rank asks for that.
         """
         self._group = group
         self._rendezvous = group.rendezvous
@@ -105,6 +109,7 @@ class MembershipManager:
         self._on_members = on_members
         self._on_layout = on_layout
         self._find_unfrozen = find_unfrozen
+        self._buffers = buffers
         self._departure = Departure(replica, run_state)
         self._final_rounds = FinalRounds(group, replica, self.wait_reconfigured)
 
@@ -114,6 +119,7 @@ class MembershipManager:
         self._samples_in_mean = 0
 
         self._unfrozen: dict[str, bool] = {}  # what the latest header has asked to add
+        self._is_broadcast_due = False
         self._ended_between_rounds = False
 
         if not group.is_joining:  # the initial members have synchronized their models in `attach`
@@ -154,6 +160,8 @@ class MembershipManager:
         self._unfrozen = self._find_unfrozen()
         counters.request(RankRequestFlags.EXTEND, bool(self._unfrozen))
         counters.request(RankRequestFlags.FULL_PRECISION, self._replica.store.lacks_mean)
+        if self._buffers is not None:
+            counters.request(RankRequestFlags.BROADCAST_BUFFERS, self._buffers.needs_broadcast)
         # Ranks hear from the lighthouse at different times. Acting on that directly would make
         # them leave the generation after different rounds.
         is_change_due = self._rendezvous.is_change_requested or self._departure.is_due
@@ -163,6 +171,9 @@ class MembershipManager:
         replica = self._replica
         self._departure.count_round(request.sent, mean)
         self._generation = self._rendezvous.generation
+        if mean.header is not None:
+            table = mean.header.numpy()
+            self._is_broadcast_due = is_requested(table, RankRequestFlags.BROADCAST_BUFFERS)
 
         # A returning rank still trains alone until the latest mean has been transferred to it.
         is_alone = replica.health is Health.RETURNING and mean.values is None
@@ -180,6 +191,8 @@ class MembershipManager:
         run_state = self._run_state
         if self._group.is_connected and run_state.membership.extension_due:
             self._wait_extended()
+        if self._is_broadcast_due:
+            self._wait_buffers_broadcast()
 
         if run_state.membership.change_due and self._departure.is_due:
             self._depart(f"the link is too slow to carry it within {MAX_DEPARTURE_S:g} s")
@@ -315,7 +328,21 @@ class MembershipManager:
         self._run_state.depart()
         self._group.leave()
 
-    # Unfrozen parameters, which all members also add between two rounds
+    # Filled buffers and unfrozen parameters, on which all members also agree between two rounds
+
+    def _wait_buffers_broadcast(self) -> None:
+        """Collective. After a failure, the ranks that still need the broadcast ask again."""
+        self._is_broadcast_due = False
+        if self._buffers is None or not self._group.is_connected:
+            return
+        policy = self._group.policy
+        timeout_s = policy.round_timeout_s(self._timeout_s, EXCHANGE_TIMEOUT_S)
+        try:
+            self._buffers.wait_broadcast(timeout_s)
+        except PeerError as error:
+            if self._group.is_connected:  # a malformed message, which would only recur
+                raise
+            policy.on_lost_rank(error)
 
     def _wait_extended(self) -> None:
         """Adds the parameters that any rank has unfrozen to the layout. Collective."""
