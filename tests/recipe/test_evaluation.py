@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 
 from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.evaluation import evaluate
+from lasgd.recipe.evaluation import evaluate, update_singular_vectors
 from lasgd.recipe.models import build_model
 
 
@@ -32,3 +33,12 @@ def test_a_stopped_evaluation_returns_nothing_and_restores_the_modes():
     )
     assert found == []
     assert all(model.training for model in models)
+
+
+@pytest.mark.parametrize("utils", [torch.nn.utils, torch.nn.utils.parametrizations])
+def test_spectral_normalization_follows_the_weights_of_a_snapshot(utils):
+    layer = utils.spectral_norm(torch.nn.Linear(3, 3, bias=False)).eval()
+    (weight,) = layer.parameters()
+    weight.data = torch.diag(torch.tensor([4.0, 2.0, 1.0]))
+    update_singular_vectors(layer)
+    torch.testing.assert_close(layer.eval()(torch.ones(3)), torch.tensor([1.0, 0.5, 0.25]))

@@ -14,6 +14,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.nn.utils.parametrize import ParametrizationList
+from torch.nn.utils.spectral_norm import SpectralNorm
 
 from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import LasgdError
@@ -236,6 +238,7 @@ class ResultWriter:
             for clone, snapshot in zip(clones, chunk, strict=False):
                 averaged = layout.state_dict(model, snapshot.vector.to(device))
                 clone.load_state_dict(model.state_dict() | averaged)
+                update_singular_vectors(clone)
             results = self._evaluate_pass(clones[: len(chunk)], record, num_done, len(store) + 1)
             if not results:
                 return
@@ -258,6 +261,20 @@ class ResultWriter:
         # Every pass skips the same images, which are listed only once.
         record.skipped_images = list(dict.fromkeys([*record.skipped_images, *skipped]))
         return results
+
+
+@torch.no_grad()
+def update_singular_vectors(model: nn.Module, iterations: int = 50) -> None:
+    """Fits the buffers of `spectral_norm`, which snapshots lack, to the model's weights."""
+    model.train()  # in which every computation of such a weight makes a power iteration
+    for module in model.modules():
+        hooks = module._forward_pre_hooks.values()
+        spectral_norms = [hook for hook in hooks if isinstance(hook, SpectralNorm)]
+        for _ in range(iterations):
+            if isinstance(module, ParametrizationList):
+                module()
+            for hook in spectral_norms:
+                hook(module, None)
 
 
 def _append_result(writer: FullDiskFallbackWriter, result: EvalResult, **point: Any) -> None:
