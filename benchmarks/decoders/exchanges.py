@@ -142,7 +142,7 @@ def filled_buffers() -> Process:
     layout = FlatLayout(model)
 
     def process(data: bytes) -> None:
-        buffers = FilledBuffers(group_of(data), model, layout, timeout_s=0.0)
+        buffers = FilledBuffers(group_of(data), model, layout, timeout_s=0.0, warn=assert_printable)
         buffers._copies = {"table": torch.zeros(3)}
         buffers.wait_broadcast(report_timeout_s=0.0)
         assert not buffers.needs_broadcast
@@ -152,8 +152,8 @@ def filled_buffers() -> Process:
 
 def filled_buffer_seeds() -> list[bytes]:
     listing = b"".join(Pieces([torch.ones(3)]).digests)
-    sizes = {"table": 12}
-    return [sequence([True, sizes], listing, b"\0"), sequence([False, sizes], b"", b"\x80")]
+    shapes = {"table": "[3] torch.float32"}
+    return [sequence([True, shapes], listing, b"\0"), sequence([False, shapes], b"", b"\x80")]
 
 
 SURVEYED = ("weight", "bias")

@@ -501,7 +501,8 @@ def _is_singular_vector(owner: nn.Module, key: str) -> bool:
     Its sign is arbitrary, so its mean may vanish. Each rank derives its own from the weights.
     """
     weight_name, _, suffix = key.rpartition("_")
-    is_parametrization = owner._buffers.keys() == {"_u", "_v"}
+    # A module of shards has the whole names as its keys.
+    is_parametrization = owner._buffers.keys() == {"_u", "_v"} or "parametrizations." in key
     has_hook = f"{weight_name}_orig" in owner._parameters
     return suffix in ("u", "v") and (is_parametrization or has_hook)
 

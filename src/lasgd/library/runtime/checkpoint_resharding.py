@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot, real_view
+from lasgd.library.core.float64_buffers import keep_if_rounded
 from lasgd.library.core.masks import is_binary
 from lasgd.library.core.ranges import union
 from lasgd.library.runtime.data.local_loader import estimate_states
@@ -327,5 +328,9 @@ def _unflatten(
     for name, slot in _averaged_slots(template, model, layout).items():
         if slot.section is Section.BUFFER and is_binary(template[name]):
             continue  # it may be a mask, whose mean would be fractional
-        state[name] = slot.view_in(vector).to(template[name].dtype, copy=True)
+        if slot.is_rounded_in(vector):  # the precise values are the saved ones, not the model's
+            mean = vector[slot.begin : slot.end].view(slot.shape)
+            state[name] = keep_if_rounded(template[name], mean)
+        else:
+            state[name] = slot.view_in(vector).to(template[name].dtype, copy=True)
     return state

@@ -162,7 +162,7 @@ class RankWorkers:
             extends=plan.algorithm.supports_fragments and plan.role.is_alone,
         )
         self._filled_buffers = FilledBuffers(
-            plan.group, plan.role.averaged, plan.layout, plan.config.start_timeout_s
+            plan.group, plan.role.averaged, plan.layout, plan.config.start_timeout_s, self.warn
         )
         membership = MembershipManager(
             plan.group,

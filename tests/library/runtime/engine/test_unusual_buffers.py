@@ -25,10 +25,11 @@ def train(
     wire: str = "fp32",
     faults: Sequence[Fault] = (),
     steps: int = STEPS,
+    warning: str | None = None,
 ) -> list[nn.Module]:
     """Returns the final model and the mean during the run, which leaves the weights unchanged.
 
-    `forward` gets the model, the rank and the step.
+    `forward` gets the model, the rank and the step. Some rank must log the `warning`.
     """
 
     def script(machine: Machine) -> list[nn.Module]:
@@ -50,6 +51,7 @@ def train(
         return [model, *means]
 
     results = run_script(script, step_s, faults=faults)
+    assert warning is None or any(warning in message for message in results.warnings)
     first, *others = results.values.values()
     for other in others:
         torch.testing.assert_close(first[0].state_dict(), other[0].state_dict(), rtol=0, atol=0)
@@ -143,3 +145,10 @@ def test_a_broadcast_does_not_undo_a_later_write_to_a_filled_buffer(second_write
 
     train(with_buffer(torch.zeros(0)), forward)
     assert used == {rank: [9.0] * 8 for rank in range(2)}
+
+
+def test_ranks_that_give_a_buffer_different_shapes_get_a_warning():
+    def forward(model: nn.Module, rank: int, step: int) -> None:
+        model.table = torch.arange(6.0).view(2 + rank, -1)
+
+    train(with_buffer(torch.zeros(0)), forward, warning="'table' another shape on each rank")

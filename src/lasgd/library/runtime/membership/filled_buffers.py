@@ -11,7 +11,7 @@ vector. If each rank filled it from its own first batch, the ranks would train d
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import torch
@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout, memory_key
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.membership.broadcast import Pieces, wait_copied
+from lasgd.library.runtime.membership.broadcast import MAX_RESIZED_ELEMENTS, Pieces, wait_copied
 
 OBSERVED_STEPS = 4
 """A buffer that changes again within this many steps is a running statistic, which may differ."""
@@ -30,7 +30,7 @@ class BufferReport(NamedTuple):
     """What each rank sends before a broadcast."""
 
     is_agreed: bool  # whether its values are the result of an earlier broadcast
-    sizes: dict[str, int]  # the bytes of each buffer that it has filled
+    shapes: dict[str, str]  # the shape and type of each buffer that it has filled
 
 
 class FilledBuffers(RuntimeComponent):
@@ -39,12 +39,22 @@ class FilledBuffers(RuntimeComponent):
     If the model has any, three step boundaries allocate memory and synchronize with the device.
     """
 
-    def __init__(self, group: RankGroup, model: nn.Module, layout: FlatLayout, timeout_s: float):
+    def __init__(
+        self,
+        group: RankGroup,
+        model: nn.Module,
+        layout: FlatLayout,
+        timeout_s: float,
+        warn: Callable[[str], None],
+    ):
         """`timeout_s` applies to each chunk of a broadcast."""
         self._group = group
         self._model = model
         self._layout = layout
         self._timeout_s = timeout_s
+        self._warn = warn
+        # Scalars are counters and extremes, of which a model may have hundreds.
+        self._scalars = {name for name, buffer in model.named_buffers() if buffer.dim() == 0}
         self._steps = 0
         self._digests: dict[str, str] = {}  # the initial ones, and then those of filled buffers
         self._copies: dict[str, Tensor] = {}  # on the CPU; never modified after the hand-over
@@ -72,7 +82,7 @@ class FilledBuffers(RuntimeComponent):
     def _apply(self, values: dict[str, Tensor]) -> None:
         for name, buffer in self._unchanged_buffers():
             if name in values:
-                buffer.copy_(values[name].reshape(buffer.shape))
+                buffer.copy_(values[name].reshape_as(buffer))
 
     def _compute_digests(self) -> dict[str, str]:
         return {name: Pieces([buffer]).summary for name, buffer in self._buffers()}
@@ -90,6 +100,8 @@ class FilledBuffers(RuntimeComponent):
         for prefix, owner in self._model.named_modules():
             for key, buffer in owner.named_buffers(recurse=False):
                 name = f"{prefix}.{key}".lstrip(".")
+                if name in self._scalars and buffer.dim() == 0:
+                    continue
                 is_local = name in layout.local or key in owner._non_persistent_buffers_set
                 if not is_local and _can_copy(buffer) and memory_key(buffer) not in averaged:
                     # Unlike `detach`, this leaves a pending backward pass valid after a write.
@@ -109,10 +121,10 @@ class FilledBuffers(RuntimeComponent):
         """
         group = self._group
         own = self._agreed or self._copies
-        sizes = {name: values.nbytes for name, values in own.items()}
-        own_report = BufferReport(bool(self._agreed), sizes)
+        shapes = {name: f"{list(values.shape)} {values.dtype}" for name, values in own.items()}
+        own_report = BufferReport(bool(self._agreed), shapes)
         rows = group.wait_gather("buffers", own_report, report_timeout_s, schema=BufferReport)
-        reports = {rank: row for rank, row in zip(group.members, rows, strict=True) if row.sizes}
+        reports = {rank: row for rank, row in zip(group.members, rows, strict=True) if row.shapes}
         if not reports:
             return
 
@@ -120,8 +132,15 @@ class FilledBuffers(RuntimeComponent):
         source = max(reports, key=lambda rank: reports[rank].is_agreed)
         common = {}
         for name in sorted(own):
-            if all(report.sizes.get(name) == sizes[name] for report in reports.values()):
+            reported = {report.shapes.get(name) for report in reports.values()}
+            if reported == {shapes[name]}:
                 common[name] = own[name].clone()
+            elif None not in reported and not self._agreed:
+                self._warn(
+                    f"the first forward pass has given {name!r} another shape on each rank, so "
+                    "the ranks train with different values. Fill it before lasgd.attach, or "
+                    "register it with persistent=False if it is a cache"
+                )
         wait_copied(group, Pieces(common.values()), source, "buffers", self._timeout_s)
 
         if common and not self._agreed:
@@ -133,5 +152,5 @@ def _can_copy(buffer: Tensor) -> bool:
     if type(buffer) is not Tensor or buffer.layout is not torch.strided or buffer.is_quantized:
         return False
     is_expanded = 0 in buffer.stride()
-    # Scalars are counters and extremes, of which a model may have hundreds.
-    return buffer.numel() > 1 and not is_expanded
+    # Larger ones are mostly quantized weights, which would take seconds to hash.
+    return 0 < buffer.numel() <= MAX_RESIZED_ELEMENTS and not is_expanded
