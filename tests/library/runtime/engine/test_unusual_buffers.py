@@ -35,7 +35,7 @@ def train(
     def script(machine: Machine) -> list[nn.Module]:
         model = create()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        config = lasgd.AveragingConfig(wire=wire)
+        config = lasgd.AveragingConfig(wire=wire, transport="zeromq")
         step = 0
         means = []
         with lasgd.attach(
@@ -130,6 +130,20 @@ def test_a_rank_that_joins_and_fills_a_buffer_gets_the_values_of_the_others():
     join = Fault("join", at_s=6.0, machines=(2,))
     train(with_buffer(torch.zeros(0)), forward, step_s=(0.3, 0.6), faults=[join], steps=60)
     assert used == {rank: list(range(8)) for rank in range(3)}
+
+
+def test_ranks_that_return_get_the_buffer_on_which_the_others_have_agreed_meanwhile():
+    used = {}
+
+    def forward(model: nn.Module, rank: int, step: int) -> None:
+        if step == 0:
+            model.table = torch.arange(8.0) + rank
+        used[rank] = model.table.tolist()
+
+    # Ranks 1 and 2 have agreed by then, and rank 0 has not.
+    partition = Fault("partition", at_s=7.0, machines=(1, 2), duration_s=30.0)
+    train(with_buffer(torch.zeros(0)), forward, (2.0, 0.5, 0.7), faults=[partition], steps=80)
+    assert used[0] == used[1] == used[2]
 
 
 @pytest.mark.parametrize("second_write", [1, 4])

@@ -83,12 +83,13 @@ class FilledBuffers(RuntimeComponent):
         for name, buffer in self._unchanged_buffers():
             if name in values:
                 buffer.copy_(values[name].reshape_as(buffer))
+                self._digests[name] = Pieces([buffer]).summary
 
     def _compute_digests(self) -> dict[str, str]:
         return {name: Pieces([buffer]).summary for name, buffer in self._buffers()}
 
     def _unchanged_buffers(self) -> Iterator[tuple[str, Tensor]]:
-        """Yields the filled buffers that still have their values of the first step."""
+        """Yields the filled buffers that the script has not changed since the first step."""
         for name, buffer in self._buffers():
             if name in self._digests and Pieces([buffer]).summary == self._digests[name]:
                 yield name, buffer
@@ -113,6 +114,12 @@ class FilledBuffers(RuntimeComponent):
     def needs_broadcast(self) -> bool:
         """Whether this rank has filled buffers, and has not compared them with the others yet."""
         return bool(self._copies) and not self._agreed
+
+    def discard_agreement(self) -> None:
+        """Asks for another broadcast, because the others may have agreed without this rank."""
+        if self._agreed:
+            self._copies = self._agreed
+            self._agreed = {}
 
     def wait_broadcast(self, report_timeout_s: float) -> None:
         """Makes the buffers equal on the ranks that have filled them by now.

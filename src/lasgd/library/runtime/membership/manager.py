@@ -311,6 +311,8 @@ class MembershipManager:
         counters = self._replica.counters
         self._run_state.load_state_dict(state)
         self._departure.restart()
+        if self._buffers is not None:
+            self._buffers.discard_agreement()
         # The durable checkpoint is the minimum over all ranks, which this rank must not hold back.
         counters.record_checkpoint(self._run_state.checkpoint)
         is_new = not self._generation
