@@ -39,8 +39,9 @@ from lasgd.library.communication.network.message_stream import (
 from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store_client import SharedStore, StoreClient
+from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.network.store_server import (
     OK,
     REJECTED,
@@ -50,6 +51,7 @@ from lasgd.library.communication.network.store_server import (
 )
 from lasgd.library.communication.rendezvous import lighthouse_client
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
 from lasgd.library.runtime.membership.frozen_weights import decode_request
 
 SECRET = Secret("0123456789abcdef" * 4)
@@ -307,7 +309,7 @@ def lighthouse_replies() -> Process:
         assert_printable(
             RunStatus.decode(client.request_values(1, "machine", timeout_s=0.0)[0]).failure
         )
-        lighthouse_client.allocate_rank(client)
+        allocate_rank(client)
         rendezvous.wait_initial(math.inf)
         for contact in rendezvous.contacts.values():
             assert len(bytes.fromhex(contact.name)) == 8

@@ -9,6 +9,7 @@ import signal
 from contextlib import ExitStack
 
 import pytest
+import torch
 
 from lasgd.library.common.extras import EXTRAS
 from training_runs import Command, running, wait_until
@@ -179,12 +180,22 @@ def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
     assert "No module named 'no'" in line
 
 
+@pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="PyTorch counts the GPUs")
+def test_the_launcher_does_not_delay_the_program_by_importing_pytorch(run):
+    code = "import sys; from lasgd.__main__ import main; main(); print('torch' in sys.modules)"
+    command = run("script.py", ("-c", code), BEHAVIOR="")
+    assert command.wait() == 0, command.err
+    assert "starting rank 0" in command.out
+    assert command.out.splitlines()[-1] == "False"
+
+
 def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_path):
     missing = sorted({package for extra in EXTRAS.values() for package in extra} - {"jinja2"})
     code = (
         f"import sys, torch; sys.modules.update(dict.fromkeys({missing})); torch.cuda.device_count "
         "= lambda: 2\n"
     )
+    code += "from lasgd.launcher import gpus; gpus._is_cpu_build = lambda: False\n"
     code += "from lasgd.__main__ import main; sys.exit(main())"
     command = run(
         "-m script --ranks 7 -- -h", ("-c", code), BEHAVIOR="", CUDA_VISIBLE_DEVICES="5,3"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lasgd.library.communication.rendezvous.lighthouse_client import allocate_rank
+from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
 from shared.faults.network import VirtualStoreClient
 from shared.faults.schedule import Fault, Schedule
 from shared.faults.scheduler import Process

@@ -27,8 +27,8 @@ import torch
 import lasgd
 from lasgd.launcher.lighthouse import RECOVERY_S
 from lasgd.library.common.errors import LasgdError, PeerError
-from lasgd.library.communication.rendezvous.lighthouse_client import allocate_rank
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
 from shared.faults.invariants import Event, History, Outcome, Violation, WarningRecorder
 from shared.faults.network import Network, VirtualMessenger, VirtualStoreClient, VirtualStoreServer
 from shared.faults.schedule import NETWORK_KINDS, Fault, Schedule

@@ -16,20 +16,19 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
+from lasgd.launcher.gpus import visible_gpus
 from lasgd.launcher.instrumentation.private_directory import create_mirror
 from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.invitation import INVITATION, Invitation
 from lasgd.launcher.lighthouse import ANNOUNCE_AFTER_S, Lighthouse, LighthouseOptions
+from lasgd.launcher.local_ranks import RankLauncher
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
 from lasgd.launcher.program_command import ProgramCommand
 from lasgd.library.common.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.library.communication.network.secret import Secret, private_folder
-
-if TYPE_CHECKING:
-    from lasgd.launcher.local_ranks import RankLauncher
 
 HELP = (
     "Run a PyTorch training program on several machines, with one command on each.\n\nThe program "
@@ -176,10 +175,8 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
         lighthouse = Invitation.wait_given(options.join, options.address)
         max_restarts = options.max_restarts
 
-    # Importing torch takes seconds and would stall a running lighthouse, so it happens first.
-    gpus = _visible_gpus()
-    from lasgd.launcher.local_ranks import RankLauncher
-
+    # This may import PyTorch, which would stall a running lighthouse, so it happens first.
+    gpus = visible_gpus()
     count = _count_ranks(options, gpus)
     node_size = count if options.within_node == "sync" else 1
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
@@ -211,17 +208,6 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     with ranks.supervisor as supervisor:
         outcome = supervisor.wait_ended(callbacks=callbacks)
     return _finish(ranks, outcome)
-
-
-def _visible_gpus() -> list[str]:
-    """Returns the ID of each GPU, as CUDA_VISIBLE_DEVICES would name it. Imports torch."""
-    import torch
-
-    count = torch.cuda.device_count()
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible:
-        return visible.split(",")[:count]
-    return [str(index) for index in range(count)]
 
 
 def _count_ranks(options: argparse.Namespace, gpus: Sequence[str]) -> int:

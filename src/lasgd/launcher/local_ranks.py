@@ -35,7 +35,7 @@ from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import LasgdError, PeerError
 from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
 from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.communication.rendezvous.lighthouse_client import allocate_rank
+from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""

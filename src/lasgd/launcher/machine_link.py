@@ -15,7 +15,7 @@ from lasgd.library.common.errors import PeerError
 from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.runtime.leadership import LEADER_TIMEOUT_S
+from lasgd.library.core.timeouts import LEADER_TIMEOUT_S
 
 TRAINING_INTERVAL_S = 10.0
 """The time between unchanged reports during training, when links may be fully used."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from lasgd.launcher.machine_registry import MachineState
 from lasgd.launcher.processes.supervisor import RankExit
 from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.library.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
 
 TRANSIENT_ERRORS = {
     "PeerError",

@@ -13,6 +13,10 @@ SAFETY_FACTOR = 10.0
 """The timeout is this multiple of the median duration plus the median absolute deviation."""
 MIN_S = 2.0
 
+LEADER_TIMEOUT_S = 300.0
+"""How long others wait after training for the leader's script to end. torchrun's exit barrier has
+the same limit."""
+
 
 class AdaptiveTimeout:
     """Estimates an all-reduce timeout from recent rounds of the same `kind` (payload size)."""

@@ -18,8 +18,9 @@ from lasgd.library.common.errors import PeerError
 from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.core.timeouts import LEADER_TIMEOUT_S
 from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.leadership import LEADER_TIMEOUT_S, Leadership
+from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 
 POLL_INTERVAL_S = 0.25

@@ -11,10 +11,6 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.nodes.role import Role
 
-LEADER_TIMEOUT_S = 300.0
-"""How long others wait after training for the leader's script to end. torchrun's exit barrier has
-the same limit."""
-
 
 class Leadership:
     """The leader is the lowest member of the run. Any thread may call the methods; none blocks.

@@ -21,8 +21,8 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network import authentication, store_server
 from lasgd.library.communication.network import key_value_service as key_values
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.store_client import (
-    SharedStore,
     StoreClient,
     StoreRequestError,
 )

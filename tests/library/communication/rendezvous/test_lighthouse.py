@@ -12,8 +12,9 @@ import torch.distributed as dist
 from helpers import LIMIT_S, wait_all
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store_client import SharedStore, StoreClient
+from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.lighthouse_client import (

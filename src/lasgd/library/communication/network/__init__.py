@@ -5,7 +5,8 @@ One server, on the only port that must be reachable, hosts the key-value store a
     store_server          the server, and the format of its requests
     key_value_service     the operations of the store
     relay                 forwards packets between processes that cannot connect to each other
-    store_client          the client, and a `torch.distributed.Store` built on it
+    store_client          the client
+    shared_store          a `torch.distributed.Store` built on the client
 
 Tensors travel as messages between processes:
 

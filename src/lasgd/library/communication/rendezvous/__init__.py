@@ -11,6 +11,7 @@ Read the modules in this order:
     lighthouse_client     the rank's side of an elastic run
     membership_service    the lighthouse's side
     membership_messages   the requests and replies between the two
+    rank_allocation       how a new process gets its rank
     eviction_timeout      how long a rank may be silent
     membership_lease      how a rank knows that it has not been evicted
     torchrun              how the ranks of a static run find each other

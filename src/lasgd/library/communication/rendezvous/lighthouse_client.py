@@ -12,7 +12,6 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
@@ -22,15 +21,17 @@ from lasgd.library.common.protocol import PROTOCOL_VERSION, check_protocol, enco
 from lasgd.library.common.rank_state_file import is_run_over
 from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact, LinkStatus
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store_client import SharedStore, StoreClient
+from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.base import Rendezvous
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
 from lasgd.library.communication.rendezvous.membership_lease import MembershipLease
 from lasgd.library.communication.rendezvous.membership_messages import (
+    MODEL_LOST_MESSAGE,
     MembershipReply,
-    RankAllocation,
 )
+from lasgd.library.communication.rendezvous.rank_allocation import MAX_OUTAGE_S, allocate_rank
 from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.library.communication.transport.failure_reports import wait_abandoned_calls
 from lasgd.library.communication.transport.selection import create_messenger
@@ -46,9 +47,6 @@ CONNECT_TIMEOUT_S = 5.0
 """The time in which the members of a new generation must connect to each other."""
 OUTAGE_S = 5.0
 """The lighthouse counts as unreachable after this long without an answer."""
-MAX_OUTAGE_S = 600.0
-"""How long a disconnected rank keeps training while the lighthouse is unreachable."""
-ALLOCATE_TIMEOUT_S = 30.0
 PARTITION_POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
@@ -59,38 +57,9 @@ MAX_TRACKED_GENERATIONS = 1000
 """Limits the list of generations to delete, which grows on the ranks that never delete any."""
 STARTUP_TOPICS = ("data", "settings", "plan", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
-MODEL_LOST_MESSAGE = (
-    "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is "
-    "one"
-)
 RUN_ENDED_MESSAGE = "the run has ended without this rank"
 
 logger = logging.getLogger("lasgd")
-
-
-def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bool) -> int:
-    """Reserves a rank for a process that is about to start.
-
-    After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that
-    fails, and ConfigurationError if the lighthouse has another protocol version.
-    """
-    deadline_s = time.monotonic() + MAX_OUTAGE_S
-    while True:
-        try:
-            reply = lighthouse.request_json(
-                "allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S, schema=RankAllocation
-            )
-        except TimeoutError as error:
-            if should_retry() and time.monotonic() < deadline_s:
-                logger.warning(f"waiting for the lighthouse in order to start a rank: {error}")
-                continue
-            raise PeerError(
-                f"{error}. Is the run's lighthouse at {lighthouse.address} running?"
-            ) from error
-        check_protocol(reply.protocol, f"the lighthouse at {lighthouse.address}")
-        if reply.has_ended:
-            raise PeerError(f"the run at {lighthouse.address} has ended")
-        return reply.rank
 
 
 def _contacts(reply: MembershipReply) -> dict[int, Contact]:

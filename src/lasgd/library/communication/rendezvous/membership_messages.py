@@ -28,6 +28,11 @@ Timeout = Annotated[float, Meta(ge=0, le=MAX_EVICTION_S)]
 ContactList = list[tuple[OptionalRank, Contact]]
 """The reply to `contacts`."""
 
+MODEL_LOST_MESSAGE = (
+    "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is "
+    "one"
+)
+
 
 @dataclass
 class Versioned:

@@ -33,8 +33,9 @@ from lasgd.library.communication.network.interfaces import (
     local_address,
 )
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store_client import SharedStore, StoreClient
+from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
 from lasgd.library.communication.transport.failure_reports import (
