@@ -14,17 +14,14 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
-import torch
 
 import lasgd
-from helpers import small_model
 from lasgd.__main__ import main
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text())["project"]
-CORE = {"torch", "msgspec", "numpy", "zmq"}
+CORE = {"torch", "msgspec", "numpy", "psutil", "zmq"}
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""
@@ -34,8 +31,6 @@ import torch, lasgd
 from lasgd.library.algorithms import registry
 
 for name in registry.names():
-    if registry.find(name).uses_p2p:
-        continue
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with lasgd.attach(model, optimizer, samples=8, batch_size=1, algorithm=name) as averaging:
@@ -82,7 +77,7 @@ def test_every_package_that_is_imported_is_in_the_core_or_in_an_extra():
 
 
 @pytest.mark.slow
-def test_attach_needs_no_extra_but_for_ranks_that_write_to_each_other():
+def test_attach_needs_no_extra():
     environment = {
         name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")
     }
@@ -90,19 +85,6 @@ def test_attach_needs_no_extra_but_for_ranks_that_write_to_each_other():
         [sys.executable, "-c", ALONE], env=environment, capture_output=True, text=True, timeout=100
     )
     assert (done.returncode, done.stderr) == (0, "")
-
-
-def test_an_algorithm_whose_ranks_write_to_each_other_says_what_to_install(monkeypatch):
-    monkeypatch.delenv("RANK", raising=False)
-    monkeypatch.delenv("WORLD_SIZE", raising=False)
-    monkeypatch.setitem(sys.modules, "psutil", None)
-    model = small_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with pytest.raises(
-        ConfigurationError,
-        match=r"pip install '\.\[gossip\]' in lasgd's source folder \(psutil is missing\)",
-    ):
-        lasgd.attach(model, optimizer, samples=8, batch_size=1, algorithm="ad_psgd")
 
 
 @pytest.mark.parametrize(
@@ -144,11 +126,11 @@ def test_a_command_whose_extra_is_missing_says_in_one_line_what_to_install(
 
 
 def test_a_package_that_is_there_but_broken_is_not_called_missing(monkeypatch, tmp_path):
-    (tmp_path / "psutil.py").write_text(
+    (tmp_path / "wandb.py").write_text(
         "raise ImportError('libthis.so.5: cannot open shared object file')"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.delitem(sys.modules, "psutil", raising=False)
-    require("gossip", "this")
+    monkeypatch.delitem(sys.modules, "wandb", raising=False)
+    require("wandb", "this")
     with pytest.raises(ImportError, match="libthis"):
-        import psutil  # noqa: F401
+        import wandb  # noqa: F401

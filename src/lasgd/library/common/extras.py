@@ -6,12 +6,10 @@ from importlib.util import find_spec
 
 from lasgd.library.common.errors import ConfigurationError
 
-_GOSSIP = ("psutil",)
 _RECORD = ("pydantic", "safetensors")
-_TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD, *_GOSSIP)
+_TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD)
 
 EXTRAS = {
-    "gossip": _GOSSIP,
     "record": _RECORD,
     "train": _TRAIN,
     "compare": (*_TRAIN, "jinja2", "matplotlib"),

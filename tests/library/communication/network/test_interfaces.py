@@ -40,11 +40,7 @@ def test_an_interface_without_address_and_a_master_of_no_address_are_named():
         local_address("no-such-host.invalid")
 
 
-def test_a_machine_without_psutil_or_network_still_has_an_address(monkeypatch):
-    monkeypatch.setattr(interface, "find_spec", lambda name: None)
-    assert local_address("127.0.0.1", "wire9") == "127.0.0.1"  # Gloo looks for the interface itself
-    assert interface_of("127.0.0.1") == ""
-
+def test_a_machine_without_a_network_still_has_an_address(monkeypatch):
     def refuse(*_: object, **__: object) -> None:
         raise OSError(101, "Network is unreachable")
 

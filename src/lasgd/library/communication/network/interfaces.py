@@ -12,7 +12,8 @@ import ipaddress
 import os
 import socket
 from collections.abc import Sequence
-from importlib.util import find_spec
+
+import psutil
 
 from lasgd.library.common.errors import PeerError, format_ranks
 
@@ -34,8 +35,8 @@ def local_address(remote_host: str, interface: str | None = None) -> str:
     preferred, so that all ranks use the same address family. Raises PeerError if there is no such
     address.
     """
-    # Without psutil the interfaces are unknown. Gloo then finds the interface by itself.
-    if interface and (addresses := interfaces()):
+    if interface:
+        addresses = interfaces()
         if not addresses.get(interface):
             raise PeerError(
                 f"the network interface {interface!r} (GLOO_SOCKET_IFNAME) has no address on this "
@@ -110,11 +111,7 @@ def format_rank_addresses(addresses: Sequence[str]) -> str:
 
 
 def interfaces() -> dict[str, list[str]]:
-    """Returns the IP addresses of each network interface, IPv4 first. Empty without psutil."""
-    if find_spec("psutil") is None:
-        return {}
-    import psutil
-
+    """Returns the IP addresses of each network interface, IPv4 first."""
     addresses = {}
     for name, entries in psutil.net_if_addrs().items():
         ipv4 = [entry.address for entry in entries if entry.family == socket.AF_INET]

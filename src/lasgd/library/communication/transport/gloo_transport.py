@@ -21,7 +21,6 @@ from torch import Tensor
 
 from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import PeerError
-from lasgd.library.common.extras import require
 from lasgd.library.common.protocol import Label, PositiveCount, decode_all, decode_text, encode
 from lasgd.library.communication.network import interfaces
 from lasgd.library.communication.network.messenger import Contact, LinkStatus, Messenger
@@ -294,11 +293,7 @@ class GlooTransport:
         return self._gradient_group
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
-        """Opens encrypted point-to-point channels.
-
-        Raises ConfigurationError without the extra `gossip`.
-        """
-        require("gossip", "an algorithm with point-to-point messages")
+        """Opens encrypted point-to-point channels."""
         # The store is authenticated and encrypted, so rank 0 can distribute a secret through it.
         payloads = self.wait_exchange("p2p secret", secrets.token_hex(32).encode(), timeout_s)
         secret = Secret(decode_text(payloads[0]), "the secret of rank 0")
