@@ -1,8 +1,9 @@
 """Measures `lasgd run` with unchanged programs: the gain from a slow machine, a restart, and the
 cost.
 
-Steps are padded with sleep, which no benchmark of the device can foresee. Speed-ups count the time
-from the first step until the model is saved, and include validation.
+Steps are padded with sleep in proportion to their samples, which no benchmark of the device can
+foresee. Speed-ups count the time from the first step until the model is saved, and include
+validation.
 
     python benchmarks/unchanged/machines.py
 """
@@ -13,6 +14,7 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Sequence
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -37,27 +39,55 @@ def training_s(machines: Sequence[Machine]) -> float:
     )
 
 
-def distinct_fraction(machines: Sequence[Machine], samples: int) -> float:
-    """Returns the fraction of the dataset that the worst epoch has covered."""
-    epochs = zip(*(machine.result["seen"] for machine in machines), strict=True)
-    return min(len({index for seen in epoch for index in seen}) for epoch in epochs) / samples
+def trained_batches(machines: Sequence[Machine]) -> list[tuple[float, int, list[int]]]:
+    """Returns the time, the program's epoch and the indices of the batches, ordered by time.
+
+    Steps after the end of the first program change nothing, and are left out.
+    """
+    end_at = min(machine.result["ended_at"] for machine in machines)
+    batches = chain.from_iterable(machine.result["batches"] for machine in machines)
+    return sorted(batch for batch in batches if batch[0] < end_at)
+
+
+def coverages(machines: Sequence[Machine], samples: int, epochs: int) -> dict[str, float]:
+    """Returns the fraction of the dataset that the worst epoch has covered, in two senses.
+
+    "distinct" cuts the samples of all machines into epochs in the order of training.
+    "distinct_by_counter" uses each program's own epoch counter, which lags on a slow machine whose
+    trainer takes a fixed number of batches.
+    """
+    in_order = []
+    by_counter: list[set[int]] = [set() for _ in range(epochs)]
+    for _, epoch, indices in trained_batches(machines):
+        in_order += indices
+        by_counter[epoch].update(indices)
+    by_order = [set(in_order[epoch * samples : (epoch + 1) * samples]) for epoch in range(epochs)]
+    return {
+        "distinct": min(map(len, by_order)) / samples,
+        "distinct_by_counter": min(map(len, by_counter)) / samples,
+    }
 
 
 def measure_unequal(
     folder: Path, name: str, sizes: dict[str, int], gives_speeds: bool
 ) -> dict[str, float]:
     """Runs a program on a fast and a slow machine, and on the fast one alone."""
-    fast, slow = (program(name, step_s=step_s, **sizes) for step_s in (STEP_S, SLOWDOWN * STEP_S))
+    fast = program(name, step_s=STEP_S, **sizes)
     with Cluster(folder) as cluster:
         alone = cluster.run_alone(fast)
-        machines = cluster.run(
-            [["--speed=1", *fast], [f"--speed={1 / SLOWDOWN}", *slow]]
-            if gives_speeds
-            else [fast, slow]
-        )
+        # The slow machine must also take longer for the work that is not padding.
+        starts = [batch[0] for batch in alone.result["batches"]]
+        step_s = statistics.median(end - begin for begin, end in pairwise(starts))
+        slow = program(name, step_s=STEP_S + (SLOWDOWN - 1) * step_s, **sizes)
+        if gives_speeds:
+            fast = ["--speed=1", *fast]
+            slow = [f"--speed={1 / SLOWDOWN}", *slow]
+        machines = cluster.run([fast, slow])
     return {
         "efficiency": training_s([alone]) / training_s(machines) / IDEAL_SPEEDUP,
-        "distinct": distinct_fraction(machines, sizes["samples"]),
+        **coverages(machines, sizes["samples"], sizes["epochs"]),
+        "loss": machines[0].result["loss"],
+        "loss_alone": alone.result["loss"],
     }
 
 
@@ -73,7 +103,8 @@ def measure_cost(folder: Path, sizes: dict[str, int]) -> dict[str, float]:
         machines = cluster.run([command] * 2)
 
     def samples_per_s(machine: Machine) -> float:
-        return sum(map(len, machine.result["seen"])) / training_s([machine])
+        samples = sum(len(indices) for _, _, indices in machine.result["batches"])
+        return samples / training_s([machine])
 
     def start_s(machine: Machine) -> float:
         return machine.result["first_step_at"] - machine.started_at
@@ -122,42 +153,28 @@ def main() -> int:
     report = Report("unchanged_machines", run_card(settings, [arguments.seed]))
     sizes = sizes | {"seed": arguments.seed}
 
-    def repeat(
-        key: str, measure: Any, *values: Any, times: int = repetitions
-    ) -> list[dict[str, Any]]:
+    def repeat(key: str, measure: Any, *values: Any) -> list[dict[str, Any]]:
         report.figures[key] = []
-        for _ in range(times):
+        for _ in range(repetitions):
             with tempfile.TemporaryDirectory(prefix="lasgd-") as folder:
                 report.figures[key].append(measure(Path(folder), *values))
         return report.figures[key]
 
-    # Lightning takes no more batches than it has planned, so it shows what a wrong estimate costs.
+    # The two trainers take no more batches than they have planned.
     for name, gives_speeds in (
         ("plain_loop", False),
         ("lightning_trainer", False),
+        ("transformers_peft", False),
         ("lightning_trainer", True),
     ):
-        what = f"`{name}`, {'with `--speed`' if gives_speeds else 'first run'}"
-        runs = repeat(
-            what,
-            measure_unequal,
-            name,
-            sizes,
-            gives_speeds,
-            times=repetitions if name == "plain_loop" else 1,
-        )
-        report.add(
-            median_bar(
-                f"{what}: distinct samples in the worst epoch", runs, "distinct", at_least=98
-            )
-        )
-        # otherwise it is fast because it has skipped data
-        if all(run["distinct"] > 0.9 for run in runs):
-            report.add(
-                median_bar(
-                    f"{what}: fraction of the ideal speed-up", runs, "efficiency", at_least=90
-                )
-            )
+        case = f"`{name}`, {'with `--speed`' if gives_speeds else 'first run'}"
+        runs = repeat(case, measure_unequal, name, sizes, gives_speeds)
+        for key, what, minimum in (
+            ("efficiency", "fraction of the ideal speed-up", 90),
+            ("distinct", "distinct samples in the worst epoch", 98),
+            ("distinct_by_counter", "the same by the programs' epoch counters", 98),
+        ):
+            report.add(median_bar(f"{case}: {what}", runs, key, at_least=minimum))
 
     runs = repeat("restart", measure_restart, sizes)
     report.add(

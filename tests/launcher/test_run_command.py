@@ -6,6 +6,8 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
 from contextlib import ExitStack
 
 import pytest
@@ -181,12 +183,12 @@ def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
 
 
 @pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="PyTorch counts the GPUs")
-def test_the_launcher_does_not_delay_the_program_by_importing_pytorch(run):
+def test_the_launcher_does_not_delay_the_program_by_importing_pytorch(tmp_path):
     code = "import sys; from lasgd.__main__ import main; main(); print('torch' in sys.modules)"
-    command = run("script.py", ("-c", code), BEHAVIOR="")
-    assert command.wait() == 0, command.err
-    assert "starting rank 0" in command.out
-    assert command.out.splitlines()[-1] == "False"
+    command = [sys.executable, "-c", code, "run", "--check", "--", "true"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert "starting rank 0" in done.stdout, done.stderr
+    assert done.stdout.splitlines()[-1] == "False"
 
 
 def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_path):

@@ -6,7 +6,7 @@ import torch
 from torch.utils.data import DataLoader
 
 options = tasks.parse_options()
-pad, seen = tasks.StepPadding(options.step_s), [[] for _ in range(options.epochs)]
+pad = tasks.StepPadding(options.step_s, options.batch_size)
 
 
 class Classifier(lightning.LightningModule):
@@ -15,8 +15,7 @@ class Classifier(lightning.LightningModule):
         self.network = tasks.classifier(options.norm)
 
     def training_step(self, batch):
-        pad()
-        seen[self.current_epoch] += batch[2].tolist()
+        pad.record(self.current_epoch, batch[2])
         return torch.nn.functional.cross_entropy(self.network(batch[0]), batch[1])
 
     def validation_step(self, batch):
@@ -41,6 +40,5 @@ torch.save(torch.load("last.ckpt")["state_dict"], "model.pt")
 tasks.write_result(
     loss=trainer.callback_metrics["loss"].item(),
     steps=trainer.global_step,
-    seen=seen,
-    **pad.times(),
+    **pad.results(),
 )

@@ -32,16 +32,28 @@ def parse_options():
 class StepPadding:
     """Sleeps in every step, as if an accelerator were computing. Any overhead adds to that time."""
 
-    def __init__(self, step_s):
-        self.step_s, self.first_step_at = step_s, None
+    def __init__(self, step_s, batch_size=None):
+        self.step_s = step_s
+        self.batch_size = batch_size
+        self.first_step_at = None
+        self.batches = []  # the time, the epoch and the indices of each
 
-    def __call__(self):
+    def __call__(self, scale=1):
         self.first_step_at = self.first_step_at or time.time()
-        time.sleep(self.step_s)
+        time.sleep(scale * self.step_s)
 
-    def times(self):
-        """Returns the times of the first step and of this call."""
-        return {"first_step_at": self.first_step_at, "ended_at": time.time()}
+    def record(self, epoch, indices):
+        """Records a batch, and sleeps in proportion to its size."""
+        self.batches.append((time.time(), epoch, indices.tolist()))
+        self(len(indices) / self.batch_size)
+
+    def results(self):
+        """Returns the batches, and the times of the first step and of this call."""
+        return {
+            "batches": self.batches,
+            "first_step_at": self.first_step_at,
+            "ended_at": time.time(),
+        }
 
 
 def classification_data(samples):

@@ -7,8 +7,9 @@ import transformers
 from safetensors.torch import load_file
 
 options = tasks.parse_options()
-pad = tasks.StepPadding(options.step_s)
-rows = [{"input_ids": row, "labels": row} for row in tasks.markov_tokens(options.samples + 500)]
+pad = tasks.StepPadding(options.step_s, options.batch_size)
+tokens = tasks.markov_tokens(options.samples + 500)
+rows = [{"input_ids": row, "labels": row, "index": index} for index, row in enumerate(tokens)]
 sizes = {
     "n_positions": tasks.CONTEXT,
     "n_embd": 32,
@@ -23,9 +24,12 @@ lora = peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear", fan_i
 model = peft.get_peft_model(transformers.GPT2LMHeadModel(config), lora)
 
 
-class Padding(transformers.TrainerCallback):
-    def on_step_end(self, *args, **kwargs):
-        pad()
+class PaddedTrainer(transformers.Trainer):
+    def compute_loss(self, model, inputs, *args, **kwargs):
+        indices = inputs.pop("index")
+        if model.training:
+            pad.record(int(self.state.epoch), indices)
+        return super().compute_loss(model, inputs, *args, **kwargs)
 
 
 arguments = transformers.TrainingArguments(
@@ -40,10 +44,13 @@ arguments = transformers.TrainingArguments(
     report_to=[],
     disable_tqdm=True,
     use_cpu=True,
+    remove_unused_columns=False,
 )
 datasets = {"train_dataset": rows[: options.samples], "eval_dataset": rows[options.samples :]}
-trainer = transformers.Trainer(model, arguments, callbacks=[Padding()], **datasets)
+trainer = PaddedTrainer(model, arguments, **datasets)
 trainer.train(resume_from_checkpoint=options.resume)
 trainer.save_model("output/final")
 torch.save(load_file("output/final/adapter_model.safetensors"), "model.pt")
-tasks.write_result(loss=trainer.evaluate()["eval_loss"], steps=trainer.state.global_step)
+tasks.write_result(
+    loss=trainer.evaluate()["eval_loss"], steps=trainer.state.global_step, **pad.results()
+)

@@ -108,7 +108,7 @@ def _add_instrumentation_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--exact-length",
         action="store_true",
-        help="Never give the program more batches than len(loader).",
+        help="Never give the program more batches than len(loader), or larger ones.",
     )
     add(
         "--check",

@@ -34,6 +34,13 @@ def test_the_wait_for_a_rank_that_has_stopped_ends_when_the_gain_is_used_up():
     assert times.remaining_wait_s(0, {0: 1.0, 1: 0.8}, waited_s=41) == 0
 
 
+def test_after_a_covered_epoch_only_a_rank_with_a_larger_share_is_awaited():
+    times = epoch_times([0.6, 0.4], [1.0, 1.0])
+    assert times.may_lead(0) and not times.may_lead(1)
+    assert times.remaining_wait_s(0, {0: 1.0, 1: 0.8}, 0, is_covered=True) == 0
+    assert times.remaining_wait_s(1, {0: 0.8, 1: 1.0}, 0, is_covered=True) == pytest.approx(12)
+
+
 def test_lost_ranks_and_those_that_have_joined_later_are_not_awaited():
     times = epoch_times([0.5, 0.5], [1.0, 1.0, 1.0])
     assert times.remaining_wait_s(0, {0: 1.0, 2: 0.9}, waited_s=0) == 0

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from lasgd.launcher.instrumentation.batch_growth import BatchGrowth
 from lasgd.launcher.instrumentation.data_sharing import (
     Pass,
     PassTracker,
@@ -84,7 +85,8 @@ def first_epoch(rank: int, skipped: int) -> list[list[int]]:
     loader = DataLoader(list(range(160)), 4, shuffle=True)
     info = described(loader)
     never = dict.fromkeys(["is_flexible", "may_exceed_length", "is_cut_short"], lambda: False)
-    data = SharedEpochs(info, 5, shares[rank], PassTracker(), **never)
+    growth = BatchGrowth(rank, 4, shares[rank], lambda: 1)
+    data = SharedEpochs(info, 5, shares[rank], PassTracker(), growth, **never)
     current = Pass(info, is_shared=False)
     batches = data.iterate(current, data.initial_order(info, rank, shares))
     first_batch = next(islice(batches, skipped, None))

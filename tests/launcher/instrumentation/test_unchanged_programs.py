@@ -201,12 +201,50 @@ def test_a_program_that_takes_only_its_planned_batches_is_warned_of_a_slow_machi
         "save()"
     )
     machines.write(body)
-    first = machines.start("a", "--speed", "1", "../program.py", STEP_S="0.01")
+    first = machines.start("a", "--speed=1", "--exact-length", "../program.py", STEP_S="0.01")
     machines.start("b", STEP_S="0.2")
     machines.results("a", "b")
     assert re.search(
         r"cover only \d+% of the data .* pass --speed: 1.00 for rank 0, 0.\d+ for rank 1", first.err
     )
+
+
+COUNTED_BATCHES = """
+length = len(loader)
+for number in range(3):
+    batches = iter(loader)
+    result["seen"].append([])
+    for _ in range(length):
+        step(*next(batches))
+    print("epoch", number)
+save()
+"""
+
+
+@pytest.mark.slow
+def test_a_program_that_counts_its_batches_gets_larger_ones_beside_a_slow_machine(machines):
+    machines.write(COUNTED_BATCHES.replace("range(3)", "range(1)"))
+    first = machines.start("a", "--speed=1", "../program.py", STEP_S="0.03", SIZE="800")
+    machines.start("b", STEP_S="0.1", SIZE="800")
+    machines.results("a", "b")
+    # With the program's batch size, the run would end after 520 of the 800 samples.
+    [samples] = re.findall(r"finished after (\d+) samples", first.err)
+    assert 740 < int(samples) < 860
+    assert "batches grow from 4 samples" in first.err
+    assert "cover only" not in first.err
+
+
+@pytest.mark.slow
+def test_a_program_that_counts_its_batches_takes_over_the_share_of_a_machine_that_has_left(
+    machines,
+):
+    machines.write(COUNTED_BATCHES)
+    first = machines.start("a", "--speed=1", "../program.py", STEP_S="0.08")
+    second = machines.start("b", STEP_S="0.08")
+    wait_output(second, "epoch 0")
+    second.signal(signal.SIGTERM)
+    [result] = machines.results("a")
+    assert len(result["seen"][-1]) > 360, first.err
 
 
 PLANNED_BATCHES_ONLY = """

@@ -6,9 +6,7 @@ import copy
 import statistics
 import time
 from dataclasses import dataclass, replace
-from pathlib import Path
 
-import psutil
 import torch
 from torch import nn
 
@@ -19,6 +17,7 @@ from lasgd.emulation.cluster.spec_syntax import SIZE, OptionTermParser
 from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.host_memory import available_bytes
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import ShardBatchDataset
@@ -134,17 +133,6 @@ def check_memory(ranks: int, replica: ModelSize | None = None, vectors: int = 1)
             f"--ranks: {ranks:,} replicas{size} need about {needed / 1e9:.3g} GB of memory, and "
             f"{available / 1e9:.3g} GB are free. {advice}."
         )
-
-
-def available_bytes() -> int:
-    """Returns the memory that this process may still allocate on its machine and in its cgroup."""
-    available = psutil.virtual_memory().available
-    try:
-        limit = int(Path("/sys/fs/cgroup/memory.max").read_text())
-        used = int(Path("/sys/fs/cgroup/memory.current").read_text())
-    except (OSError, ValueError):  # there is no control group, or its limit is "max"
-        return available
-    return min(available, max(0, limit - used))
 
 
 def lacks_step_time(settings: SimulationSettings) -> bool:

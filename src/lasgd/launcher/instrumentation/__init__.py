@@ -7,7 +7,8 @@ docs/design/0043-unchanged-programs.md gives the reasons. Read the modules in th
 2. `program` starts the run at the first optimizer step. `process_role` connects the process, `plan`
    and `speed` determine its share, and `discovery` finds its models and optimizers.
 3. `loader_sharing` and `batch_observer` follow the data loaders. `data_sharing` divides a loader
-   with indices, and `streams` one without.
+   with indices, and `streams` one without. `length_use` and `batch_growth` decide whether a fast
+   rank gets more batches or larger ones.
 4. `model_observer` notices evaluations and checkpoints. `program_run` then obtains the mean through
    `status_exchange`, and `weight_swap` puts it into the model. `epoch_times` decides whether it
    first waits for the others to finish the epoch.

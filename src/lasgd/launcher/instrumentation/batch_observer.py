@@ -47,7 +47,7 @@ class BatchObserver:
         self._tracker = tracker
         self._pacing = pacing
         self._run: ProgramRun | None = None
-        self._new_batches = 0  # of the training loader, since the latest step
+        self._new_samples = 0  # of the training loader, since the latest step
         self._received: list[Pass] = []  # the passes from which batches have come since then
         # The steps in a row on batches of other loaders only.
         self._unshared_steps = 0
@@ -119,10 +119,8 @@ class BatchObserver:
         if received not in self._received:
             self._received = [*self._received, received][-MAX_RECENT_PASSES:]
         data = self._samplers.data
-        if data is not None and received.loader.key == data.key:
-            data.on_received(received)
-            if received.is_shared:
-                self._new_batches += 1
+        if data is not None and received.loader.key == data.key and received.is_shared:
+            self._new_samples += data.on_received(received)
 
     def _close_pass(self, iterator: Any) -> None:
         self._last_stream = None
@@ -182,11 +180,11 @@ class BatchObserver:
                 loader = received[-1].loader
                 messages.say(messages.describe_unshared_loader(loader.samples, loader.batches))
 
-    def take_new_batches(self) -> int:
-        """Returns the number of training batches since the last call."""
-        batches = self._new_batches
-        self._new_batches = 0
-        return batches
+    def take_new_samples(self) -> int:
+        """Returns the number of training samples since the last call."""
+        samples = self._new_samples
+        self._new_samples = 0
+        return samples
 
     def _assign_to_stream(self) -> None:
         iterator = self.last_stream
@@ -208,7 +206,7 @@ class BatchObserver:
         if not stepped.is_shared:
             # The step shows that it is a training pass, so its batches so far count after all.
             stepped.share()
-            self._new_batches = stepped.received
+            self._new_samples = stepped.received * data.batch_size
         self._unshared_steps = 0
 
     def _check_single_loader(self, passes: list[Pass]) -> None:

@@ -6,7 +6,8 @@ of the loader is this rank's expected share.
 
 Many trainers rely on that length, so a pass has exactly that many batches until some rank's program
 has shown that it accepts more. From then on, the run is *flexible*: a pass lasts until all ranks
-together have covered the epoch.
+together have covered the epoch. A program that never accepts more may get larger batches instead
+(batch_growth.py).
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from lasgd.launcher.instrumentation.batch_growth import UPDATE_INTERVAL_STEPS, BatchGrowth
+from lasgd.launcher.instrumentation.length_use import is_called_by_for_loop
 from lasgd.launcher.instrumentation.loaders import LoaderInfo
 from lasgd.launcher.instrumentation.plan import Batching
 from lasgd.library.core.ranges import count
@@ -55,6 +58,8 @@ class Pass:
     """Whether gradients were disabled when the program received its latest batch."""
     received_at_steps: list[int] = field(default_factory=list)
     """The first two different values that `received` had at optimizer steps."""
+    sizes: dict[int, int] = field(default_factory=dict)
+    """The positions in each shared batch that is being loaded, by its number from 1."""
 
     def record_mode(self, is_grad_enabled: bool) -> None:
         """Records the mode in which the program has received a batch."""
@@ -195,6 +200,7 @@ class SharedEpochs:
         seed: The seed of the order of the samples, which all ranks have in common.
         share: This rank's expected fraction of an epoch.
         tracker: Knows the pass that the program is training on.
+        growth: Chooses the size of the batches.
         is_flexible: Returns whether any rank has trained on more than its `length` in a pass.
         may_exceed_length: Returns whether this rank's program may be offered more than that.
         is_cut_short: Returns whether passes end after their first batch, because the run is over.
@@ -206,6 +212,7 @@ class SharedEpochs:
         seed: int,
         share: float,
         tracker: PassTracker,
+        growth: BatchGrowth,
         *,
         is_flexible: Callable[[], bool],
         may_exceed_length: Callable[[], bool],
@@ -217,6 +224,10 @@ class SharedEpochs:
         self.share = share
         self.length = max(1, round(share * loader.batches))
         """The number of batches that the program is told to expect in a pass."""
+        self.growth = growth
+        self.extra_samples = 0
+        """By how many samples the received batches have exceeded the program's batch size."""
+        self._counts_batches: bool | None = None  # whether the program stops at `length` by itself
         self.is_cut_short = is_cut_short
         self._is_flexible = is_flexible
         self._may_exceed_length = may_exceed_length
@@ -286,10 +297,38 @@ class SharedEpochs:
             self._tracker.on_yielded(current)
             yield batch
 
-    def on_received(self, received: Pass) -> None:
-        """Counts a batch as trained on."""
-        if self._cursor is not None and received.is_shared:
-            self._cursor.mark_trained(self.batch_size)
+    def on_received(self, received: Pass) -> int:
+        """Counts the latest batch of a shared pass as trained on, and returns its size."""
+        assert self._cursor is not None
+        if self._counts_batches is None:
+            self._counts_batches = not is_called_by_for_loop()
+        size = received.sizes.pop(received.received, self.batch_size)
+        self.extra_samples += size - self.batch_size
+        self._cursor.mark_trained(size)
+        return size
+
+    def samples_left(self, schedule: SampleSchedule) -> int:
+        """Returns what all ranks have yet to train on until the end of the program's epoch."""
+        current = self._tracker.current
+        assert current is not None and current.number is not None
+        return self._epoch_end(current.number) - count(schedule.trained)
+
+    def update_batch_size(self, schedule: SampleSchedule) -> None:
+        """Adapts the size of the next batches, if the program takes no more than `length`."""
+        current = self._tracker.current
+        if current is None or not current.loader.accepts_other_sizes:
+            return
+        if current.is_direct and not self._counts_batches and self._may_exceed_length():
+            return
+        samples_left = self.samples_left(schedule)
+        batches_left = self.length - current.received
+        while batches_left < UPDATE_INTERVAL_STEPS:  # the size also applies to the next pass
+            samples_left += self._epoch_size
+            batches_left += self.length
+        self.growth.update(schedule, samples_left, batches_left)
+
+    def _epoch_end(self, pass_number: int) -> int:
+        return (self.first_epoch + pass_number + 1) * self._epoch_size
 
     def _draw(self, current: Pass) -> Any:
         """Returns the next batch of a shared pass, or None at its end."""
@@ -303,10 +342,14 @@ class SharedEpochs:
             is_continued = previous is not None and previous.is_exhausted and not previous.is_direct
             if not is_continued:
                 cursor.rewind(keep=0)
+            if previous is not None and previous.received == self.length and not previous.is_closed:
+                self._counts_batches = True
         if current.drawn and self._is_complete(current, cursor):
             return None
-        drawn = cursor.draw(self.batch_size)
+        size = self.growth.size
+        drawn = cursor.draw(size)
         if drawn:
+            current.sizes[current.drawn + 1] = size
             return current.loader.batch_at(drawn, self._epoch_size, self._seed)
         # A rank that has just joined is not in the schedule until the next round.
         number = self.first_epoch * self._batches + current.drawn % self._batches
@@ -318,7 +361,7 @@ class SharedEpochs:
             return True
         if current.number is None or not current.is_direct:
             return current.drawn >= self.length
-        epoch_end = (self.first_epoch + current.number + 1) * self._epoch_size
+        epoch_end = self._epoch_end(current.number)
         if self._is_flexible() or current.drawn > self.length:
             # The pass lasts until the schedule has nothing left for this rank in this epoch.
             if cursor.next_position() is None:

@@ -7,7 +7,9 @@ draw a progress bar, or to divide a sum after the loop, does not.
 
 from __future__ import annotations
 
-from types import CodeType
+import dis
+import inspect
+from types import CodeType, FrameType
 
 from lasgd.launcher.instrumentation.discovery import calling_frames
 
@@ -43,3 +45,25 @@ class LengthUse:
             counts_batches = "enumerate" in function.co_names
             if has_asked_before_loop and counts_batches and function not in self._setup_functions:
                 self.needs_exact_length = True
+
+
+def is_called_by_for_loop() -> bool:
+    """Returns whether a `for` statement has asked for the current batch, through any wrappers.
+
+    Such a loop takes all batches. Trainers that count the batches call `next` instead.
+    """
+    for frame in calling_frames():
+        is_generator = frame.f_code.co_flags & inspect.CO_GENERATOR
+        if not is_generator and frame.f_code.co_name != "__next__":
+            return _current_instruction(frame) == "FOR_ITER"
+    return False
+
+
+def _current_instruction(frame: FrameType) -> str:
+    name = ""
+    for instruction in dis.get_instructions(frame.f_code):
+        # From Python 3.12 on, the offset may point into the cache that follows an instruction.
+        if instruction.offset > frame.f_lasti:
+            break
+        name = instruction.opname
+    return name

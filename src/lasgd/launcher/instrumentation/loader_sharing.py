@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
+from lasgd.launcher.instrumentation.batch_growth import BatchGrowth
 from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker, SharedEpochs
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing
 from lasgd.launcher.instrumentation.length_use import LengthUse
@@ -23,6 +24,7 @@ from lasgd.launcher.instrumentation.loaders import (
     batch_sampler_of,
     guess_training_loader,
 )
+from lasgd.launcher.instrumentation.memory_headroom import memory_headroom
 from lasgd.launcher.instrumentation.process_role import ProcessRole
 from lasgd.launcher.instrumentation.program_run import ProgramRun
 from lasgd.launcher.instrumentation.seeds import RANK_STRIDE
@@ -156,11 +158,14 @@ class LoaderSharing:
     def _create_epochs(self, loader: LoaderInfo) -> SharedEpochs:
         assert self._role.group is not None
         plan = self._role.plan
+        rank = self._role.group.rank
+        share = plan.shares[rank]
         return SharedEpochs(
             loader,
             plan.seed,
-            plan.shares[self._role.group.rank],
+            share,
             self._tracker,
+            BatchGrowth(rank, loader.batch_size, share, memory_headroom),
             is_flexible=self._is_flexible,
             may_exceed_length=self._may_exceed_length,
             is_cut_short=self._is_cut_short,

@@ -56,6 +56,11 @@ class LoaderInfo:
             batch_size = loader.batch_size or mean_size
         self.batch_size: int = batch_size
         """The usual number of samples in a batch."""
+        # Programs choose `drop_last` if they rely on the size, and 1 if samples cannot be stacked.
+        self.accepts_other_sizes = (
+            self.has_plain_batches and not sampler.drop_last and batch_size > 1
+        )
+        """Whether the program must expect a last batch of another size anyway."""
         self.is_shuffled = not any(map(_is_sequential, nested_samplers(sampler)))
         self.reported_length: int | None = None
         """The number of batches in the pass that has just ended, by which the program may divide
@@ -121,8 +126,9 @@ class LoaderInfo:
     def batch_at(self, positions: Ranges, epoch_size: int, seed: int) -> Any:
         """Returns the indices at `positions` of a schedule whose epochs have `epoch_size`."""
         begin, end = positions[0]
-        is_own_batch = epoch_size == self.batching.positions and begin % self.batch_size == 0
-        if not self.has_plain_batches or (is_own_batch and end - begin == self.batch_size):
+        is_aligned = epoch_size == self.batching.positions and begin % self.batch_size == 0
+        is_one_batch = len(positions) == 1 and end - begin == self.batch_size
+        if not self.has_plain_batches or (is_aligned and is_one_batch):
             return self.batch(begin // self.batch_size, seed)
         # The positions are not one of this loader's batches, as when ranks differ in batch size.
         indices = []

@@ -29,9 +29,9 @@ WRITTEN_WEIGHTS = (
     "model, or use torch.nn.utils.prune"
 )
 FAILED_BEYOND_LENGTH = (
-    "the program has failed after it received more batches than len(loader), because this machine "
-    "is faster than estimated. If that is the cause, pass --exact-length to `lasgd run` on every "
-    "machine"
+    "the program has failed after it received more or larger batches than it has planned, to make "
+    "up for a slower or lost machine. If that is the cause, pass --exact-length to `lasgd run` on "
+    "every machine"
 )
 WAITS_FOR_EPOCH = (
     "this rank is faster than estimated, and waits until the others have finished their share of "
@@ -132,9 +132,18 @@ def describe_coverage(coverage: float, samples_by_rank: Mapping[int, int]) -> st
     )
     return (
         f"warning: the ranks together cover only {coverage:.0%} of the data in each epoch. Another "
-        "rank is slower than estimated or was lost, and this program takes no more batches than it "
-        "has planned. A run that follows a finished one uses the measured speeds. To set them "
-        f"yourself, pass --speed: {speeds}"
+        "rank is slower than estimated or was lost, and this program can take neither more batches "
+        "nor large enough ones. A run that follows a finished one uses the measured speeds. To set "
+        f"them yourself, pass --speed: {speeds}"
+    )
+
+
+def describe_larger_batches(batch_size: int) -> str:
+    """Returns the notice that this rank's batches exceed the program's `batch_size`."""
+    return (
+        "another rank is slower than estimated or was lost. To cover all data in the planned "
+        f"number of steps, this rank's batches grow from {batch_size:,} samples to at most twice "
+        "that, as free memory allows. Pass --exact-length to prevent this"
     )
 
 

@@ -119,7 +119,9 @@ class Program:
         with self.role.internal():
             self._stepping = None
             was_over = run.over_since_s is not None
-            run.after_step(self.batches.take_new_batches())
+            run.after_step(self.batches.take_new_samples())
+            if not self._settings.needs_exact_length:
+                run.adapt_batch_size()
             if run.over_since_s is not None and not was_over:
                 self._reporter.report_end()
                 messages.say(
@@ -254,7 +256,7 @@ class Program:
                 run.leave()
             elif exit_monitor.has_failed:
                 # Only a program that has succeeded ends the run for the other ranks.
-                if data is not None and data.exceeds_length:
+                if data is not None and (data.exceeds_length or data.extra_samples):
                     messages.say(messages.FAILED_BEYOND_LENGTH)
             elif run.averaging.runtime.is_running:
                 if not run.has_shown_model and len(group.members) > 1:

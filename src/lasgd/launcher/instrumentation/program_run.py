@@ -13,6 +13,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from lasgd.launcher.instrumentation.batch_growth import UPDATE_INTERVAL_STEPS
 from lasgd.launcher.instrumentation.data_sharing import Pass, SharedEpochs, create_schedule
 from lasgd.launcher.instrumentation.discovery import TrainedObjects
 from lasgd.launcher.instrumentation.epoch_times import EpochTimes
@@ -26,6 +27,7 @@ from lasgd.launcher.instrumentation.messages import (
     WAITS_FOR_EPOCH,
     WRITTEN_WEIGHTS,
     describe_duplicate_batches,
+    describe_larger_batches,
     describe_simultaneous_end,
     say,
 )
@@ -168,10 +170,20 @@ class ProgramRun:
         if self._data is None or self.averaging.has_joined:
             return 1.0
         samples_by_rank = self.averaging.runtime.run_state.membership.samples_by_rank
-        own = samples_by_rank.get(self.averaging.rank, 0)
+        own = samples_by_rank.get(self.averaging.rank, 0) - self._data.extra_samples
         if own < MIN_COVERAGE_BATCHES * self._data.batch_size or self.exchange.is_flexible:
             return 1.0
         return self._data.share * sum(samples_by_rank.values()) / own
+
+    @property
+    def speed(self) -> float:
+        """This rank's samples per second with the program's batch size, or 0 if unknown."""
+        if self._data is not None and self._data.growth.speed_before is not None:
+            return self._data.growth.speed_before
+        counters = self.averaging.runtime.counters
+        if not counters.step_s:
+            return 0.0
+        return counters.batch_size / counters.step_s
 
     # Optimizer steps
 
@@ -231,20 +243,34 @@ class ProgramRun:
             return None
         return EpochTimes(self._shares, schedule)
 
-    def after_step(self, batches: int) -> None:
-        """Counts a step on this many new `batches`, and undoes it if the run is over."""
+    def after_step(self, samples: int) -> None:
+        """Counts a step on this many new `samples`, and undoes it if the run is over."""
         self._override.restore()
         self.steps += 1
         if self.over_since_s is None:
             if self._data is None:  # nothing divides the data, so the ranks may have the same
                 self._check_for_duplicate_batches()
-            elif batches:
-                self._count_samples(batches * self._data.batch_size)
+            elif samples:
+                self._count_samples(samples)
             if self.exchange.ended_by is not None:
                 self._leave_finished_run()
         # The program continues to its own end, but must save the same model as the other ranks.
         if self._final is not None:
             self._swap.swap_in(self._final, keeps_replica=False)
+
+    def adapt_batch_size(self) -> None:
+        """Periodically decides whether this rank takes larger batches (batch_growth.py)."""
+        data = self._data
+        if data is None or self.steps % UPDATE_INTERVAL_STEPS:
+            return
+        times = self._epoch_times()
+        # The passes of a rank that has joined later do not end with the epochs of the run.
+        if times is None or self.averaging.has_joined or not times.may_lead(self.averaging.rank):
+            data.growth.reset()
+            return
+        data.update_batch_size(times.schedule)
+        if data.growth.size > data.batch_size:
+            self._say_once(describe_larger_batches(data.batch_size))
 
     def _count_samples(self, samples: int) -> None:
         # With gradient accumulation, the size of a step is known only after it.
@@ -336,7 +362,10 @@ class ProgramRun:
         epochs = {rank: status.position.epochs for rank, status in self.exchange.statuses.items()}
         rank = self.averaging.rank
         epochs[rank] = position.epochs
-        remaining_s = times.remaining_wait_s(rank, epochs, self._epoch_waits_s + waited_s)
+        assert self._data is not None
+        is_covered = self._data.samples_left(times.schedule) <= 0
+        total_waited_s = self._epoch_waits_s + waited_s
+        remaining_s = times.remaining_wait_s(rank, epochs, total_waited_s, is_covered)
         round_interval_s = self.averaging.runtime.run_state.pace.round_interval_s
         return max(0.0, remaining_s - STATUS_AGE_ROUNDS * round_interval_s)
 

@@ -66,10 +66,7 @@ class Reporter:
 
     def _store_speed(self) -> float:
         """Stores and returns the measured speed, or returns 0 if there is none."""
-        counters = self._run.averaging.runtime.counters
-        if not counters.step_s:
-            return 0.0
-        speed = counters.batch_size / counters.step_s
+        speed = self._run.speed
         if speed:
             self._speed_memory.store_measured(speed)
         return speed
