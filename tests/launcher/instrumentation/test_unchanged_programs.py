@@ -247,6 +247,26 @@ def test_a_program_that_counts_its_batches_takes_over_the_share_of_a_machine_tha
     assert len(result["seen"][-1]) > 360, first.err
 
 
+@pytest.mark.slow
+def test_batches_that_a_trainer_loads_before_it_leaves_evaluation_mode_come_from_its_share(
+    machines,
+):
+    machines.write("""
+for _ in range(3):
+    batches = iter(loader)
+    result["seen"].append([])
+    for _ in range(len(loader) // 20):
+        accumulated = [next(batches) for _ in range(20)]
+        model.train()
+        step(*map(torch.cat, zip(*accumulated)))
+    model.eval()
+save()
+""")
+    machines.start("a", machines=1)
+    [result] = machines.results("a")
+    assert [len(set(seen)) for seen in result["seen"]] == [400] * 3
+
+
 PLANNED_BATCHES_ONLY = """
 from itertools import islice
 epoch(islice(loader, len(loader)), lambda: print("trained on", len(result["seen"][0]), "samples"))

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lasgd.launcher.instrumentation.batch_growth import UPDATE_INTERVAL_STEPS, BatchGrowth
-from lasgd.launcher.instrumentation.length_use import is_called_by_for_loop
+from lasgd.launcher.instrumentation.length_use import CallStack, is_called_by_for_loop
 from lasgd.launcher.instrumentation.loaders import LoaderInfo
 from lasgd.launcher.instrumentation.plan import Batching
 from lasgd.library.core.ranges import count
@@ -42,6 +42,7 @@ class Pass:
     is_shared: bool
     """Whether its batches come from the schedule. Otherwise it yields all data, until an optimizer
     steps in it."""
+    started_by: CallStack = ()
     number: int | None = None
     """How many passes with optimizer steps precede it. It is None until its own first step."""
     drawn: int = 0
@@ -254,6 +255,14 @@ class SharedEpochs:
     def exceeds_length(self) -> bool:
         """Whether the program has taken more batches in its current pass than `length`."""
         return self._tracker.trained > self.length
+
+    def is_trainer(self, stack: CallStack) -> bool:
+        """Returns whether `stack` has started the latest training pass, and counts its batches.
+
+        A `for` loop does not qualify, because one loop often serves training and evaluation.
+        """
+        current = self._tracker.current
+        return bool(self._counts_batches) and current is not None and current.started_by == stack
 
     def start(self, context: RankContext, first_pass: Pass | None, has_joined: bool) -> None:
         """Starts drawing from the run's schedule.

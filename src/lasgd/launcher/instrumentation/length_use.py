@@ -13,6 +13,9 @@ from types import CodeType, FrameType
 
 from lasgd.launcher.instrumentation.discovery import calling_frames
 
+CallStack = tuple[tuple[CodeType, int], ...]
+"""Functions with a line number each, the innermost first."""
+
 
 class LengthUse:
     """Observes which functions ask for the length of the training loader.
@@ -57,6 +60,15 @@ def is_called_by_for_loop() -> bool:
         if not is_generator and frame.f_code.co_name != "__next__":
             return _current_instruction(frame) == "FOR_ITER"
     return False
+
+
+def call_stack() -> CallStack:
+    """Returns the lines outside of PyTorch that have led to the current call."""
+    lines = []
+    for frame in calling_frames():
+        if not str(frame.f_globals.get("__name__")).startswith("torch."):
+            lines.append((frame.f_code, frame.f_lineno))
+    return tuple(lines)
 
 
 def _current_instruction(frame: FrameType) -> str:

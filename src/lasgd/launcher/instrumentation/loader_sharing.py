@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, get_worker_info
 from lasgd.launcher.instrumentation.batch_growth import BatchGrowth
 from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker, SharedEpochs
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing
-from lasgd.launcher.instrumentation.length_use import LengthUse
+from lasgd.launcher.instrumentation.length_use import LengthUse, call_stack
 from lasgd.launcher.instrumentation.loaders import (
     LoaderInfo,
     batch_sampler_of,
@@ -140,12 +140,13 @@ class LoaderSharing:
         if run is None and loader.is_shuffled:
             batches = data.initial_order(loader, group.rank, self._role.plan.shares)
         # A pass for validation or statistics must see all data, even of the training loader.
-        is_training = (
-            run is not None
-            and torch.is_grad_enabled()
-            and any(model.training for model in run.objects.models)
-        )
-        return data.iterate(Pass(loader, is_shared=is_training), batches)
+        is_training = False
+        stack = call_stack()
+        if run is not None and torch.is_grad_enabled():
+            is_in_training_mode = any(model.training for model in run.objects.models)
+            # A trainer may leave evaluation mode only after it has loaded the first batches.
+            is_training = is_in_training_mode or data.is_trainer(stack)
+        return data.iterate(Pass(loader, is_shared=is_training, started_by=stack), batches)
 
     def after_iterator_created(self, iterator: Any) -> None:
         """Gives the workers of the training loader a seed that differs between the ranks."""
