@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import threading
 from itertools import chain, islice
 from types import SimpleNamespace
 from typing import Any
@@ -28,7 +29,7 @@ from lasgd.launcher.instrumentation.learning_rate import (
     find_leading,
     find_undivided_length,
 )
-from lasgd.launcher.instrumentation.length_use import LengthUse
+from lasgd.launcher.instrumentation.length_use import LengthUse, is_end_handled
 from lasgd.launcher.instrumentation.loaders import LoaderInfo, guess_training_loader
 from lasgd.launcher.instrumentation.private_directory import create_mirror, detach
 from lasgd.launcher.instrumentation.program import Program
@@ -84,7 +85,7 @@ def first_epoch(rank: int, skipped: int) -> list[list[int]]:
     shares = {0: 0.75, 1: 0.25}
     loader = DataLoader(list(range(160)), 4, shuffle=True)
     info = described(loader)
-    never = dict.fromkeys(["is_flexible", "may_exceed_length", "is_cut_short"], lambda: False)
+    never = dict.fromkeys(["is_flexible", "may_exceed_length", "is_over"], lambda: False)
     growth = BatchGrowth(rank, 4, shares[rank], lambda: 1)
     data = SharedEpochs(info, 5, shares[rank], PassTracker(), growth, **never)
     current = Pass(info, is_shared=False)
@@ -310,6 +311,34 @@ def test_only_a_function_that_knows_the_index_of_its_last_batch_needs_the_exact_
     for _ in range(2):
         exec(code, {"loader": Loader(), "use": use})
     assert use.needs_exact_length is needs_exact_length
+
+
+@pytest.mark.parametrize(
+    ("body", "is_handled"),
+    [
+        ("for _ in batches: break", True),
+        ("next(batches)", False),
+        ("def get(): next(batches)\ntry: get()\nexcept StopIteration: pass", True),
+        ("def wrap(): yield from batches\nfor _ in wrap(): break", True),
+        ("def wrap(): yield from batches\nnext(wrap())", False),
+        ("def wrap(): yield next(batches)\nfor _ in wrap(): break", False),
+    ],
+)
+def test_a_pass_may_end_early_only_if_the_program_handles_its_end(body, is_handled):
+    answers = []
+
+    class Batches:
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            answers.append(is_end_handled())
+
+    # A new thread has none of pytest's frames, which handle StopIteration.
+    thread = threading.Thread(target=exec, args=(body, {"batches": Batches()}))
+    thread.start()
+    thread.join()
+    assert answers == [is_handled]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lasgd.launcher.instrumentation.batch_growth import UPDATE_INTERVAL_STEPS, BatchGrowth
-from lasgd.launcher.instrumentation.length_use import CallStack, is_called_by_for_loop
+from lasgd.launcher.instrumentation.length_use import (
+    CallStack,
+    is_called_by_for_loop,
+    is_end_handled,
+)
 from lasgd.launcher.instrumentation.loaders import LoaderInfo
 from lasgd.launcher.instrumentation.plan import Batching
 from lasgd.library.core.ranges import count
@@ -204,7 +208,7 @@ class SharedEpochs:
         growth: Chooses the size of the batches.
         is_flexible: Returns whether any rank has trained on more than its `length` in a pass.
         may_exceed_length: Returns whether this rank's program may be offered more than that.
-        is_cut_short: Returns whether passes end after their first batch, because the run is over.
+        is_over: Returns whether the run has ended, and the program should follow soon.
     """
 
     def __init__(
@@ -217,7 +221,7 @@ class SharedEpochs:
         *,
         is_flexible: Callable[[], bool],
         may_exceed_length: Callable[[], bool],
-        is_cut_short: Callable[[], bool],
+        is_over: Callable[[], bool],
     ):
         self.key = loader.key
         self.batch_size = loader.batch_size
@@ -229,7 +233,8 @@ class SharedEpochs:
         self.extra_samples = 0
         """By how many samples the received batches have exceeded the program's batch size."""
         self._counts_batches: bool | None = None  # whether the program stops at `length` by itself
-        self.is_cut_short = is_cut_short
+        self._accepts_short_pass = True
+        self._is_over = is_over
         self._is_flexible = is_flexible
         self._may_exceed_length = may_exceed_length
         self._seed = seed
@@ -255,6 +260,10 @@ class SharedEpochs:
     def exceeds_length(self) -> bool:
         """Whether the program has taken more batches in its current pass than `length`."""
         return self._tracker.trained > self.length
+
+    def is_cut_short(self) -> bool:
+        """Returns whether passes end after their first batch, because the run is over."""
+        return self._accepts_short_pass and self._is_over()
 
     def is_trainer(self, stack: CallStack) -> bool:
         """Returns whether `stack` has started the latest training pass, and counts its batches.
@@ -311,6 +320,7 @@ class SharedEpochs:
         assert self._cursor is not None
         if self._counts_batches is None:
             self._counts_batches = not is_called_by_for_loop()
+            self._accepts_short_pass = not received.is_direct or is_end_handled()
         size = received.sizes.pop(received.received, self.batch_size)
         self.extra_samples += size - self.batch_size
         self._cursor.mark_trained(size)

@@ -62,6 +62,21 @@ def is_called_by_for_loop() -> bool:
     return False
 
 
+def is_end_handled() -> bool:
+    """Returns whether the code that has asked for the current batch would survive StopIteration."""
+    for frame in calling_frames():
+        code = frame.f_code
+        is_looping = _current_instruction(frame) in ("FOR_ITER", "SEND", "YIELD_VALUE")
+        handles_end = is_looping or "StopIteration" in code.co_names
+        if code.co_flags & inspect.CO_GENERATOR:
+            # If a generator handles it, it usually returns, which raises it again in its caller.
+            if not handles_end:
+                return False
+        elif handles_end and code.co_name != "__next__":
+            return True
+    return False
+
+
 def call_stack() -> CallStack:
     """Returns the lines outside of PyTorch that have led to the current call."""
     lines = []

@@ -169,7 +169,7 @@ class LoaderSharing:
             BatchGrowth(rank, loader.batch_size, share, memory_headroom),
             is_flexible=self._is_flexible,
             may_exceed_length=self._may_exceed_length,
-            is_cut_short=self._is_cut_short,
+            is_over=self._is_over,
         )
 
     def _is_evaluated(self, loader: LoaderInfo) -> bool:
@@ -216,7 +216,7 @@ class LoaderSharing:
             return False
         return not (self._pacing.has_manual_schedule or self._length_use.needs_exact_length)
 
-    def _is_cut_short(self) -> bool:
+    def _is_over(self) -> bool:
         if self._run is None or self._run.over_since_s is None:
             return False
         return time.monotonic() > self._run.over_since_s + GRACE_S
