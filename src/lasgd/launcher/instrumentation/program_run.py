@@ -228,11 +228,12 @@ class ProgramRun:
         others = dict(self.exchange.statuses)
         own_rank = self.averaging.rank
         others.pop(own_rank, None)
-        times = self._epoch_times()
-        if times is not None and not self.averaging.has_joined and times.is_awaited(own_rank):
-            # A rank with a smaller share can be ahead only until it waits for this one.
-            for rank, share in self._shares.items():
-                if share < self._shares[own_rank]:
+        smaller = [rank for rank, share in self._shares.items() if share < self._shares[own_rank]]
+        if smaller and not self.averaging.has_joined:
+            times = self._epoch_times()
+            if times is not None and times.is_awaited(own_rank):
+                # A rank with a smaller share can be ahead only until it waits for this one.
+                for rank in smaller:
                     others.pop(rank, None)
         return find_leading([self._status, *others.values()])
 

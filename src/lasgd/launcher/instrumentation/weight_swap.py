@@ -49,7 +49,6 @@ class WeightSwap:
                     self._counters.append((counter, counter.clone()))
                 counter.fill_(snapshot.position.steps)
 
-    @torch.no_grad()
     def swap_out(self) -> None:
         """Restores the replica, except for tensors that the program has changed since `swap_in`."""
         for slot, own, shown in self._replaced:

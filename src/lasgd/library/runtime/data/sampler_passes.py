@@ -140,6 +140,8 @@ def _summarize(items: list[Any]) -> tuple[int, Any]:
 
 def _indices(item: Any) -> Any:
     """Returns the integers in `item` as nested lists. Other keys may not be comparable."""
+    if type(item) is int:  # by far the most common case, for which the tests below are slow
+        return item
     if hasattr(item, "tolist"):
         return item.tolist()
     if isinstance(item, list | tuple | range):
