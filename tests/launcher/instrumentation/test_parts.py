@@ -264,6 +264,18 @@ def test_steps_that_a_gradient_scaler_skips_are_not_taken_for_batches_fetched_ah
     assert tracker.trained == passes[-1][-1] - lookahead
 
 
+def test_batches_that_persistent_workers_have_discarded_are_never_received():
+    loader = DataLoader(list(range(8)), 2)
+    iterator = iter(loader)
+    tracker = PassTracker()
+    passes = [Pass(described(loader), is_shared=True) for _ in range(2)]
+    for current in passes:
+        tracker.on_reset(iterator)
+        tracker.on_yielded(current)
+        tracker.on_drawn(iterator)
+    assert tracker.on_received(iterator) is passes[1]
+
+
 def test_a_one_cycle_schedule_is_never_paced_past_its_end():
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))])
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10)

@@ -267,6 +267,60 @@ save()
     assert [len(set(seen)) for seen in result["seen"]] == [400] * 3
 
 
+@pytest.mark.slow
+def test_an_evaluation_that_loads_in_training_mode_takes_no_samples_from_training(machines):
+    machines.train("for _ in range(3):\n    epoch()\n    list(loader)\nsave()")
+    # With the evaluations, three epochs would count as 2,000 samples.
+    [samples, _] = re.findall(r"finished after ([\d,]+) samples", machines.errors)
+    assert int(samples.replace(",", "")) < 1400
+    assert "without training on it" in machines.errors
+
+
+@pytest.mark.slow
+def test_an_endless_sampler_with_a_length_is_divided_as_a_stream(machines):
+    first, second = machines.train("""
+import itertools
+class Endless(Sampler):
+    def __init__(self):
+        self.indices = (index % size for index in itertools.count())
+    def __iter__(self):
+        yield from self.indices
+    def __len__(self):
+        return size
+loader = DataLoader(data, 4, sampler=Endless())
+epoch(itertools.islice(loader, 50))
+save()
+""")
+    # The ranks have only the batch before their first step in common.
+    assert len({*first["seen"][0], *second["seen"][0]}) == 396
+
+
+@pytest.mark.slow
+def test_a_training_loader_that_has_reported_its_full_length_is_pointed_out(machines):
+    body = "validation = DataLoader(ConcatDataset([data] * 2))\n"
+    body += "loader = DataLoader(data, 4, shuffle=True)\nlen(loader)\n"
+    machines.train(body + TWO_EPOCHS)
+    assert machines.errors.count("Create the training loader first") == 2
+
+
+@pytest.mark.slow
+def test_a_program_that_updates_its_weights_itself_is_stopped_after_a_few_steps(machines):
+    (machines.folder / "program.py").write_text("""
+import torch
+model = torch.nn.Linear(2, 1)
+for _ in range(20):
+    model(torch.ones(2)).backward()
+print("gradients alone are no training")
+while True:
+    model(torch.ones(2)).backward()
+    model.weight.data -= 0.01 * model.weight.grad
+""")
+    command = machines.start("a", machines=1)
+    assert command.wait() == 1
+    assert "gradients alone" in command.out
+    assert "use an optimizer from torch.optim" in command.err and "Traceback" not in command.err
+
+
 PLANNED_BATCHES_ONLY = """
 from itertools import islice
 epoch(islice(loader, len(loader)), lambda: print("trained on", len(result["seen"][0]), "samples"))

@@ -6,6 +6,7 @@ docs/design/0043-unchanged-programs.md gives the reasons. Read the modules in th
    change to PyTorch.
 2. `program` starts the run at the first optimizer step. `process_role` connects the process, `plan`
    and `speed` determine its share, and `discovery` finds its models and optimizers.
+   `manual_updates` recognizes a program that has no optimizer.
 3. `loader_sharing` and `batch_observer` follow the data loaders. `data_sharing` divides a loader
    with indices, and `streams` one without. `length_use` and `batch_growth` decide whether a fast
    rank gets more batches or larger ones.

@@ -72,7 +72,7 @@ class BatchObserver:
     # Called by the patches
 
     def after_iterator_reset(self, iterator: Any) -> None:
-        """Called when the iterator of a loader with workers has started a pass."""
+        """Called when the iterator of a loader with workers starts a pass, before it draws."""
         self._tracker.on_reset(iterator)
 
     def after_index_drawn(self, iterator: Any) -> None:
@@ -203,6 +203,8 @@ class BatchObserver:
             # A program that fetches ahead reaches the end of a short pass before its first step.
             if stepped.is_closed and not data.is_cut_short():
                 self._pacing.make_up(0, data.length - stepped.received)
+        if stepped.uncounted:
+            self._new_samples += data.count_trained(stepped)
         if not stepped.is_shared:
             # The step shows that it is a training pass, so its batches so far count after all.
             stepped.share()

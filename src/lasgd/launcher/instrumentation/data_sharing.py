@@ -65,6 +65,8 @@ class Pass:
     """The first two different values that `received` had at optimizer steps."""
     sizes: dict[int, int] = field(default_factory=dict)
     """The positions in each shared batch that is being loaded, by its number from 1."""
+    uncounted: list[int] = field(default_factory=list)
+    """The sizes of the received batches that do not count as trained on yet."""
 
     def record_mode(self, is_grad_enabled: bool) -> None:
         """Records the mode in which the program has received a batch."""
@@ -113,10 +115,7 @@ class PassTracker:
 
     def on_reset(self, iterator: Any) -> None:
         """Forgets the batches in flight when an iterator with persistent workers starts again."""
-        in_flight = self._in_flight.get(iterator, deque())
-        # The new pass may have drawn batches already, and those are at the end.
-        while in_flight and in_flight[0][0] is not in_flight[-1][0]:
-            in_flight.popleft()
+        self._in_flight.pop(iterator, None)
 
     def on_yielded(self, source: Pass) -> None:
         """Counts a batch that a sampler is about to yield. `on_drawn` then finds its iterator."""
@@ -230,10 +229,13 @@ class SharedEpochs:
         self.length = max(1, round(share * loader.batches))
         """The number of batches that the program is told to expect in a pass."""
         self.growth = growth
+        self.has_divided_evaluation = False
+        """Whether the program has read a whole shared pass without training on it."""
         self.extra_samples = 0
         """By how many samples the received batches have exceeded the program's batch size."""
         self._counts_batches: bool | None = None  # whether the program stops at `length` by itself
         self._accepts_short_pass = True
+        self._ends_passes_early = False
         self._is_over = is_over
         self._is_flexible = is_flexible
         self._may_exceed_length = may_exceed_length
@@ -255,6 +257,11 @@ class SharedEpochs:
         if current.is_closed or trained == self.length:
             return current.number + 1.0
         return current.number + min(MAX_OPEN_PASS_PROGRESS, trained / self.length)
+
+    @property
+    def rounded_share(self) -> float:
+        """The fraction of an epoch that `length` batches are."""
+        return self.length / self._batches
 
     @property
     def exceeds_length(self) -> bool:
@@ -316,15 +323,25 @@ class SharedEpochs:
             yield batch
 
     def on_received(self, received: Pass) -> int:
-        """Counts the latest batch of a shared pass as trained on, and returns its size."""
-        assert self._cursor is not None
+        """Records the latest batch of a shared pass, and returns the newly counted samples."""
+        received.uncounted.append(received.sizes.pop(received.received, self.batch_size))
+        # Other code than the training loop may read the loader, to evaluate on it for example.
+        current = self._tracker.current
+        if received.is_direct and current is not None and current.started_by != received.started_by:
+            return 0
         if self._counts_batches is None:
             self._counts_batches = not is_called_by_for_loop()
             self._accepts_short_pass = not received.is_direct or is_end_handled()
-        size = received.sizes.pop(received.received, self.batch_size)
-        self.extra_samples += size - self.batch_size
-        self._cursor.mark_trained(size)
-        return size
+        return self.count_trained(received)
+
+    def count_trained(self, trained: Pass) -> int:
+        """Counts the received batches of a pass as trained on, and returns their samples."""
+        assert self._cursor is not None
+        samples = sum(trained.uncounted)
+        self.extra_samples += samples - len(trained.uncounted) * self.batch_size
+        trained.uncounted.clear()
+        self._cursor.mark_trained(samples)
+        return samples
 
     def samples_left(self, schedule: SampleSchedule) -> int:
         """Returns what all ranks have yet to train on until the end of the program's epoch."""
@@ -344,6 +361,8 @@ class SharedEpochs:
         while batches_left < UPDATE_INTERVAL_STEPS:  # the size also applies to the next pass
             samples_left += self._epoch_size
             batches_left += self.length
+        if self._ends_passes_early:  # what the program skips on purpose is not made up for
+            samples_left = round(batches_left * self.batch_size / self.share)
         self.growth.update(schedule, samples_left, batches_left)
 
     def _epoch_end(self, pass_number: int) -> int:
@@ -356,13 +375,8 @@ class SharedEpochs:
         assert cursor is not None
         if current is not previous:
             self._last_shared = current
-            # A wrapper that repeats the sampler still delivers what the previous pass has drawn.
-            # Otherwise the batches that were loaded ahead have been discarded, and are drawn again.
-            is_continued = previous is not None and previous.is_exhausted and not previous.is_direct
-            if not is_continued:
-                cursor.rewind(keep=0)
-            if previous is not None and previous.received == self.length and not previous.is_closed:
-                self._counts_batches = True
+            if previous is not None:
+                self._leave_pass(previous, cursor)
         if current.drawn and self._is_complete(current, cursor):
             return None
         size = self.growth.size
@@ -373,6 +387,22 @@ class SharedEpochs:
         # A rank that has just joined is not in the schedule until the next round.
         number = self.first_epoch * self._batches + current.drawn % self._batches
         return current.loader.batch(number, self._seed)
+
+    def _leave_pass(self, previous: Pass, cursor: SampleCursor) -> None:
+        """Called when another pass than `previous` begins to draw."""
+        # A wrapper that repeats the sampler still delivers what the previous pass has drawn.
+        if previous.is_exhausted and not previous.is_direct:
+            return
+        # The batches that were loaded ahead or not trained on are drawn again.
+        cursor.rewind(keep=0)
+        if previous.uncounted:
+            cursor.reset_prefetch_estimate()
+            if 1 < self.length <= previous.received < self._batches:
+                self.has_divided_evaluation = True
+        elif not previous.is_closed and previous.received == self.length:
+            self._counts_batches = True
+        if previous.number is not None:
+            self._ends_passes_early = not previous.is_closed and previous.received < self.length
 
     def _is_complete(self, current: Pass, cursor: SampleCursor) -> bool:
         """Returns whether a shared pass ends after the batches that it has drawn."""

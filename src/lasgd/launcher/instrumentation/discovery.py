@@ -75,6 +75,10 @@ class Registry:
         """Remembers an object without keeping it alive."""
         self._objects[next(self._numbers)] = created
 
+    def modules(self) -> list[nn.Module]:
+        """Returns the modules that are alive."""
+        return [created for created in self._objects.values() if isinstance(created, nn.Module)]
+
     def find_trained(self, stepping: Optimizer, unused: Iterable[Optimizer]) -> TrainedObjects:
         """Returns what `stepping` trains, and what other optimizers may train later.
 

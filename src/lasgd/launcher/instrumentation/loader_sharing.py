@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from lasgd.launcher.instrumentation.batch_growth import BatchGrowth
 from lasgd.launcher.instrumentation.data_sharing import Pass, PassTracker, SharedEpochs
+from lasgd.launcher.instrumentation.discovery import uses_lasgd
 from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing
 from lasgd.launcher.instrumentation.length_use import LengthUse, call_stack
 from lasgd.launcher.instrumentation.loaders import (
@@ -57,6 +58,8 @@ class LoaderSharing:
         # By the ID of a live sampler. The garbage collector removes the entries.
         self._loaders: dict[int, LoaderInfo] = {}
         self._guesses: dict[object, SharedEpochs] = {}  # all values that `data` has had
+        self._endless: list[LoaderInfo] = []  # these are divided as streams, and must stay alive
+        self._undivided: set[object] = set()  # the keys of loaders that reported their full length
 
     def select_loader(self, loader: LoaderInfo | None) -> None:
         """Makes `loader` the training loader. The process must be connected."""
@@ -73,6 +76,10 @@ class LoaderSharing:
     def is_training_loader(self, loader: LoaderInfo) -> bool:
         """Returns whether `loader` is the selected one, or another loader of the same data."""
         return self.data is not None and self.data.key == loader.key
+
+    def has_reported_full_length(self, loader: LoaderInfo) -> bool:
+        """Returns whether the program has asked for its length while another one was guessed."""
+        return loader.key in self._undivided
 
     def start(self, run: ProgramRun) -> None:
         """Stops guessing the training loader, because the `run` has started."""
@@ -118,6 +125,8 @@ class LoaderSharing:
             return loader.reported_length or original(sampler)
         data = self._shared_data(loader)
         if data is None:
+            if self._role.is_active:
+                self._undivided.add(loader.key)
             return original(sampler)
         self._length_use.on_length()
         if data.is_cut_short():
@@ -131,6 +140,8 @@ class LoaderSharing:
             return original(sampler)
         loader.report_length(None)
         data = self._shared_data(loader)
+        if loader in self._endless:
+            return original(sampler)
         run = self._run
         group = self._role.group
         batches = _lazily(original, sampler)
@@ -198,12 +209,23 @@ class LoaderSharing:
             likeliest = guess_training_loader(list(self._loaders.values()), loader)
             if likeliest is None or likeliest.key != loader.key:
                 return None
+            if self._is_endless(loader):
+                del self._loaders[id(loader.sampler())]
+                self._endless.append(loader)
+                return None
             if not self._role.wait_connected(loader):
                 return None
             self.select_loader(loader)
         if not self.is_training_loader(loader):
             return None
         return self.data
+
+    def _is_endless(self, loader: LoaderInfo) -> bool:
+        # The sampler of a program that uses lasgd itself must not be touched.
+        if self._role.group is None and uses_lasgd():
+            return False
+        with self._role.internal():
+            return loader.is_endless
 
     # Called by `SharedEpochs`, to decide where a pass ends
 

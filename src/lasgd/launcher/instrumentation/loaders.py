@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Sequence, Sized
+from collections.abc import Iterator, Sequence, Sized
+from functools import cached_property
 from itertools import chain, islice
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Sampler, SequentialSampler
 
 from lasgd.launcher.instrumentation.plan import MAX_SUMMARY_LENGTH, Batching, DataDescription
+from lasgd.library.common.errors import DataError
 from lasgd.library.core.ranges import Ranges
 from lasgd.library.runtime.data.fingerprint import summarize
 from lasgd.library.runtime.data.random_state import seeded_random_state, use_random_state
 from lasgd.library.runtime.data.sampler_passes import SamplerPasses
-from lasgd.library.runtime.data.sampler_tree import nested_samplers
+from lasgd.library.runtime.data.sampler_tree import copy_for_pass, nested_samplers
 
 SUMMARY_READS = 8
 """The compared samples are read this often, to tell constant parts from random augmentation."""
 HASHED_INDICES = 8
+ENDLESS_RATIO = 3
+MIN_ENDLESS_BATCHES = 100
+"""A sampler is endless if it yields this multiple of its length, and this many batches."""
 MIN_TRAINING_RATIO = 2
 """A loader is not for training, even if it is shuffled, if an earlier one has this many times its
 samples."""
@@ -80,6 +85,25 @@ class LoaderInfo:
         }
         self._orders: dict[int, list[Any]] = {}
         self._passes: SamplerPasses | None = None
+        self._probe: Iterator[Any] | None = None
+
+    @cached_property
+    def is_endless(self) -> bool:
+        """Whether the sampler yields batches forever, although it has a length."""
+        sampler = self.sampler()
+        if all(type(nested).__module__.startswith("torch.") for nested in nested_samplers(sampler)):
+            return False
+        limit = max(MIN_ENDLESS_BATCHES, ENDLESS_RATIO * self.batches)
+        try:
+            with use_random_state(seeded_random_state(0)):
+                probe = iter(copy_for_pass(sampler, self.dataset, 0, 0))
+                is_endless = sum(1 for _ in islice(probe, limit)) == limit
+        except Exception:  # the program has not prepared the sampler yet, or will report the error
+            return False
+        if is_endless:
+            # Closing the iterator may close a generator that the original sampler uses too.
+            self._probe = probe
+        return is_endless
 
     def report_length(self, batches: int | None) -> None:
         """Makes `len` of the loader return `batches`, or with None its planned length."""
@@ -146,6 +170,11 @@ class LoaderInfo:
 
     def order_hash(self, seed: int) -> int:
         """Returns a checksum of the first indices, which reveals a sampler's own randomness."""
+        if self.is_endless:
+            raise DataError(
+                "the sampler of the training loader has a length, but never ends. Remove its "
+                "__len__ method, so that its batches are divided as a stream"
+            )
         order = self._order(0, seed)
         if self.has_plain_batches:  # the checksum must not depend on the batch size
             first = list(islice(chain.from_iterable(order), HASHED_INDICES))

@@ -42,6 +42,16 @@ UNSHARED_COPY = (
     "be untrained on the slower ones. Some rank has updated it too late or never, as each counts "
     "its own steps. Use the copy of the fastest machine, or begin the average at an epoch"
 )
+WRONG_LOADER_GUESS = (
+    "warning: another loader was taken for the training loader when the program asked for their "
+    "lengths. Its learning rate schedule may not reach its end, and it may skip validation data. "
+    "Create the training loader first, and shuffle only that one"
+)
+DIVIDED_EVALUATION = (
+    "warning: the program has read its training loader without training on it, and has received "
+    "only this rank's share. To evaluate on all training data, use a second loader without "
+    "shuffling"
+)
 NEVER_SHOWN = (
     "warning: the program has ended without calling eval() or state_dict() on its model, or "
     "torch.save. If it has stored the weights in another way, they are this rank's own and not the "

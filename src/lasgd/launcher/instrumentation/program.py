@@ -27,6 +27,7 @@ from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing, find_u
 from lasgd.launcher.instrumentation.length_use import LengthUse
 from lasgd.launcher.instrumentation.loader_sharing import LoaderSharing
 from lasgd.launcher.instrumentation.loaders import LoaderInfo
+from lasgd.launcher.instrumentation.manual_updates import ManualUpdateDetector
 from lasgd.launcher.instrumentation.model_observer import ModelObserver
 from lasgd.launcher.instrumentation.process_role import START_TIMEOUT_S, ProcessRole
 from lasgd.launcher.instrumentation.program_run import ProgramRun
@@ -51,6 +52,8 @@ class Program:
     def __init__(self, settings: ProgramSettings):
         self._settings = settings
         self._registry = Registry()
+        self._manual_updates = ManualUpdateDetector(self._registry.modules)
+        self._has_optimizer = False
         self._pacing = SchedulerPacing()
         self._length_use = LengthUse(settings.needs_exact_length)
         self._run: ProgramRun | None = None
@@ -81,12 +84,24 @@ class Program:
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         """Called when an optimizer has been created."""
+        self._has_optimizer = True
         self._registry.add(optimizer)
         self._length_use.on_setup()
         # The program is about to compute the length of a schedule from that of its loader.
         self.samplers.forget_reported_lengths()
 
     # Optimizer steps
+
+    def after_backward(self) -> None:
+        """Called after a backward pass. It rejects a program that updates its weights itself."""
+        if self._has_optimizer or not self.role.is_active:
+            return
+        self._manual_updates.after_backward()
+        if self._manual_updates.is_training:
+            self.role.reject(
+                "the program trains without a torch.optim.Optimizer, so lasgd cannot see its "
+                "steps. Configure its trainer to use an optimizer from torch.optim"
+            )
 
     def before_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Called before every `optimizer.step()`."""
@@ -227,6 +242,9 @@ class Program:
         plan = self.role.plan
         messages.say(messages.describe_data(loader.samples, loader.batches, data.length, plan))
         if data.length == loader.batches:
+            return
+        if self.samplers.has_reported_full_length(loader):
+            messages.say(messages.WRONG_LOADER_GUESS)
             return
         for scheduler, known_data in self._schedulers.items():
             if known_data is data:  # its length may have been computed from this rank's share

@@ -23,6 +23,7 @@ from lasgd.launcher.instrumentation.learning_rate import (
     learning_rates,
 )
 from lasgd.launcher.instrumentation.messages import (
+    DIVIDED_EVALUATION,
     FOREIGN_WEIGHTS,
     WAITS_FOR_EPOCH,
     WRITTEN_WEIGHTS,
@@ -65,8 +66,9 @@ MIN_COVERAGE_BATCHES = 20
 """The shares of the ranks are too noisy to be judged before a rank has trained on this many
 batches."""
 TRAILING_STEPS = 2
-"""If a program ends at most this many steps after it has read the model, what it has read is the
-result of the run."""
+TRAILING_FRACTION = 0.02
+"""If a program ends at most this many steps, or this fraction of its steps, after it has read the
+model, what it has read is the result of the run."""
 DUPLICATE_CHECK_STEP = 13
 """The ranks compare their batches after this step. Earlier ones may have been drawn while they had
 the same seed. It is no round number, so that a periodic checkpoint is unlikely to contain the hook.
@@ -173,7 +175,7 @@ class ProgramRun:
         own = samples_by_rank.get(self.averaging.rank, 0) - self._data.extra_samples
         if own < MIN_COVERAGE_BATCHES * self._data.batch_size or self.exchange.is_flexible:
             return 1.0
-        return self._data.share * sum(samples_by_rank.values()) / own
+        return self._data.rounded_share * sum(samples_by_rank.values()) / own
 
     @property
     def speed(self) -> float:
@@ -213,7 +215,8 @@ class ProgramRun:
             exceeds_length = True
         # The program may end within the next steps, so all ranks must keep the snapshot it used.
         snapshot_round = 0
-        if self._shown_at_step is not None and self.steps - self._shown_at_step < TRAILING_STEPS:
+        trailing_steps = max(TRAILING_STEPS, TRAILING_FRACTION * self.steps)
+        if self._shown_at_step is not None and self.steps - self._shown_at_step < trailing_steps:
             snapshot_round = self._status.snapshot_round
         # One assignment replaces the status, because the communicator reads it without a lock.
         self._status = ProgramStatus(
@@ -253,6 +256,8 @@ class ProgramRun:
                 self._check_for_duplicate_batches()
             elif samples:
                 self._count_samples(samples)
+                if self._data.has_divided_evaluation:
+                    self._say_once(DIVIDED_EVALUATION)
             if self.exchange.ended_by is not None:
                 self._leave_finished_run()
         # The program continues to its own end, but must save the same model as the other ranks.
@@ -262,7 +267,7 @@ class ProgramRun:
     def adapt_batch_size(self) -> None:
         """Periodically decides whether this rank takes larger batches (batch_growth.py)."""
         data = self._data
-        if data is None or self.steps % UPDATE_INTERVAL_STEPS:
+        if data is None or self.over_since_s is not None or self.steps % UPDATE_INTERVAL_STEPS:
             return
         times = self._epoch_times()
         # The passes of a rank that has joined later do not end with the epochs of the run.

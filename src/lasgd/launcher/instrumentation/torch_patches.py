@@ -97,6 +97,8 @@ def _patch_modules(program: Program) -> None:
 
 
 def _patch_optimizers(program: Program) -> None:
+    original_backward = torch.autograd.backward
+
     @functools.cache
     def register_step_hooks() -> None:
         # This imports the compiler, which takes a second, but so does creating any optimizer.
@@ -107,6 +109,9 @@ def _patch_optimizers(program: Program) -> None:
 
     def add_optimizer(optimizer: Optimizer) -> None:
         register_step_hooks()
+        # Backward passes are observed only until there is an optimizer.
+        if getattr(torch.autograd.backward, "__wrapped__", None) is original_backward:
+            torch.autograd.backward = original_backward
         program.add_optimizer(optimizer)
 
     def patch_scheduler(scheduler_class: type) -> None:
@@ -114,6 +119,12 @@ def _patch_optimizers(program: Program) -> None:
         for subclass in scheduler_class.__subclasses__():
             patch_scheduler(subclass)
 
+    def backward(original: Replacement, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if not torch.compiler.is_compiling():
+            program.after_backward()
+
+    _patch(torch.autograd, "backward", backward)
     _patch(Optimizer, "__init__", _then(add_optimizer))
     _patch(Optimizer, "__setstate__", _then(add_optimizer))
     patch_scheduler(LRScheduler)

@@ -155,7 +155,8 @@ SCHEDULE = LOSS | {"rates": 1e-9}
             "They count this rank's batches."
         ),
         "`val_check_interval` as a fraction, `limit_val_batches`, `num_sanity_val_steps`": works(
-            "Every rank evaluates the average."
+            "Every rank evaluates the average. If the interval does not divide the epoch, the last "
+            "checkpoints can be a few steps apart."
         ),
         "torchmetrics and `self.log` in validation": works(),
         "torchmetrics and `self.log` in training": differs(
@@ -207,8 +208,8 @@ def epochs(job: Job) -> dict[str, Any]:
 @scenario(
     {
         "A wrong estimate of the speeds": differs(
-            "A rank cannot take more than its planned share, so the run ends before the slower one "
-            "has trained on all of its own. The next run uses the measured speeds."
+            "The faster rank takes larger batches if it has the memory, and the slower one's epoch "
+            "counter lags. The next run uses the measured speeds."
         )
     },
     tolerance=SCHEDULE,
@@ -634,7 +635,10 @@ def tuning(job: Job) -> dict[str, Any]:
     )
 
 
-@scenario({"`overfit_batches`": differs("Every epoch has other batches. Use a `Subset` instead.")})
+@scenario(
+    {"`overfit_batches`": differs("Every epoch has other batches. Use a `Subset` instead.")},
+    warning="another loader was taken",
+)
 def overfitting(job: Job) -> dict[str, Any]:
     module = Regression()
     new_trainer(max_epochs=5, overfit_batches=2).fit(module, train_loader(job))

@@ -208,8 +208,8 @@ def epochs(job: Job):
 @scenario(
     {
         "A wrong estimate of the speeds": differs(
-            "A rank cannot take more than its planned share, so the run ends before the slower one "
-            "has trained on all of its own. The next run uses the measured speeds."
+            "The faster rank takes larger batches if it has the memory, and the slower one's epoch "
+            "counter lags. The next run uses the measured speeds."
         )
     },
     tolerance=LOSS,
