@@ -207,6 +207,10 @@ def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
         ranks.kill()
     assert len({tuple(positions(tmp_path, rank)[0]) for rank in range(4)}) == 4
     second = max(complete_checkpoint_numbers(out, 4))
+    # The kill may have interrupted a newer checkpoint, from whose shards the run would resume.
+    for shard in out.glob("checkpoints/*/rank-*.pt"):
+        if int(shard.parent.name) > second:
+            shard.unlink()
     samples = [
         torch.load(path, weights_only=True)["averaging"]["samples"]
         for path in shard_paths(out, second, 4)
