@@ -56,6 +56,15 @@ def unchanged_metrics(results: Mapping[str, Result]) -> str:
     return table(("program that holds its bar", "two machines"), rows)
 
 
+def unchanged_speeds(results: Mapping[str, Result]) -> str:
+    """Tabulates the bars for unequal machines, restarts and cost that hold."""
+    rows = []
+    for bar in results["unchanged_machines"]["bars"]:
+        if bar["holds"]:
+            rows.append((bar["what"], format_value(bar["value"]) + bar["unit"]))
+    return table(("check that holds its bar", "median of three runs"), rows)
+
+
 def rank_overhead(results: Mapping[str, Result]) -> str:
     """Tabulates the extra memory and the time spent at step boundaries."""
     figures = results["memory"]["figures"]
@@ -113,6 +122,7 @@ TABLES = {
     ),
     "sample_efficiency": sample_efficiency,
     "unchanged_metrics": unchanged_metrics,
+    "unchanged_speeds": unchanged_speeds,
     "rank_overhead": rank_overhead,
     "throughput_retention": throughput_retention,
     "slow_link_losses": partial(_rows_table, slow_link_tables.loss_rows),
