@@ -141,7 +141,6 @@ def store_request_seeds() -> list[bytes]:
         [
             (b"get", b"1000", b"a", b"b"),
             (b"set", b"a", b"x" * 50, b"b", b"y"),
-            (b"append", b"a", b"z"),
             (b"count",),
         ],
         [

@@ -14,10 +14,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.common.protocol import Count, Label, PositiveCount, decode_all, encode
+from lasgd.library.common.torch_distributed import has_default_group, require_gloo
 from lasgd.library.communication.network.interfaces import interface_of
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.torchrun import wait_rendezvous
 from lasgd.recipe.settings import TrainSettings
+
+_stores: list[dist.Store] = []
+"""Keeps the stores alive that torch's process groups refer to from C++."""
 
 
 def wait_agreed_nodes(group: RankGroup, settings: TrainSettings) -> int | None:
@@ -70,6 +74,9 @@ def wait_node_ddp(
     Collective over `group`. Raises ConfigurationError on all ranks if two of them share a GPU, or
     if only some have one.
     """
+    require_gloo("DDP within a node", "Replace --nodes with --within-node async")
+    from lasgd.library.communication.transport.torch_store import TorchStore
+
     device = next(model.parameters()).device
     gpu = ""
     backend = "gloo"
@@ -87,7 +94,8 @@ def wait_node_ddp(
     timeout = timedelta(seconds=timeout_s)
     # A subgroup needs a default group over all ranks. That one uses Gloo, so that NCCL never
     # connects hosts.
-    store = wait_rendezvous(timeout_s).store
+    store = TorchStore("nodes", wait_rendezvous(timeout_s).store)
+    _stores.append(store)
     dist.init_process_group(
         "gloo", store=store, rank=group.rank, world_size=group.world_size, timeout=timeout
     )
@@ -124,5 +132,5 @@ def _wait_check_gpus(group: RankGroup, uuid: str, timeout_s: float) -> None:
 def destroy_process_groups() -> None:
     """Destroys the torch.distributed process groups, if any were initialized."""
     with suppress(RuntimeError):  # the other ranks may have exited
-        if dist.is_initialized():
+        if has_default_group():
             dist.destroy_process_group()

@@ -76,8 +76,8 @@ class AveragingConfig:
         default_factory=lambda: os.environ.get("LASGD_TRANSPORT") or "auto"
     )
     """Either "zeromq" (encrypted, works through NAT), "gloo" (for a trusted cluster), or a factory.
-    The default is LASGD_TRANSPORT, or else "auto": Gloo on one host and for a static run inside a
-    cluster, and otherwise ZeroMQ."""
+    The default is LASGD_TRANSPORT, or else "auto": Gloo between Linux processes on one host or in a
+    static run inside a cluster, and otherwise ZeroMQ."""
 
     def __post_init__(self) -> None:
         check_integers(0, evaluations=self.evaluations, checkpoints=self.checkpoints)

@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import decode_text
+from lasgd.library.common.torch_distributed import has_default_group
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.fallback_model import save_fallback_model
@@ -84,7 +85,7 @@ class CollectiveGuard:
         self._calls = Counter[Any]()  # by process group
         self._problem = ""  # describes this rank's unmatched call
         self._has_warned = False
-        has_other_ranks = dist.is_initialized() and dist.get_world_size() > 1
+        has_other_ranks = has_default_group() and dist.get_world_size() > 1
         # Ranks that take equally many steps may call collectives in the loop, as with DDP.
         if has_other_ranks and self._context.algorithm.supports_uneven_steps:
             self._prefix = f"lasgd/collectives/{next(_run_numbers)}"

@@ -26,6 +26,7 @@ from lasgd.library.communication.rendezvous.membership_service import Membership
 from lasgd.library.communication.transport import gloo_transport
 from lasgd.library.communication.transport.failure_reports import call_with_timeout
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.torch_store import TorchStore
 from training_runs import wait_until
 
 
@@ -151,7 +152,8 @@ def test_no_abandoned_store_request_outlives_the_rendezvous():
     threads = []
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         rendezvous = LighthouseRendezvous(server.address, secret, GlooTransport)
-        store = dist.PrefixStore("generation", rendezvous._store)
+        wrapped = TorchStore("generation", rendezvous._store)
+        store = dist.PrefixStore("gloo", wrapped)
 
         def wait_for_missing_key() -> None:
             threads.append(threading.current_thread())

@@ -189,6 +189,23 @@ def test_an_elastic_run_on_several_hosts_is_encrypted_however_close_they_are():
         )
 
 
+@pytest.mark.parametrize(
+    "systems", [("linux", "win32"), ("win32", "win32"), ("darwin", "darwin"), ("linux", "")]
+)
+def test_only_linux_ranks_that_all_have_gloo_choose_it(systems):
+    with messengers(2) as created:
+        contacts = [
+            messenger.contact._replace(gloo_system=system)
+            for messenger, system in zip(created, systems, strict=True)
+        ]
+        options = TransportOptions(messenger=created[0], contacts=contacts, channel="run")
+        arguments = (dist.HashStore(), 0, 2, LIMIT_S, options)
+        assert isinstance(TransportSelector()(*arguments), ZmqTransport)
+        if systems[0] != systems[1]:
+            with pytest.raises(ConfigurationError, match="needs the same operating system"):
+                TransportSelector("gloo")(*arguments)
+
+
 def test_a_rank_takes_the_next_free_mapped_port_and_announces_its_public_address(monkeypatch):
     with listen("127.0.0.1", 0) as taken:
         monkeypatch.setenv("LASGD_PEER_PORT", str(taken.getsockname()[1]))

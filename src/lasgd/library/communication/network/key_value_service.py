@@ -1,4 +1,4 @@
-"""The server side of the key-value store, with the operations of `torch.distributed.Store`."""
+"""The server side of the key-value store, with the operations of `Store`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ _ARGUMENT_COUNTS = {
     "wait": (1, math.inf),
     "check": (0, math.inf),
     "add": (2, 2),
-    "append": (2, 2),
     "compare_set": (3, 3),
     "delete": (1, 1),
     "delete_all": (1, 1),
@@ -123,10 +122,6 @@ class KeyValueService:
         total = b"%d" % (_integer(self._values.get(key, b"0")) + INT64.unpack(amount)[0])
         self._put(key, total)
         reply([total])
-
-    def _append(self, reply: ReplyCallback, key: bytes, suffix: bytes) -> None:
-        self._put(key, self._values.get(key, b"") + suffix)
-        reply([])
 
     def _compare_set(
         self, reply: ReplyCallback, key: bytes, expected: bytes, desired: bytes

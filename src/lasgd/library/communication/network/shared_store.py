@@ -1,31 +1,21 @@
-"""A `torch.distributed.Store` on the authenticated store server."""
+"""A `Store` on the authenticated store server."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
 
-import torch.distributed as dist
-
 from lasgd.library.communication.network.key_value_service import INT64
 from lasgd.library.communication.network.store_client import StoreClient
 
 
-class SharedStore(dist.Store):
-    """A `torch.distributed.Store` that is encrypted and authenticated with the run's secret.
-
-    Keep a Python reference to the store for as long as C++ code may use it. Otherwise torch raises
-    "Not implemented".
-    """
-
-    timeout: timedelta
-    """The default timeout of a store operation, held by the base class."""
+class SharedStore:
+    """A `Store` that is encrypted and authenticated with the run's secret."""
 
     def __init__(self, client: StoreClient, timeout_s: float = 300.0):
         """Wraps `client`. `timeout_s` is the default timeout of every store operation."""
-        super().__init__()
         self.client = client
-        self.set_timeout(timedelta(seconds=timeout_s))
+        self._timeout_s = timeout_s
 
     def set(self, key: str, value: str | bytes) -> None:
         """Sets the key's value."""
@@ -38,7 +28,7 @@ class SharedStore(dist.Store):
     def multi_get(self, keys: list[str]) -> list[bytes]:
         """Waits until all `keys` exist and returns their values."""
         unique = list(dict.fromkeys(keys))  # the server rejects repeated keys
-        values = self._wait_for_keys("get", unique, self.timeout.total_seconds(), count=len(unique))
+        values = self._wait_for_keys("get", unique, self._timeout_s, count=len(unique))
         by_key = dict(zip(unique, values, strict=True))
         return [by_key[key] for key in keys]
 
@@ -51,9 +41,8 @@ class SharedStore(dist.Store):
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Returns as soon as all keys exist. Raises TimeoutError."""
-        if timeout is None:
-            timeout = self.timeout
-        self._wait_for_keys("wait", keys, timeout.total_seconds(), count=0)
+        timeout_s = self._timeout_s if timeout is None else timeout.total_seconds()
+        self._wait_for_keys("wait", keys, timeout_s, count=0)
 
     def check(self, keys: list[str]) -> bool:
         """Returns whether all `keys` exist, without waiting for them."""
@@ -63,10 +52,6 @@ class SharedStore(dist.Store):
         """Adds `value` to the counter at `key`, which starts at zero, and returns the sum."""
         return self._request_integer("add", key.encode(), INT64.pack(value))
 
-    def append(self, key: str, value: str | bytes) -> None:
-        """Adds bytes to the end of the key's value."""
-        self._request("append", key.encode(), _to_bytes(value))
-
     def compare_set(
         self, key: str, expected_value: str | bytes, desired_value: str | bytes
     ) -> bytes:
@@ -75,9 +60,9 @@ class SharedStore(dist.Store):
         Returns the resulting value. An empty `expected_value` also matches a missing key.
         """
         arguments = key.encode(), _to_bytes(expected_value), _to_bytes(desired_value)
-        return self.client.request_values(
-            1, "compare_set", *arguments, timeout_s=self.timeout.total_seconds()
-        )[0]
+        return self.client.request_values(1, "compare_set", *arguments, timeout_s=self._timeout_s)[
+            0
+        ]
 
     def delete_key(self, key: str) -> bool:
         """Deletes `key` and returns whether it existed."""
@@ -87,24 +72,12 @@ class SharedStore(dist.Store):
         """Returns the number of keys in the store."""
         return self._request_integer("count")
 
-    def clone(self) -> SharedStore:
-        """Returns this store itself. It is thread-safe, so no copy is needed."""
-        return self
-
-    def has_extended_api(self) -> bool:
-        """Returns True, so that Gloo uses `multi_get` and `multi_set`."""
-        return True
-
-    # the names by which C++ calls them
-    deleteKey = delete_key
-    getNumKeys = num_keys
-
     def _request(self, operation: str, *arguments: bytes) -> list[bytes]:
-        return self.client.request(operation, *arguments, timeout_s=self.timeout.total_seconds())
+        return self.client.request(operation, *arguments, timeout_s=self._timeout_s)
 
     def _request_integer(self, operation: str, *arguments: bytes) -> int:
         return self.client.request_json(
-            operation, *arguments, timeout_s=self.timeout.total_seconds(), schema=int
+            operation, *arguments, timeout_s=self._timeout_s, schema=int
         )
 
     def _wait_for_keys(

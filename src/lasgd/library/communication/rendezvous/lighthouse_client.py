@@ -14,8 +14,6 @@ import time
 from collections import deque
 from typing import Any
 
-import torch.distributed as dist
-
 from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.library.common.protocol import PROTOCOL_VERSION, check_protocol, encode, require
 from lasgd.library.common.rank_state_file import is_run_over
@@ -23,6 +21,7 @@ from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact, 
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.network.store import PrefixStore
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.base import Rendezvous
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
@@ -298,7 +297,7 @@ class LighthouseRendezvous(Rendezvous):
         self._stored_generations.append(generation)
         # Each generation has its own keys and its own channel, so that nothing that a stalled
         # member of an earlier one writes or sends can be mistaken for current data.
-        store = dist.PrefixStore(f"generation/{generation}", self._store)
+        store = PrefixStore(f"generation/{generation}", self._store)
         contacts = _contacts(assignment)
         host = parse_address(self.address)[0]
         options = TransportOptions(

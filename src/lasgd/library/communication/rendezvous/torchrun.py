@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import ipaddress
 import itertools
 import logging
@@ -26,6 +27,7 @@ import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import ADDRESS, decode_text, require
+from lasgd.library.common.torch_distributed import has_default_group, require_gloo
 from lasgd.library.communication.network.interfaces import (
     LOOPBACK,
     configured_interface,
@@ -35,6 +37,7 @@ from lasgd.library.communication.network.interfaces import (
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.network.store import PrefixStore, Store
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
@@ -44,12 +47,12 @@ from lasgd.library.communication.transport.failure_reports import (
     call_with_timeout,
 )
 from lasgd.library.communication.transport.gloo_process_group import first_line
-from lasgd.library.communication.transport.selection import TransportSelector
+from lasgd.library.communication.transport.selection import TransportSelector, prefers_gloo
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
-# Stores live until the process exits. Another rank may already have connected to a server for the
-# next run, and C++ code may still hold a client.
+# Stores live until the process exits, because another rank may already have connected to a server
+# for the next run.
 _bootstrap_servers: dict[tuple[str, int], dist.TCPStore] = {}
 _servers: dict[Secret, StoreServer] = {}
 _clients: dict[tuple[str, Secret], SharedStore] = {}
@@ -60,7 +63,7 @@ class RendezvousInfo(NamedTuple):
 
     rank: int
     world_size: int
-    store: dist.Store
+    store: Store
     hosts_store: bool
     """Whether the store's server runs in this process and exits with it."""
     relay: tuple[str, Secret] | None = None
@@ -87,9 +90,12 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
     """
     prefix = f"lasgd/{next(_call_numbers)}"
     rank, world_size = _rank_and_world_size()
-    if world_size == 1:
+    if world_size == 1 and prefers_gloo():
         return RendezvousInfo(rank, world_size, dist.HashStore(), False)
-    if address := os.environ.get("LASGD_STORE"):
+    if world_size == 1:
+        address, secret = _private_store()
+        hosts_store = True
+    elif address := os.environ.get("LASGD_STORE"):
         secret = Secret.from_environment()
         hosts_store = False
         if secret is None:
@@ -97,22 +103,30 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
                 f"LASGD_STORE={address} is set, LASGD_SECRET is not; set both, or neither"
             )
     else:
-        bootstrap = dist.PrefixStore(prefix, _connect_bootstrap_store(rank, world_size, timeout_s))
+        bootstrap = PrefixStore(prefix, _connect_bootstrap_store(rank, world_size, timeout_s))
         discovery = _StoreDiscovery(bootstrap, rank, world_size, timeout_s)
         address, secret = discovery.wait_address_and_secret()
         hosts_store = rank == 0
     if (address, secret) not in _clients:
         client = StoreClient(address, secret, waits_for_restart=False)
         _clients[address, secret] = SharedStore(client)
-    store = dist.PrefixStore(prefix, _clients[address, secret])
+    store = PrefixStore(prefix, _clients[address, secret])
     return RendezvousInfo(rank, world_size, store, hosts_store, relay=(address, secret))
+
+
+@functools.cache
+def _private_store() -> tuple[str, Secret]:
+    """Starts a store on loopback for a single rank, and returns its address and its secret."""
+    secret = Secret.generate()
+    _servers[secret] = StoreServer(LOOPBACK, 0, secret)
+    return _servers[secret].address, secret
 
 
 @dataclass(frozen=True)
 class _StoreDiscovery:
     """Starts the authenticated store on rank 0, and publishes it in the bootstrap store."""
 
-    bootstrap: dist.Store
+    bootstrap: Store
     rank: int
     world_size: int
     timeout_s: float
@@ -256,10 +270,14 @@ def _is_listening(entry: str) -> bool:
     return True
 
 
-def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> dist.Store:
+def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> Store:
     """Returns the default process group's store, or else the TCPStore at MASTER_ADDR."""
-    if dist.is_initialized():
+    if has_default_group():
         return dist.distributed_c10d._get_default_store()
+    require_gloo(
+        f"a run with WORLD_SIZE={world_size} and MASTER_ADDR",
+        "Start the script with `lasgd run` instead of torchrun",
+    )
     host = _master_host()
     port = _int_from_environment("MASTER_PORT", 0)
     if not host or not 0 < port < 2**16:
@@ -341,7 +359,7 @@ def _listen(host: str, port: int) -> socket.socket | None:
 
 
 def _rank_and_world_size() -> tuple[int, int]:
-    if dist.is_initialized():
+    if has_default_group():
         return dist.get_rank(), dist.get_world_size()
     rank = _int_from_environment("RANK", 0)
     world_size = _int_from_environment("WORLD_SIZE", 1)

@@ -19,6 +19,7 @@ from torch import Tensor
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network.messenger import Contact, LinkStatus, Messenger
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store import Store
 
 Rows = Tensor | Sequence[Tensor]
 """One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and
@@ -164,7 +165,7 @@ class Transport(Protocol):
         ...
 
 
-TransportFactory = Callable[[dist.Store, int, int, float, TransportOptions], Transport]
+TransportFactory = Callable[[Store, int, int, float, TransportOptions], Transport]
 """Creates a connected transport from (store, rank, world_size, timeout_s, options), or raises
 PeerError."""
 

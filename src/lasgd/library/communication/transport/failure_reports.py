@@ -14,17 +14,17 @@ import weakref
 from collections.abc import Callable
 from typing import TypeVar
 
-import torch.distributed as dist
-
 from lasgd.library.common.errors import MalformedMessageError, format_ranks
 from lasgd.library.common.protocol import decode_text
 from lasgd.library.common.rank_state_file import is_run_over
+from lasgd.library.communication.network.store import Store
 from lasgd.library.communication.network.store_client import StoreRequestError
 
 T = TypeVar("T")
 
-STORE_ERRORS = (dist.DistError, RuntimeError, OSError, StoreRequestError, MalformedMessageError)
-"""The exceptions that a store raises when a request fails. OSError includes TimeoutError."""
+STORE_ERRORS = (RuntimeError, OSError, StoreRequestError, MalformedMessageError)
+"""The exceptions that a store raises when a request fails. RuntimeError includes those of torch's
+stores, and OSError includes TimeoutError."""
 STORE_TIMEOUT_S = 3.0
 DIAGNOSIS_S = 2.0
 """The time that other ranks get to report a failure before an error message lists them as silent.
@@ -42,7 +42,7 @@ class FailureReports:
 
     def __init__(
         self,
-        store: dist.Store,
+        store: Store,
         rank: int,
         world_size: int,
         hosts_store: bool,

@@ -25,6 +25,7 @@ from lasgd.library.common.protocol import Label, PositiveCount, decode_all, deco
 from lasgd.library.communication.network import interfaces
 from lasgd.library.communication.network.messenger import Contact, LinkStatus, Messenger
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store import Store
 from lasgd.library.communication.transport.base import P2PTransport, Rows, TransportOptions
 from lasgd.library.communication.transport.connectivity import wait_unreachable_pairs
 from lasgd.library.communication.transport.cost import ring_bytes_sent
@@ -54,7 +55,7 @@ class GlooTransport:
 
     def __init__(
         self,
-        store: dist.Store,
+        store: Store,
         rank: int,
         world_size: int,
         timeout_s: float,
@@ -78,6 +79,7 @@ class GlooTransport:
         self.is_local = True
         """Whether all ranks are connected over loopback."""
         self._store = store
+        self._torch_stores: list[dist.Store] = []
         self._context = f"rank {rank} of {world_size}"
         self._bytes_sent = 0
         self._num_connections = 1
@@ -151,7 +153,7 @@ class GlooTransport:
         """
         address = None if interfaces.configured_interface() else self.address
         for attempt in range(MAX_CONNECT_ATTEMPTS):
-            store = dist.PrefixStore(f"{name}/{attempt}", self._store)
+            store = self._torch_store(f"{name}/{attempt}")
             try:
                 group = GlooProcessGroup(
                     store,
@@ -183,6 +185,13 @@ class GlooTransport:
             f"{self._context}: a client without this run's secret connected instead of a rank, "
             f"{MAX_CONNECT_ATTEMPTS} times. See docs/security.md"
         )
+
+    def _torch_store(self, prefix: str) -> dist.Store:
+        """Returns a part of the store for torch, which stays valid as long as this transport."""
+        from lasgd.library.communication.transport.torch_store import TorchStore
+
+        self._torch_stores.append(TorchStore(prefix, self._store))
+        return self._torch_stores[-1]
 
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
@@ -285,7 +294,7 @@ class GlooTransport:
 
     def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
         """Opens a second process group for DDP's gradient all-reduces."""
-        store = dist.PrefixStore("gradients", self._store)
+        store = self._torch_store("gradients")
         group = self._wait_process_group("gradients", timeout_s)
         self._gradient_group = GlooDDPProcessGroup(
             group, store, self.rank, self.world_size, timeout_s

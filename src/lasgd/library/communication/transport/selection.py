@@ -11,14 +11,14 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-import torch.distributed as dist
-
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Label, decode_all, encode
+from lasgd.library.common.torch_distributed import gloo_system, require_gloo
 from lasgd.library.communication.network import interfaces
 from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import format_address, parse_address
+from lasgd.library.communication.network.store import Store
 from lasgd.library.communication.transport.base import Transport, TransportOptions
 from lasgd.library.communication.transport.connectivity import wait_unreachable_pairs
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
@@ -26,6 +26,8 @@ from lasgd.library.communication.transport.store_exchange import StoreExchange
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 
 TRANSPORTS = ("auto", "gloo", "zeromq")
+RELIABLE_GLOO_SYSTEM = "linux"
+"""Gloo is unreliable on Windows (pytorch#150381), and untested on macOS."""
 MAX_CLUSTER_ROUND_TRIP_S = 0.005
 """A rank whose requests to the store take longer than this is not in the same cluster as the store.
 """
@@ -50,16 +52,24 @@ class TransportSelector:
 
     All ranks choose the same transport, and one log line names it.
 
-    "auto" chooses Gloo if all ranks are on one host, or if a static run is inside a cluster: its
-    ranks have private addresses, reach each other, and have a fast link to the store. In every
-    other case the traffic is encrypted.
+    "auto" chooses Gloo if all ranks run on Linux and have it, and if they are on one host or form
+    a static run inside a cluster: they have private addresses, reach each other, and have a fast
+    link to the store. In every other case the traffic is encrypted.
     """
 
     name: str = "auto"
 
+    def __post_init__(self) -> None:
+        # This fails before the rank connects, so it does not disturb a run in progress.
+        if self.name == "gloo":
+            require_gloo(
+                'transport="gloo", which the DDP baseline implies,',
+                "Use the default transport and another algorithm, or another build of PyTorch",
+            )
+
     def __call__(
         self,
-        store: dist.Store,
+        store: Store,
         rank: int,
         world_size: int,
         timeout_s: float,
@@ -75,7 +85,7 @@ class TransportSelector:
 
     def _connect_elastic(
         self,
-        store: dist.Store,
+        store: Store,
         rank: int,
         world_size: int,
         timeout_s: float,
@@ -83,8 +93,10 @@ class TransportSelector:
     ) -> Transport:
         """Chooses without communication, from the contacts that the lighthouse has sent to all."""
         is_local = _share_host(options.contacts)
+        self._check_systems(options.contacts)
         # Even inside a cluster, "auto" encrypts, because a member from anywhere may join later.
-        if self.name == "zeromq" or (self.name == "auto" and not is_local):
+        suits_gloo = is_local and _all_prefer_gloo(options.contacts)
+        if self.name == "zeromq" or (self.name == "auto" and not suits_gloo):
             # On several machines every rank logs the choice, since each machine has its own log.
             if world_size > 1 and (rank == 0 or not is_local):
                 _log_choice("zeromq", is_local)
@@ -95,7 +107,7 @@ class TransportSelector:
 
     def _connect_static(
         self,
-        store: dist.Store,
+        store: Store,
         rank: int,
         world_size: int,
         timeout_s: float,
@@ -143,8 +155,11 @@ class TransportSelector:
 
         # The choice depends only on values that all ranks have received, so it is equal on all.
         is_local = _share_host(contacts)
+        self._check_systems(contacts)
         if self.name != "auto":
             name = self.name
+        elif not _all_prefer_gloo(contacts):
+            name = "zeromq"
         elif is_local or (all(are_near) and _wait_fully_connected(exchange, address, timeout_s)):
             name = "gloo"
         else:
@@ -152,6 +167,25 @@ class TransportSelector:
         if exchange.world_size > 1 and exchange.rank == 0:
             _log_choice(name, is_local)
         return contacts if name == "zeromq" else []
+
+    def _check_systems(self, contacts: Sequence[Contact]) -> None:
+        """Raises ConfigurationError if Gloo was requested, but cannot connect these ranks."""
+        systems = sorted({contact.gloo_system or "a build without Gloo" for contact in contacts})
+        if self.name == "gloo" and len(systems) > 1:
+            raise ConfigurationError(
+                'transport="gloo", which the DDP baseline implies, needs the same operating system '
+                f"on all ranks, but they have {' and '.join(systems)}. Use the default transport "
+                "and another algorithm"
+            )
+
+
+def prefers_gloo() -> bool:
+    """Returns whether "auto" would choose Gloo for a run of only this process."""
+    return gloo_system() == RELIABLE_GLOO_SYSTEM
+
+
+def _all_prefer_gloo(contacts: Sequence[Contact]) -> bool:
+    return all(contact.gloo_system == RELIABLE_GLOO_SYSTEM for contact in contacts)
 
 
 def _share_host(contacts: Sequence[Contact]) -> bool:
@@ -213,8 +247,9 @@ def create_messenger(relay: str, secret: Secret) -> Messenger:
         if interfaces.configured_interface():
             raise
         host = interfaces.LOOPBACK  # the caller's requests report that the server is unreachable
+    create = functools.partial(Messenger, secret, host, relay, gloo_system=gloo_system())
     if not first_port:
-        return Messenger(secret, host, relay)
+        return create()
     # The ranks of one machine have the same variables, so each takes the next free port.
     for offset in range(MAX_PEER_PORTS):
         announced = ""
@@ -222,9 +257,9 @@ def create_messenger(relay: str, secret: Secret) -> Messenger:
             public_host, public_port = public
             announced = format_address(public_host, public_port + offset)
         with contextlib.suppress(ConfigurationError):
-            return Messenger(secret, host, relay, first_port + offset, announced)
+            return create(first_port + offset, announced)
     # No port was free. This attempt raises an error that names the configured one.
-    return Messenger(secret, host, relay, first_port)
+    return create(first_port)
 
 
 def _configured_peer_address() -> tuple[int, tuple[str, int] | None]:

@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-import torch.distributed as dist
-
 from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
 from lasgd.library.common.protocol import (
     PROTOCOL_VERSION,
@@ -22,6 +20,7 @@ from lasgd.library.common.protocol import (
     decode,
     decode_text,
 )
+from lasgd.library.communication.network.store import Store
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.failure_reports import (
     STORE_ERRORS,
@@ -41,7 +40,7 @@ _EMPTY = b"-"  # stands for an empty value in the store
 class StoreExchange:
     """One rank's collective operations on a store."""
 
-    def __init__(self, store: dist.Store, rank: int, world_size: int, options: TransportOptions):
+    def __init__(self, store: Store, rank: int, world_size: int, options: TransportOptions):
         self.rank = rank
         self.world_size = world_size
         self.failure_reports = FailureReports(

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from lasgd.library.common.errors import DataError
+from lasgd.library.common.torch_distributed import has_default_group
 
 
 class ElasticSampler(DistributedSampler):
@@ -43,7 +44,7 @@ class ElasticSampler(DistributedSampler):
             )
         rank = int(os.environ.get("RANK") or 0)
         ranks = int(os.environ.get("WORLD_SIZE") or 1)
-        if dist.is_initialized():
+        if has_default_group():
             rank = dist.get_rank()
             ranks = dist.get_world_size()
         super().__init__(dataset, ranks, rank % ranks, shuffle, seed)  # pyright: ignore[reportArgumentType]

@@ -14,6 +14,7 @@ from torch import nn
 from lasgd.library.common.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Rank, decode_all, encode
+from lasgd.library.communication.network.store import PrefixStore
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.torchrun import wait_rendezvous, wait_transport
 from lasgd.library.communication.transport.base import TransportOptions
@@ -50,14 +51,14 @@ class MultiGpuNode:
         self.rank = dist.get_rank()
         """The rank of this process in the run."""
         _, _, self._store, hosts_store, self._relay = wait_rendezvous(timeout_s)
-        store = dist.PrefixStore(f"node/{self.ranks[0]}", self._store)
+        store = PrefixStore(f"node/{self.ranks[0]}", self._store)
         options = TransportOptions(hosts_store)
         self.transport = GlooTransport(store, self.local_rank, len(self.ranks), timeout_s, options)
         self._message_bytes = INITIAL_MESSAGE_BYTES
 
     def wait_static_group(self, config: AveragingConfig) -> RankGroup:
         """Returns the group of the ranks that have this local rank on all nodes of a static run."""
-        store = dist.PrefixStore(f"local_rank/{self.local_rank}", self._store)
+        store = PrefixStore(f"local_rank/{self.local_rank}", self._store)
         cores = max(1, usable_cores() // ranks_sharing_cores())
         options = TransportOptions(cores=cores, relay=self._relay)
         members = [ranks[self.local_rank] for ranks in self.nodes]
