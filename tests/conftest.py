@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import os
 import random
 import signal
@@ -49,6 +50,21 @@ def pytest_runtestloop() -> None:
     gc.enable()
     gc.freeze()
     gc.set_threshold(20_000)  # simulations make objects by the million, and hardly any circles
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Hands the cases of `simulated_devices.on_devices` to a process that has the device."""
+    marker = pyfuncitem.get_closest_marker("simulated_device")
+    if marker is None:
+        return None
+    import simulated_devices
+
+    pyfuncitem.config.add_cleanup(simulated_devices.close_workers)
+    names = inspect.signature(pyfuncitem.obj).parameters
+    arguments = {name: pyfuncitem.funcargs[name] for name in names}
+    simulated_devices.run_test(marker.args[0], pyfuncitem.obj, arguments)
+    return True
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -268,6 +268,8 @@ def _become(
         # Its own goes through all modules that were imported, which takes seconds in a run.
         dynamic_rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     torch.set_num_threads(int(environment.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0))))
+    if "SIMULATED_DEVICE" in environment:  # what its sitecustomize does
+        importlib.import_module("shared.simulated_device").install_from_environment()
     if "lasgd.launcher.processes.command_process" not in arguments:  # which would not import torch
         # what its sitecustomize does, if anything
         importlib.import_module("lasgd.launcher.instrumentation.startup").install()

@@ -1,0 +1,38 @@
+"""The properties of this process's device."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+
+import torch
+
+
+@dataclass(slots=True)
+class Settings:
+    """`install` sets `kind`. The other fields may change at any time."""
+
+    kind: str | None = None
+    """"cuda", "rocm", "xpu" or "mps"."""
+    capacity_bytes: int = 16 * 2**30
+    """An allocation beyond this raises the device's out-of-memory error."""
+    latency_s: float = 0.002
+    """How long after its submission `query` reports work as complete."""
+    rounding: str = "cpu"
+    """A key of `rounding.ROUNDINGS`."""
+    log_file: str | None = None
+    """Receives each new hazard at once, so that it outlives a process that is killed."""
+
+    @property
+    def device(self) -> torch.device:
+        return torch.device("cuda" if self.kind == "rocm" else self.kind, 0)
+
+    @property
+    def is_mps(self) -> bool:
+        return self.kind == "mps"
+
+
+settings = Settings()
+
+lock = threading.RLock()
+"""Guards all state of the device. It is reentrant, since memory may be freed at any moment."""
