@@ -120,7 +120,7 @@ def main():
     )
     val_loader = DataLoader(val_data, args.batch_size, num_workers=args.workers)
 
-    device = f"cuda:{os.environ.get('LOCAL_RANK', 0)}" if torch.cuda.is_available() else "cpu"
+    device = lasgd.select_device()
     model = resnet18(len(train_data.classes), args.width).to(device)
     criterion = nn.CrossEntropyLoss(label_smoothing=0.1)
     optimizer = torch.optim.SGD(

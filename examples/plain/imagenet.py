@@ -115,7 +115,7 @@ def main():
     )
     val_loader = DataLoader(val_data, args.batch_size, num_workers=args.workers)
 
-    device = "cuda" if torch.cuda.is_available() else "cpu"
+    device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else "cpu"
     model = resnet18(len(train_data.classes), args.width).to(device)
     criterion = nn.CrossEntropyLoss(label_smoothing=0.1)
     optimizer = torch.optim.SGD(

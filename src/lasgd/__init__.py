@@ -29,6 +29,7 @@ from lasgd.library.common.version import __version__
 if TYPE_CHECKING:
     from lasgd.library.api import attach, connect
     from lasgd.library.checkpoint.checkpointer import Checkpointer
+    from lasgd.library.common.devices import select_device
     from lasgd.library.communication.rendezvous.group import RankGroup
     from lasgd.library.config.averaging_config import AveragingConfig
     from lasgd.library.recording.recorder import Recorder
@@ -55,6 +56,7 @@ __all__ = [
     "attach",
     "connect",
     "load_classifier",
+    "select_device",
 ]
 
 _LAZY_MODULES = {
@@ -68,6 +70,7 @@ _LAZY_MODULES = {
     "attach": "library.api",
     "connect": "library.api",
     "load_classifier": "recipe.classifier",
+    "select_device": "library.common.devices",
 }
 
 

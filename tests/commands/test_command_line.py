@@ -127,7 +127,7 @@ def test_options_reach_the_settings(launched, tmp_path):
         ("--image-size 16", "the digits always have 8x8 pixels"),
         ("--model resnt20", "Did you mean 'resnet20'?"),
         ("--model no.such:model", "there is no module 'no'"),
-        ("--device gpu", "--device: must be 'auto', 'cpu' or 'cuda', got gpu"),
+        ("--device gpu", "--device: must be 'auto', 'cpu', 'cuda', 'mps' or 'xpu', got gpu"),
         ("--samples 1000 --epochs 2", "give one of --samples, --epochs and --seconds"),
         ("--resume missing", "missing is not a folder"),
     ],

@@ -41,7 +41,7 @@ def test_torchrun_determines_how_many_nodes_there_are():
 def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themselves(
     monkeypatch, gpus, found
 ):
-    monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
+    monkeypatch.setattr("lasgd.library.common.devices.count_accelerators", lambda: gpus)
     environment = {"LOCAL_WORLD_SIZE": "4"}
     assert nodes(environment, ranks=8) == found
     assert nodes(environment, ranks=8, device="cpu") is None
@@ -91,7 +91,7 @@ def test_the_ranks_of_a_node_are_on_one_machine(monkeypatch, local, size):
 
 
 def test_with_unequal_machines_every_rank_trains_by_itself(monkeypatch):
-    monkeypatch.setattr("torch.cuda.device_count", lambda: 8)
+    monkeypatch.setattr("lasgd.library.common.devices.count_accelerators", lambda: 8)
     assert nodes({"LOCAL_WORLD_SIZE": "8"}, ranks=9) is None
 
 
@@ -116,7 +116,7 @@ def test_ranks_choose_nodes_by_themselves_only_where_machines_are_alike():
 
 
 def test_a_resumed_run_keeps_its_nodes(monkeypatch):
-    monkeypatch.setattr("torch.cuda.device_count", lambda: 4)
+    monkeypatch.setattr("lasgd.library.common.devices.count_accelerators", lambda: 4)
     environment = {"LOCAL_WORLD_SIZE": "4"}
     begun = resolve_nodes(TrainSettings(ranks=8), environment)
     assert begun.nodes == 2 and resolve_nodes(begun, environment, resumes=True) == begun

@@ -9,7 +9,7 @@ from PIL import Image
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.setup import budget, make_model, open_dataset, pick_device
+from lasgd.recipe.setup import budget, make_model, open_dataset
 
 DIGITS = open_data("digits")
 
@@ -71,12 +71,3 @@ def test_a_run_trains_on_larger_parts_if_its_budget_is_a_short_one(tmp_path):
 
     assert kind(samples=10) == "large crop"
     assert kind(epochs=90) == kind(seconds=5) == "crop"
-
-
-def test_the_gpu_of_a_rank_becomes_the_current_device(monkeypatch):
-    current = []
-    monkeypatch.setenv("LOCAL_RANK", "3")
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
-    monkeypatch.setattr(torch.cuda, "set_device", current.append)
-    assert [pick_device("auto")] == current == [torch.device("cuda", 1)]

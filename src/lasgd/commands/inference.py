@@ -23,7 +23,8 @@ Model = Annotated[
     str | None, Parameter(help="The run's package.module:callable, if any, to allow importing it.")
 ]
 Device = Annotated[
-    Literal["auto", "cpu", "cuda"], Parameter(help="`auto` uses a GPU if one is available.")
+    Literal["auto", "cpu", "cuda", "mps", "xpu"],
+    Parameter(help="`auto` uses a GPU if one is available."),
 ]
 
 
@@ -43,10 +44,10 @@ def predict(
         images: Image files, or folders to search for them.
         top: Number of classes to show for each image, the most probable first.
     """
+    from lasgd.library.common.devices import select_device
     from lasgd.recipe.classifier import load_classifier  # imports torch
     from lasgd.recipe.data.images import list_images
     from lasgd.recipe.evaluation import classify
-    from lasgd.recipe.setup import pick_device
 
     paths = []
     for path in images:
@@ -59,7 +60,7 @@ def predict(
             "found no images. Give files or folders, as in lasgd predict runs/one cat.jpg."
         )
     classifier, transform = load_classifier(run, model=model)
-    rows = list(classify(classifier.to(pick_device(device)), transform, paths, top))
+    rows = list(classify(classifier.to(select_device(device)), transform, paths, top))
     failed = [row for row in rows if "error" in row]
     for row in failed:
         print_error(f"lasgd: {row['image']}: {row['error']}")
@@ -88,10 +89,10 @@ def evaluate(
             Default: that of the run.
         workers: Number of DataLoader worker processes.
     """
+    from lasgd.library.common.devices import select_device
     from lasgd.recipe import evaluation  # imports torch
     from lasgd.recipe.classifier import load_classifier
     from lasgd.recipe.data.dataset import open_validation
-    from lasgd.recipe.setup import pick_device
 
     classifier, transform = load_classifier(run, model=model)
     if data:
@@ -113,7 +114,7 @@ def evaluate(
         raise DataError(
             f"{error} That is the dataset in {run / 'run.json'}; give its location with --data."
         ) from error
-    target = pick_device(device)
+    target = select_device(device)
     [result], skipped = evaluation.evaluate([classifier.to(target)], images, target, workers)
     for message in skipped:
         print_error(f"lasgd: skipped {message}")

@@ -110,9 +110,9 @@ def _is_multi_gpu_cluster(settings: TrainSettings, environment: Mapping[str, str
         return False
     if settings.world_size % local_ranks:  # machines differ, so each rank is a replica of its own
         return False
-    import torch
+    from lasgd.library.common.devices import count_accelerators
 
-    return torch.cuda.device_count() >= local_ranks
+    return count_accelerators() >= local_ranks
 
 
 def _count_torchrun_nodes(ranks: int, environment: Mapping[str, str]) -> int:

@@ -12,7 +12,7 @@ import re
 import shlex
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -210,7 +210,7 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     return _finish(ranks, outcome)
 
 
-def _count_ranks(options: argparse.Namespace, gpus: Sequence[str]) -> int:
+def _count_ranks(options: argparse.Namespace, gpus: Sequence[Mapping[str, str]]) -> int:
     if options.check:
         return 1
     if options.ranks is not None:
@@ -219,7 +219,10 @@ def _count_ranks(options: argparse.Namespace, gpus: Sequence[str]) -> int:
 
 
 def _rank_commands(
-    command: ProgramCommand, settings: ProgramSettings | None, gpus: Sequence[str], folder: Path
+    command: ProgramCommand,
+    settings: ProgramSettings | None,
+    gpus: Sequence[Mapping[str, str]],
+    folder: Path,
 ) -> Callable[[int, int], RankCommand]:
     """Returns a function that says how to start a rank, given its rank and its local rank.
 
@@ -229,7 +232,7 @@ def _rank_commands(
     def rank_command(rank: int, local_rank: int) -> RankCommand:
         environment = {}
         if gpus:
-            environment["CUDA_VISIBLE_DEVICES"] = gpus[local_rank % len(gpus)]
+            environment.update(gpus[local_rank % len(gpus)])
         directory = None
         if settings is not None:
             # Every rank of an unchanged program writes the same file names, so further ranks need

@@ -83,10 +83,11 @@ def check_data_and_model(settings: TrainSettings) -> str:
     This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
     the data to print. Raises ConfigurationError or DataError.
     """
+    from lasgd.library.common.devices import resolve_device_type
     from lasgd.recipe.models import BUILT_IN, build_model, check_model
-    from lasgd.recipe.setup import check_device, open_dataset
+    from lasgd.recipe.setup import open_dataset
 
-    check_device(settings.device)
+    resolve_device_type(settings.device)
     if Path(settings.data).is_file():
         print_line(f"opening {settings.data}; the archive is unpacked on first use")
     with raise_on_sigint():  # so that Ctrl-C removes a partially unpacked archive

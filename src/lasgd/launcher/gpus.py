@@ -8,23 +8,27 @@ from importlib.util import find_spec
 from pathlib import Path
 
 
-def visible_gpus() -> list[str]:
-    """Returns the ID of each GPU, as CUDA_VISIBLE_DEVICES would name it.
+def visible_gpus() -> list[dict[str, str]]:
+    """Returns, for each GPU, the environment variables under which a process sees only that one.
 
-    It imports PyTorch, which takes seconds, unless that was built without CUDA and ROCm.
+    It imports PyTorch, which takes seconds, unless that was built without CUDA, ROCm and XPU. The
+    list is empty on a Mac, whose only GPU needs no variable.
     """
-    if _is_cpu_build():
+    if _is_built_without_gpus():
         return []
-    import torch
+    from lasgd.library.common import devices
 
-    count = torch.cuda.device_count()
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible:
-        return visible.split(",")[:count]
-    return [str(index) for index in range(count)]
+    variable = devices.visible_devices_variable()
+    if variable is None:
+        return []
+    count = devices.count_accelerators()
+    names = [str(index) for index in range(count)]
+    if visible := os.environ.get(variable):
+        names = [name.strip() for name in visible.split(",")[:count]]
+    return [{variable: name} for name in names]
 
 
-def _is_cpu_build() -> bool:
+def _is_built_without_gpus() -> bool:
     spec = find_spec("torch")
     if spec is None or spec.origin is None:
         return False
@@ -33,4 +37,4 @@ def _is_cpu_build() -> bool:
         version = runpy.run_path(str(Path(spec.origin).with_name("version.py")))
     except (OSError, ImportError):
         return False
-    return not version.get("cuda") and not version.get("hip")
+    return not any(version.get(name) for name in ("cuda", "hip", "xpu"))

@@ -6,12 +6,12 @@ import os
 from contextlib import suppress
 from datetime import timedelta
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.common.protocol import Count, Label, PositiveCount, decode_all, encode
 from lasgd.library.common.torch_distributed import has_default_group, require_gloo
@@ -78,12 +78,8 @@ def wait_node_ddp(
     from lasgd.library.communication.transport.torch_store import TorchStore
 
     device = next(model.parameters()).device
-    gpu = ""
-    backend = "gloo"
-    if device.type == "cuda":
-        gpu = str(torch.cuda.get_device_properties(device).uuid)
-        backend = "nccl"
-    _wait_check_gpus(group, gpu, timeout_s)
+    backend = devices.distributed_backend(device)
+    _wait_check_gpus(group, devices.unique_id(device), timeout_s)
 
     interface = None
     if "GLOO_SOCKET_IFNAME" not in os.environ:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from lasgd.emulation.fault_injection import RankFaultInjector
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.library.checkpoint.checkpointer import Checkpointer
+from lasgd.library.common import devices
 from lasgd.library.recording.rank_reports import WarningLog
 from lasgd.library.runtime.averaging import Averaging
 from lasgd.recipe import local_step
@@ -86,5 +87,5 @@ class TrainingLoop:
 
     def _wait_device(self) -> None:
         # Step padding measures time on the host. Without padding, nothing needs to synchronize.
-        if self._device.type == "cuda" and not self._padding.is_idle:
-            torch.cuda.current_stream(self._device).synchronize()
+        if not self._padding.is_idle:
+            devices.wait_device(self._device)

@@ -27,6 +27,7 @@ from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
 from lasgd.library.checkpoint.checkpointer import Checkpointer
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.common.signals import STOP_SIGNALS, graceful_stop
@@ -146,7 +147,7 @@ class RankTrainingRun:
     # Setting up
 
     def _build_model(self, settings: TrainSettings) -> None:
-        self.device = setup.pick_device(settings.device)
+        self.device = devices.select_device(settings.device)
         self.data = setup.open_dataset(settings)
         # The launcher of supervised ranks has printed this line already.
         if os.environ.get("RANK") == "0" and not _is_supervised():
@@ -247,7 +248,7 @@ class RankTrainingRun:
         """Trains until the end of the run, and waits for the final average and for the disk."""
         settings = self.settings
         self.padding = self._create_padding()
-        pins = self.device.type == "cuda"
+        pins = devices.has_streams(self.device)
         batches = TrainingLoader(
             self.data, settings.seed, settings.batch_size, settings.workers, pins, self.warn
         )

@@ -209,9 +209,8 @@ class TrainSettings(BaseModel):
     """Maximum time between checkpoints in seconds; shorter early in the run. 0 disables timed
     checkpoints."""
 
-    device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Training device. `cuda` uses one GPU per local rank; `auto` uses a GPU if one is available.
-    """
+    device: Literal["auto", "cpu", "cuda", "mps", "xpu"] = "auto"
+    """Training device. `auto` uses a GPU if there is one, and another one for each local rank."""
     averages_on: Literal["device", "host"] = "device"
     """Where to keep the parameter copies for averaging. `host` offloads them to CPU memory to save
     GPU memory."""

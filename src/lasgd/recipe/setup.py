@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Sequence
 from typing import Any
 
@@ -31,32 +30,6 @@ from lasgd.recipe.settings import MAY_DIFFER, TrainSettings, is_library_model
 
 SEED_STRIDE = 1_000_003
 """It exceeds any number of ranks, so that runs with different seeds share no rank's seed."""
-
-
-def check_device(name: str) -> None:
-    """Raises ConfigurationError if `--device` asks for a GPU and there is none.
-
-    Creates no CUDA context.
-    """
-    if name == "cuda" and not torch.cuda.is_available():
-        raise ConfigurationError(
-            "--device cuda: PyTorch finds no usable GPU here. Use --device cpu"
-        )
-
-
-def pick_device(name: str) -> torch.device:
-    """Returns the device for `--device`, and makes a GPU the current CUDA device.
-
-    Raises ConfigurationError.
-    """
-    check_device(name)
-    if name == "cpu" or not torch.cuda.is_available():
-        return torch.device("cpu")
-    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-    device = torch.device("cuda", local_rank % torch.cuda.device_count())
-    # Otherwise every rank creates events and pinned memory in a context on GPU 0.
-    torch.cuda.set_device(device)
-    return device
 
 
 def make_model(settings: TrainSettings, data: ImageSplits) -> nn.Module:

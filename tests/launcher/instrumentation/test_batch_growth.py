@@ -61,11 +61,11 @@ def test_batches_grow_only_as_far_as_memory_allows(headroom, largest):
 
 def test_a_nearly_full_gpu_limits_the_headroom(monkeypatch):
     monkeypatch.setattr(host_memory, "available_bytes", lambda: 2**50)
-    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda: (40, 120))
-    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 60)
-    monkeypatch.setattr(torch.cuda, "max_memory_reserved", lambda: 80)
-    assert memory_headroom() == 90 / 80
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (40, 120))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda device: 60)
+    monkeypatch.setattr(torch.cuda, "max_memory_reserved", lambda device: 80)
+    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda device: 70)
+    assert memory_headroom(torch.device("cuda", 0)) == 90 / 80
 
 
 def test_the_page_cache_of_a_container_counts_as_available(monkeypatch, tmp_path):

@@ -28,6 +28,7 @@ from lasgd.lab.simulator.simulation import (
     collect_result,
     make_timing_replicas,
 )
+from lasgd.library.common import devices
 from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import DivergenceError, LasgdError
 from lasgd.library.common.rank_state_file import INTERRUPTED
@@ -49,7 +50,7 @@ from lasgd.recipe.display.progress_view import ProgressState
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import make_optimizer, pick_device, rank_seed
+from lasgd.recipe.setup import make_optimizer, rank_seed
 
 DISPLAY_INTERVAL_S = 0.25
 GRADIENT_TIMEOUT_S = 3600.0
@@ -144,7 +145,7 @@ class SimulatedRun:
         self.settings = settings
         self.out = out
         self.display = display
-        self.device = pick_device(settings.device)
+        self.device = devices.select_device(settings.device)
         self.notes = WarningLog()
         if settings.model_bytes is None:
             display.status("opening data and model")

@@ -16,6 +16,7 @@ from lasgd.emulation.cluster.spec import parse_compute, parse_network
 from lasgd.emulation.cluster.spec_syntax import SIZE, OptionTermParser
 from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.host_memory import available_bytes
 from lasgd.library.core.flat_layout import FlatLayout
@@ -29,7 +30,6 @@ from lasgd.recipe.setup import (
     make_model,
     make_optimizer,
     open_dataset,
-    pick_device,
 )
 
 DEFAULT_STEP_S = 0.1
@@ -69,7 +69,7 @@ def load_workload(settings: SimulationSettings) -> SimulatedWorkload:
             )
         return SimulatedWorkload(ModelSize(int(n_bytes) // _FP32_BYTES))
     data = open_dataset(settings)
-    model = make_model(settings, data).to(pick_device(settings.device))
+    model = make_model(settings, data).to(devices.select_device(settings.device))
     layout = FlatLayout(model)
     vector = ModelSize(layout.size, torch.finfo(layout.dtype).bits // 8)
     step_s = DEFAULT_STEP_S
@@ -154,8 +154,7 @@ def _measure_step_s(settings: SimulationSettings, model: nn.Module, data: ImageS
         begin_s = time.perf_counter()
         local_step.compute_gradients(model, images, labels, settings)
         local_step.step_optimizer(optimizer, settings, 0.5)
-        if device.type == "cuda":
-            torch.cuda.current_stream(device).synchronize()
+        devices.wait_device(device)
         seconds.append(time.perf_counter() - begin_s)
     return statistics.median(seconds[_UNMEASURED_STEPS:])
 

@@ -177,7 +177,7 @@ class LoaderSharing:
             plan.seed,
             share,
             self._tracker,
-            BatchGrowth(rank, loader.batch_size, share, memory_headroom),
+            BatchGrowth(rank, loader.batch_size, share, self._memory_headroom),
             is_flexible=self._is_flexible,
             may_exceed_length=self._may_exceed_length,
             is_over=self._is_over,
@@ -228,6 +228,10 @@ class LoaderSharing:
             return loader.is_endless
 
     # Called by `SharedEpochs`, to decide where a pass ends
+
+    def _memory_headroom(self) -> float:
+        assert self._run is not None, "batches grow only after several steps"
+        return memory_headroom(self._run.averaging.runtime.replica.layout.device)
 
     def _is_flexible(self) -> bool:
         run = self._run

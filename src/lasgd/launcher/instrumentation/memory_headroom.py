@@ -5,21 +5,19 @@ from __future__ import annotations
 import psutil
 import torch
 
-from lasgd.library.common import host_memory
+from lasgd.library.common import devices, host_memory
 
 USABLE_FRACTION = 0.5
 """Only this fraction of the free memory counts, because later batches may hold longer samples, and
 other ranks may run on the same machine."""
 
 
-def memory_headroom() -> float:
-    """Returns the factor by which the peak memory may grow, on the host and on the GPU."""
+def memory_headroom(device: torch.device) -> float:
+    """Returns the factor by which the peak memory may grow, on the host and on `device`."""
     capacity_bytes = host_memory.available_bytes() + psutil.Process().memory_info().rss
     headroom = _headroom(host_memory.peak_bytes(), capacity_bytes)
-    if torch.cuda.is_initialized():
-        free_bytes, _ = torch.cuda.mem_get_info()
-        capacity_bytes = free_bytes + torch.cuda.memory_reserved()
-        headroom = min(headroom, _headroom(torch.cuda.max_memory_reserved(), capacity_bytes))
+    if memory := devices.read_memory(device):
+        headroom = min(headroom, _headroom(memory.peak_reserved_bytes, memory.capacity_bytes))
     return headroom
 
 

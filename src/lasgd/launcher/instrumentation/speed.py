@@ -12,8 +12,11 @@ import msgspec
 import torch
 from msgspec import Meta
 
+from lasgd.library.common import devices
+
 BENCHMARK_S = 0.25
-BENCHMARK_MATRIX_SIZES = {"cuda": 2048, "cpu": 256}
+CPU_MATRIX_SIZE = 256
+GPU_MATRIX_SIZE = 2048
 SIMILAR_RATIO = 1.3
 """Speeds within this ratio count as equal, so that noise does not change the length of an epoch
 between runs."""
@@ -91,8 +94,8 @@ def benchmark_device() -> float:
     It counts the fastest repetition, which other processes that are starting at the same time
     disturb least.
     """
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    size = BENCHMARK_MATRIX_SIZES[device]
+    device = devices.resolve_device_type("auto")
+    size = CPU_MATRIX_SIZE if device == "cpu" else GPU_MATRIX_SIZE
     matrix = torch.ones(size, size, dtype=torch.float32, device=device)
 
     def time_product() -> float:

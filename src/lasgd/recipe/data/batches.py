@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import DataError, escape_controls
 from lasgd.library.runtime.data.sampler import ElasticSampler
 from lasgd.library.runtime.data.shared_loader import SharedLoader
@@ -53,8 +54,9 @@ class Batch:
 
     def on(self, device: torch.device | str) -> tuple[Tensor, Tensor]:
         """Returns the normalized float32 images and the labels on `device`."""
-        pixels = self.pixels.to(device, non_blocking=True)
-        return self.preprocessing.normalize(pixels), self.labels.to(device, non_blocking=True)
+        device = torch.device(device)
+        pixels = devices.to_device(self.pixels, device)
+        return self.preprocessing.normalize(pixels), devices.to_device(self.labels, device)
 
     def pin_memory(self) -> Batch:
         """Returns a copy of the batch in pinned memory.

@@ -24,6 +24,7 @@ from torch.utils.data import (
 from torch.utils.data._utils.pin_memory import pin_memory
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, DataError
 from lasgd.library.core.ranges import Ranges, count, split
 from lasgd.library.runtime.data.batch_order import BatchOrder
@@ -280,7 +281,7 @@ class SharedLoader:
             batch = self.loader.collate_fn(samples[0])
         else:
             batch = self.loader.collate_fn(samples)
-        if self.loader.pin_memory and torch.cuda.is_available():
+        if self.loader.pin_memory and devices.can_pin_memory():
             return pin_memory(batch)
         return batch
 

@@ -25,6 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.base import DDPProcessGroup
 from lasgd.library.communication.transport.gloo_process_group import release_process_group
@@ -68,13 +69,13 @@ class GradientSyncedReplica(Replica):
 
 def _is_finite(tensors: list[Tensor]) -> bool:
     """Returns whether no element is NaN or Inf, reading each tensor only once."""
-    if all(tensor.is_cuda for tensor in tensors):
+    if all(devices.has_streams(tensor.device) for tensor in tensors):
         extremes = torch._foreach_norm(tensors, math.inf)  # few kernels; on a CPU it is slow
     else:
         extremes = []
         for tensor in tensors:
             extremes.extend(torch.aminmax(tensor))  # which propagates NaN
-    return bool(torch.stack([extreme.double() for extreme in extremes]).isfinite().all())
+    return bool(torch.stack(extremes).isfinite().all())
 
 
 @dataclass
@@ -315,8 +316,8 @@ class DDPGradientSync(RuntimeComponent):
         for callback in self._bucket_callbacks:
             callback()
         tensor = bucket.buffer().div_(self._context.group.world_size)
-        cuda_devices = [tensor.device] if tensor.is_cuda else []
-        future = torch.futures.Future(devices=cuda_devices)
+        gpus = [tensor.device] if devices.has_streams(tensor.device) else []
+        future = torch.futures.Future(devices=gpus)
         ready_s = time.monotonic()
         try:
             handle = self._gradient_group.start_all_reduce(tensor, self._timeout_s)
