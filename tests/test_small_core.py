@@ -1,4 +1,4 @@
-"""The package alone brings torch, msgspec, numpy and pyzmq; whatever needs more says in one line
+"""The package alone brings torch and a few small packages; whatever needs more says in one line
 what to install.
 """
 
@@ -21,7 +21,7 @@ from lasgd.library.common.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text())["project"]
-CORE = {"torch", "msgspec", "numpy", "psutil", "zmq"}
+CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "zmq"}
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""
@@ -68,6 +68,8 @@ def test_all_is_every_extra():
 def test_every_package_that_is_imported_is_in_the_core_or_in_an_extra():
     imported = set()
     for path in SOURCES.rglob("*.py"):
+        if path.name == "win32.py":  # it imports the many modules of pywin32
+            continue
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.partition(".")[0] for alias in node.names}

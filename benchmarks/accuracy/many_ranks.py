@@ -45,9 +45,9 @@ from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms import registry
-from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS
 from lasgd.library.core.outer_momentum import default_outer_settings
+from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.recipe.data.dataset import open_data
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card
 from shared.virtual_training import TrainingLoop, train_simulated

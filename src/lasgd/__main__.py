@@ -12,6 +12,7 @@ import signal
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.extras import require
+from lasgd.library.system import host, signals, terminal
 
 
 def main() -> int:
@@ -23,6 +24,9 @@ def main() -> int:
     # to clean up uses `raise_on_sigint` to get KeyboardInterrupt back.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signals.receive_signals()
+    terminal.use_utf8_output()
+    host.raise_open_file_limit()
 
     command = sys.argv[1:2]
     if command == ["run"]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -40,6 +39,7 @@ from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.run_folder.lock import new_run_path
+from lasgd.library.system.terminal import quote_command
 from lasgd.recipe.settings import ConditionField, TrainSettings
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
@@ -314,7 +314,7 @@ def _format_command(plan: ComparisonPlan, out: Path) -> str:
     if plan.target is not None:
         tokens += ["--target", f"{plan.target:g}"]
     tokens += ["--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)]
-    return shlex.join(tokens)
+    return quote_command(tokens)
 
 
 def _describe_plan(plan: ComparisonPlan, out: Path) -> str:

@@ -9,7 +9,6 @@ import argparse
 import hashlib
 import os
 import re
-import shlex
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +18,10 @@ from pathlib import Path
 from typing import NoReturn
 
 from lasgd.launcher.gpus import visible_gpus
-from lasgd.launcher.instrumentation.private_directory import create_mirror
+from lasgd.launcher.instrumentation.private_directory import (
+    check_mirrors_are_possible,
+    create_mirror,
+)
 from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.invitation import INVITATION, Invitation
 from lasgd.launcher.lighthouse import ANNOUNCE_AFTER_S, Lighthouse, LighthouseOptions
@@ -29,6 +31,7 @@ from lasgd.launcher.processes.supervisor import RankCommand, RankExit, Superviso
 from lasgd.launcher.program_command import ProgramCommand
 from lasgd.library.common.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.library.communication.network.secret import Secret, private_folder
+from lasgd.library.system.terminal import portable_path, quote_command
 
 HELP = (
     "Run a PyTorch training program on several machines, with one command on each.\n\nThe program "
@@ -141,7 +144,7 @@ def _add_lighthouse_options(parser: argparse.ArgumentParser) -> None:
         "--invitation-file",
         type=Path,
         metavar="FILE",
-        help="File for the invitation. Default: in ~/.cache/lasgd.",
+        help="File for the invitation. Default: in the user's cache folder.",
     )
 
 
@@ -178,6 +181,8 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     # This may import PyTorch, which would stall a running lighthouse, so it happens first.
     gpus = visible_gpus()
     count = _count_ranks(options, gpus)
+    if is_instrumented and count > 1 and not command.has_rank_placeholder:
+        check_mirrors_are_possible()
     node_size = count if options.within_node == "sync" else 1
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
     if lighthouse is None:
@@ -283,7 +288,8 @@ def _start_lighthouse(
         prefix.append("-m")
     if options.command[0] == "--":
         prefix.append("--")
-    template = f"lasgd run --join {{}} {shlex.join([*prefix, *words])}"
+    arguments = quote_command([*prefix, *map(portable_path, words)])
+    template = f"lasgd run --join {{}} {arguments}"
     return Lighthouse(LighthouseOptions(**given), template, words[0])
 
 

@@ -9,7 +9,6 @@ immediately, because its rank may not survive the run.
 from __future__ import annotations
 
 import math
-import signal
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -25,6 +24,7 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.run_folder.progress import PROGRESS_FILE, read_progress
 from lasgd.library.run_folder.records import FaultRecord
 from lasgd.library.run_folder.step_log import StepLog, remove_step_logs
+from lasgd.library.system import signals
 
 FAULT_LOG = Path("logs") / "faults.jsonl"
 
@@ -146,7 +146,7 @@ class FaultInjector:
         for end_s, fault in expired:
             self._active.remove((end_s, fault))
             if fault.rank is not None:
-                self._supervisor.signal_rank(fault.rank, signal.SIGCONT)
+                self._supervisor.signal_rank(fault.rank, signals.SIGCONT)
             elif self._network is not None:
                 self._network.heal(fault.sides)
 
@@ -197,7 +197,7 @@ class FaultInjector:
             except ConfigurationError as error:
                 return str(error)
         elif rank is not None:
-            signum = signal.SIGKILL if fault.kind == "kill" else signal.SIGSTOP
+            signum = signals.SIGKILL if fault.kind == "kill" else signals.SIGSTOP
             if not self._supervisor.signal_rank(rank, signum):
                 return f"rank {rank} was not running"
         if fault.duration_s is not None:

@@ -34,9 +34,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Interface, IPv4Network, ip_network
 from pathlib import Path
 
+import filelock
+
 from lasgd.emulation.cluster.links import Link
 from lasgd.emulation.cluster.network_model import STANDARD_MTU_BYTES, frame_bytes, mtu_bytes
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.system.host import IS_LINUX, NAME
 
 MAX_RANKS = 64
 """The maximum number of ranks in one emulated network."""
@@ -68,8 +71,8 @@ def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 
 
     The check creates and removes a trial namespace, which takes about 50 ms.
     """
-    if sys.platform != "linux":
-        return f"network namespaces exist on Linux only, and this is {sys.platform}"
+    if not IS_LINUX:
+        return f"network namespaces exist on Linux only, and this is {NAME}"
     if os.geteuid() != 0:
         return "network namespaces need root"
     if max(world_size, len(links)) > MAX_RANKS:
@@ -588,11 +591,8 @@ def _use_reno(namespace: str) -> None:
 @contextlib.contextmanager
 def _machine_lock() -> Iterator[None]:
     """Holds a file lock, so that one process at a time allocates namespace names and subnets."""
-    import fcntl
-
-    with _LOCK.open("w") as file:
-        # This needs no timeout, because each command of the lock's holder has one.
-        fcntl.flock(file, fcntl.LOCK_EX)
+    # This needs no timeout, because each command of the lock's holder has one.
+    with filelock.FileLock(_LOCK):
         yield
 
 

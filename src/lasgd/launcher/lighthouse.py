@@ -7,11 +7,9 @@ import errno
 import hashlib
 import os
 import re
-import shlex
 import signal
 import socket
 import sys
-import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,6 +32,8 @@ from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     MembershipService,
 )
+from lasgd.library.system import private_files
+from lasgd.library.system.terminal import quote_command
 
 POLL_INTERVAL_S = 0.2
 ANNOUNCE_AFTER_S = 2.0
@@ -62,7 +62,7 @@ class LighthouseOptions:
     """TCP port to listen on. It is the only one that other machines must be able to reach."""
     invitation_file: Path | None = None
     """File to keep the invitation in until the run has finished. Default: a private file in
-    ~/.cache/lasgd."""
+    the user's cache folder."""
 
 
 class Lighthouse(contextlib.AbstractContextManager):
@@ -218,16 +218,11 @@ class Lighthouse(contextlib.AbstractContextManager):
         if not command:
             return
         print_line(f"The lighthouse is at {invitation.address}. {intro}")
-        print_line(f"\n    {command.replace('{}', shlex.quote(argument), 1)}\n")
+        print_line(f"\n    {command.replace('{}', quote_command([argument]), 1)}\n")
 
     def _write_file(self, invitation: Invitation) -> None:
-        # The rename ensures that the file is never incomplete, or readable by other users.
         try:
-            with tempfile.TemporaryDirectory(dir=self._file.parent) as folder:
-                draft = Path(folder, "invitation")
-                draft.touch(0o600)
-                draft.write_text(invitation.encode() + "\n")
-                draft.replace(self._file)
+            private_files.write(self._file, invitation.encode() + "\n")
         except OSError as error:
             raise ConfigurationError(
                 f"cannot write the invitation to {self._file}: {error.strerror}"
@@ -252,7 +247,7 @@ def _listen(
         listener = sockets.listen(host, port)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            cause = os.strerror(errno.EADDRINUSE)
+            cause = "Address already in use"
             remedy = "Choose another --port, or join the run that uses it"
         else:
             cause = str(error).rstrip(".")

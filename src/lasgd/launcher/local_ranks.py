@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import tempfile
 import time
@@ -31,11 +30,12 @@ from lasgd.launcher.rank_outcomes import (
     judge_machine,
     may_replace,
 )
-from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import LasgdError, PeerError
 from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
+from lasgd.library.system.cpu_cores import usable_cores
+from lasgd.library.system.signals import SIGKILL
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""
@@ -201,7 +201,7 @@ class RankLauncher:
         path = self._folder / str(rank)
         if not path.exists():
             return "", None
-        state, _, leader = path.read_text().partition(" ")
+        state, _, leader = path.read_text(encoding="ascii").partition(" ")
         if not leader:
             return state, None
         return state, int(leader)
@@ -263,7 +263,7 @@ class RankLauncher:
         else:
             self._secondary.update(node)
         for rank in node:
-            self.supervisor.signal_rank(rank, signal.SIGKILL)
+            self.supervisor.signal_rank(rank, SIGKILL)
 
     def _is_any_running(self, ranks: tuple[int, ...]) -> bool:
         # Signal 0 is not delivered, and only tests whether the process exists.

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from lasgd.launcher.import_search import imports_package
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.system.files import is_executable
 
 RANK_PLACEHOLDER = "{rank}"
 """In an argument, it stands for the number of the rank among those of its machine."""
@@ -64,9 +65,9 @@ class ProgramCommand:
         is_file = os.path.isfile(name)
         if self.is_module:
             return (*python, _RANK_PROCESS, "-m", name, *arguments)
-        if is_file and name.endswith(".sh") and not os.access(name, os.X_OK):
+        if is_file and name.endswith(".sh") and not is_executable(name):
             return (*python, _COMMAND_PROCESS, "bash", name, *arguments)
-        if is_file and (name.endswith(".py") or not os.access(name, os.X_OK)):
+        if is_file and (name.endswith(".py") or not is_executable(name)):
             return (*python, _RANK_PROCESS, "--", name, *arguments)
         executable = shutil.which(name) or os.path.abspath(name)
         return (*python, _COMMAND_PROCESS, executable, *arguments)

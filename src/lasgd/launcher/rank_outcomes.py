@@ -13,6 +13,7 @@ from lasgd.launcher.machine_registry import MachineState
 from lasgd.launcher.processes.supervisor import RankExit
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
+from lasgd.library.system.signals import CRASH_SIGNALS
 
 TRANSIENT_ERRORS = {
     "PeerError",
@@ -27,9 +28,6 @@ TRANSIENT_ERRORS = {
     "AcceleratorError",  # raised by torch when a GPU fails
 }
 """Exception types that may not recur, because they depend on the host or its network."""
-
-CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV)
-"""The signals that a process causes itself."""
 
 
 @dataclass(frozen=True)

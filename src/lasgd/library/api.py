@@ -29,6 +29,7 @@ from lasgd.library.runtime.nodes.role_selection import wait_role
 from lasgd.library.runtime.rank_runtime import RankRuntime, close_previous_runs
 from lasgd.library.runtime.run_plan import UnchangedProgram
 from lasgd.library.runtime.stop_signals import StopSignalHandler
+from lasgd.library.system.host import raise_open_file_limit
 
 if TYPE_CHECKING:
     from lasgd.library.recording.recorder import Recorder
@@ -175,6 +176,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
         PeerError: If other ranks do not respond within `config.start_timeout_s`.
     """
     config = config or AveragingConfig()
+    raise_open_file_limit()
     if config.lighthouse:
         rank = int(os.environ.get("LASGD_RANK") or -1)
         rendezvous = LighthouseRendezvous(

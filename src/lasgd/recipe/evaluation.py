@@ -17,7 +17,6 @@ from torch.nn import functional
 from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
-from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.run_folder.disk_space import FullDiskFallbackWriter
@@ -30,6 +29,7 @@ from lasgd.library.run_folder.records import (
     write_run,
 )
 from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
+from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.recipe.classifier import save_classifier
 from lasgd.recipe.data.batches import ValidationLoader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -44,6 +43,8 @@ from lasgd.library.run_folder.records import (
     write_json_atomically,
     write_unfinished,
 )
+from lasgd.library.system.host import loopback_interface
+from lasgd.library.system.signals import SIGKILL
 from lasgd.recipe.display.live import ProgressDisplay, RunWatcher, print_summary
 from lasgd.recipe.settings import TrainSettings, resume_options
 
@@ -287,11 +288,9 @@ def _host_store(
     service = MembershipService(settings.replicas, is_new=True)
     host = network.host_address if network else "127.0.0.1"
     server = stack.enter_context(StoreServer(host, 0, secret, [service, MachineRegistry(service)]))
-    loopback = "lo0" if sys.platform == "darwin" else "lo"  # the host name may not resolve
-    environment |= {
-        "LASGD_LIGHTHOUSE": settings.policy.lighthouse(server.address),
-        "GLOO_SOCKET_IFNAME": loopback,
-    }
+    environment["LASGD_LIGHTHOUSE"] = settings.policy.lighthouse(server.address)
+    if loopback := loopback_interface():  # the host name may not resolve
+        environment["GLOO_SOCKET_IFNAME"] = loopback
     if settings.elastic_node_size == 1:  # otherwise each node has a store of its own
         environment["LASGD_STORE"] = server.address
         if network:
@@ -393,7 +392,7 @@ def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]
     hint = ""
     if status.code >= 0:
         description += " without reporting an error"
-    elif status.code == -signal.SIGKILL:
+    elif status.code == -SIGKILL:
         prefix = f"kill={status.rank}@"
         injected = [record.fault for record in faults if record.fault.startswith(prefix)]
         if injected:

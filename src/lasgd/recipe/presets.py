@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from lasgd.library.common.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
+from lasgd.library.system.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.recipe.settings import DEFAULT_RANKS
 
 IMAGENET: dict[str, Any] = {

@@ -30,7 +30,7 @@ from lasgd.library.checkpoint.checkpointer import Checkpointer
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import STOP_SIGNALS, graceful_stop
+from lasgd.library.common.signals import graceful_stop
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport, health_events
 from lasgd.library.recording.recorder import Recorder
@@ -43,6 +43,7 @@ from lasgd.library.run_folder.records import (
     write_json_atomically,
 )
 from lasgd.library.run_folder.timeline import Timeline
+from lasgd.library.system.signals import STOP_SIGNALS, hold_sigint
 from lasgd.recipe import intra_node_ddp, setup
 from lasgd.recipe.connection import on_exit, wait_connection
 from lasgd.recipe.data.batches import TrainingLoader
@@ -83,7 +84,7 @@ def run_rank(
         code = run.finish()
         # If Ctrl-C killed this finished rank, the supervisor would terminate the leader too.
         if _is_supervised():
-            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            hold_sigint()
         return code
 
 

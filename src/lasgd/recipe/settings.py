@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -25,6 +24,7 @@ from lasgd.library.core.codecs import WireOption
 from lasgd.library.core.outer_momentum import (
     split_sgd_momentum,
 )
+from lasgd.library.system.terminal import quote_command
 
 Positive = Annotated[float, Field(gt=0)]
 Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
@@ -376,7 +376,7 @@ def resume_options(settings: TrainSettings, out: Path) -> str:
     options = ["--resume", str(out)]
     if is_import_path(settings.model):
         options += ["--model", settings.model]
-    return shlex.join(options)
+    return quote_command(options)
 
 
 def run_name(settings: TrainSettings) -> str:

@@ -10,8 +10,8 @@ from lasgd.launcher.instrumentation.batch_growth import UPDATE_INTERVAL_STEPS, B
 from lasgd.launcher.instrumentation.length_use import is_called_by_for_loop
 from lasgd.launcher.instrumentation.loaders import LoaderInfo
 from lasgd.launcher.instrumentation.memory_headroom import memory_headroom
-from lasgd.library.common import host_memory
 from lasgd.library.core.sample_schedule import SampleSchedule
+from lasgd.library.system import host_memory
 
 BATCHES = 200
 

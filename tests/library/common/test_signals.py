@@ -9,14 +9,14 @@ import threading
 import pytest
 
 from lasgd.library.common.signals import (
-    STOP_SIGNALS,
     exit_on_sigint,
     graceful_stop,
     raise_on_sigint,
 )
+from lasgd.library.system.signals import STOP_SIGNALS
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", STOP_SIGNALS)
 def test_the_first_signal_requests_a_stop_and_interrupts_nothing(number):
     if signal.getsignal(number) is signal.SIG_IGN:
         pytest.skip("the signal is ignored here, as nohup has it, and stays so")
@@ -46,12 +46,12 @@ def test_under_a_supervisor_sigterm_is_left_to_end_the_rank():
 
 
 def test_a_signal_that_is_ignored_stays_ignored():
-    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    before = signal.signal(STOP_SIGNALS[-1], signal.SIG_IGN)
     try:
         with graceful_stop(lambda: None, STOP_SIGNALS):
-            assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+            assert signal.getsignal(STOP_SIGNALS[-1]) is signal.SIG_IGN
     finally:
-        signal.signal(signal.SIGHUP, before)
+        signal.signal(STOP_SIGNALS[-1], before)
 
 
 def test_a_thread_leaves_the_signals_alone():

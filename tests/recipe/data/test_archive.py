@@ -1,20 +1,26 @@
-import fcntl
 import multiprocessing
 import os
 import tarfile
 from pathlib import Path
 
+import filelock
 import pytest
 
 from archives import pack
 from lasgd.library.common.errors import DataError
-from lasgd.recipe.data.archive import archive_stem, default_cache, unpack_cached, wait_lock
+from lasgd.library.system.private_files import cache_folder
+from lasgd.recipe.data.archive import archive_stem, unpack_cached, wait_lock
 
 FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)}
 
 
 def make_tar(path: Path, mode: str = "w", files: dict[str, bytes] = FILES) -> Path:
     return pack(path, files, mode)
+
+
+def cached(cache: Path) -> list[str]:
+    """The names in a cache folder, without the empty files that serve as locks."""
+    return [path.name for path in cache.iterdir() if path.suffix != ".lock"]
 
 
 def content(folder: Path) -> dict[str, bytes]:
@@ -33,7 +39,7 @@ def test_an_archive_is_unpacked_into_a_folder_named_after_it(tmp_path, name, mod
     folder = unpack_cached(make_tar(tmp_path / name, mode), tmp_path / "cache")
     assert content(folder) == FILES
     assert folder.name.startswith("set-")
-    assert [path.name for path in (tmp_path / "cache").iterdir()] == [folder.name]
+    assert cached(tmp_path / "cache") == [folder.name]
 
 
 def test_an_archive_that_would_grow_out_of_all_proportion_is_refused_before_it_does(
@@ -50,7 +56,7 @@ def test_an_archive_that_would_grow_out_of_all_proportion_is_refused_before_it_d
     ):
         unpack_cached(make_tar(tmp_path / "set.tar.xz", "w:xz", files), tmp_path / "cache")
     assert written == ["set/few"]
-    assert not any((tmp_path / "cache").iterdir())
+    assert not cached(tmp_path / "cache")
 
 
 def test_an_archive_is_unpacked_only_once(tmp_path):
@@ -77,7 +83,7 @@ def test_a_truncated_archive_is_refused_and_leaves_nothing_behind(tmp_path, mode
     archive.write_bytes(data[: int(share * len(data))])
     with pytest.raises(DataError, match=r"set.tar: is .*(damaged|truncated)"):
         unpack_cached(archive, tmp_path / "cache")
-    assert not any((tmp_path / "cache").iterdir())
+    assert not cached(tmp_path / "cache")
 
 
 def test_an_archive_cut_exactly_between_two_files_is_refused_too(tmp_path):
@@ -108,7 +114,7 @@ def test_a_flipped_bit_in_a_compressed_archive_is_refused(tmp_path, mode):
     archive.write_bytes(data)
     with pytest.raises(DataError, match="damaged"):
         unpack_cached(archive, tmp_path / "cache")
-    assert not any((tmp_path / "cache").iterdir())
+    assert not cached(tmp_path / "cache")
 
 
 def test_a_file_that_is_no_archive_is_refused(tmp_path):
@@ -122,7 +128,7 @@ def test_a_member_that_would_land_outside_is_refused(tmp_path, name):
     archive = make_tar(tmp_path / "set.tar", files={name: b"x"})
     with pytest.raises(DataError, match="a member is unsafe"):
         unpack_cached(archive, tmp_path / "a" / "cache")
-    assert not any((tmp_path / "a" / "cache").iterdir())
+    assert not cached(tmp_path / "a" / "cache")
 
 
 @pytest.mark.parametrize("error", [DataError("no train folder"), KeyboardInterrupt()])
@@ -132,7 +138,7 @@ def test_a_failed_or_interrupted_check_leaves_nothing_behind(tmp_path, error):
 
     with pytest.raises(type(error)):
         unpack_cached(make_tar(tmp_path / "set.tar"), tmp_path / "cache", check)
-    assert not any((tmp_path / "cache").iterdir())
+    assert not cached(tmp_path / "cache")
 
 
 def test_what_a_killed_process_left_is_cleared_away(tmp_path):
@@ -153,20 +159,18 @@ def test_a_cache_that_cannot_be_written_is_an_error_that_names_it(tmp_path):
 
 def test_waiting_for_the_lock_ends_with_an_error_that_names_it(tmp_path):
     lock = tmp_path / "lock"
-    with open(lock, "w") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
-        with (
-            pytest.raises(DataError, match="lock: another process has been unpacking for 0 s"),
-            wait_lock(lock, 0.0),
-        ):
-            pass
+    with (
+        filelock.FileLock(lock),
+        pytest.raises(DataError, match="lock: another process has been unpacking for 0 s"),
+        wait_lock(lock, 0.0),
+    ):
+        pass
 
 
-def test_the_lock_is_free_again_after_use_and_its_file_gone(tmp_path):
+def test_the_lock_is_free_again_after_use(tmp_path):
     for _ in range(2):
         with wait_lock(tmp_path / "lock", 0.0):
             assert (tmp_path / "lock").exists()
-        assert not (tmp_path / "lock").exists()
 
 
 def _unpack_and_note(archive: Path, cache: Path, notes: Path, start) -> None:
@@ -192,15 +196,16 @@ def test_four_processes_that_start_at_once_unpack_once(tmp_path):
         rank.join(30)
     assert [rank.exitcode for rank in ranks] == [0, 0, 0, 0]
     assert (tmp_path / "notes").read_text() == "unpacked\n"
-    assert len(list((tmp_path / "cache").iterdir())) == 1
+    assert len(cached(tmp_path / "cache")) == 1
 
 
+@pytest.mark.linux
 def test_the_default_cache_follows_the_environment(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    assert default_cache() == tmp_path / "lasgd"
+    assert cache_folder() == tmp_path / "lasgd"
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    assert default_cache() == tmp_path / "home" / ".cache" / "lasgd"
+    assert cache_folder() == tmp_path / "home" / ".cache" / "lasgd"
 
 
 @pytest.mark.parametrize("name", ["cifar10.tar.xz", "cifar10.tgz", "cifar10.tar", "cifar10"])

@@ -6,7 +6,6 @@ import os
 import platform
 import shutil
 import socket
-import sys
 import time
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
@@ -15,7 +14,6 @@ from pathlib import Path
 
 import psutil
 
-from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import PeerError, format_count
 from lasgd.library.common.extras import EXTRAS
 from lasgd.library.communication.network.interfaces import (
@@ -24,6 +22,8 @@ from lasgd.library.communication.network.interfaces import (
     is_loopback,
     local_address,
 )
+from lasgd.library.system import host
+from lasgd.library.system.cpu_cores import usable_cores
 
 MIN_FREE_MEMORY_BYTES = 0.5e9  # for one rank with a small model
 MIN_FREE_DISK_BYTES = 1e9
@@ -120,7 +120,7 @@ def _check_gpus() -> DiagnosticResult:
             "GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names))
         )
     # The device files tell a host without GPUs from one whose GPUs PyTorch cannot use.
-    if not list(Path("/dev").glob("nvidia[0-9]*")):
+    if not host.has_nvidia_gpu():
         return DiagnosticResult("GPUs", "none")
     cuda = torch.version.cuda
     if cuda is None:
@@ -167,7 +167,9 @@ def _check_hostname() -> DiagnosticResult:
     except OSError:
         detail = f"{name!r} does not resolve to an address"
         return failure(
-            "host name", detail, f"Add the line `127.0.1.1 {name}` to /etc/hosts, for torchrun."
+            "host name",
+            detail,
+            f"Add the line `127.0.1.1 {name}` to {host.HOSTS_FILE}, for torchrun.",
         )
     if name.partition(".")[0] == "localhost":
         detail = (
@@ -189,12 +191,8 @@ def _resolve_hostname(name: str) -> list[str]:
 
 
 def _check_open_files() -> DiagnosticResult:
-    if sys.platform == "win32":
-        return DiagnosticResult("open files", "not limited")
-    import resource
-
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if limit < 0:  # RLIM_INFINITY
+    limit = host.raise_open_file_limit()
+    if limit is None:
         return DiagnosticResult("open files", "not limited")
     if limit < MIN_OPEN_FILES:
         detail = (

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from lasgd.launcher.processes.child import POLL_INTERVAL_S, ChildProcess, wait_stopped
 from lasgd.library.common.signals import InterruptCounter
+from lasgd.library.system.signals import SIGKILL
 
 LOG_TAIL_BYTES = 4096
 FORWARDED_INTERRUPTS = 2
@@ -53,7 +54,7 @@ def run_child(
     }
     environment.pop("LASGD_INVITATION", None)
     log.unlink(missing_ok=True)
-    child = ChildProcess(argv, log, env=environment, start_new_session=True, pass_fds=keep_open)
+    child = ChildProcess(argv, log, env=environment, is_detached=True, keep_open=keep_open)
     deadline_s = math.inf if limit_s is None else time.monotonic() + limit_s
     forwarded = 0
     try:
@@ -63,7 +64,7 @@ def run_child(
                 if forwarded <= FORWARDED_INTERRUPTS:
                     child.send_signal(signal.SIGINT)
                 else:
-                    child.send_signal(signal.SIGKILL)
+                    child.send_signal(SIGKILL)
             with suppress(subprocess.TimeoutExpired):
                 return child.wait(2 * POLL_INTERVAL_S)
             watch()

@@ -29,10 +29,9 @@ from lasgd.lab.simulator.simulation import (
     make_timing_replicas,
 )
 from lasgd.library.common import devices
-from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import DivergenceError, LasgdError
 from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import STOP_SIGNALS, graceful_stop
+from lasgd.library.common.signals import graceful_stop
 from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
@@ -42,6 +41,8 @@ from lasgd.library.recording.rank_reports import RankReport, WarningLog, build_r
 from lasgd.library.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.library.run_folder.timeline import Timeline
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
+from lasgd.library.system.cpu_cores import usable_cores
+from lasgd.library.system.signals import STOP_SIGNALS
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
 from lasgd.recipe.data.dataset import ImageSplits

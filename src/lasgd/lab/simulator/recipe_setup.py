@@ -18,8 +18,8 @@ from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.host_memory import available_bytes
 from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.system.host_memory import available_bytes
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import ShardBatchDataset
 from lasgd.recipe.data.dataset import ImageSplits

@@ -5,7 +5,8 @@ from __future__ import annotations
 import psutil
 import torch
 
-from lasgd.library.common import devices, host_memory
+from lasgd.library.common import devices
+from lasgd.library.system import host_memory
 
 USABLE_FRACTION = 0.5
 """Only this fraction of the free memory counts, because later batches may hold longer samples, and

@@ -13,12 +13,26 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.system.files import can_create_symlinks
+
 PARENT = "lasgd-ranks"
 """The folder, in the real working directory, that holds one mirror for each local rank except the
 first."""
 
 MAX_MIRRORED_ENTRIES = 2000
 """A folder with more files than this is taken for a dataset, and is linked as a whole."""
+
+
+def check_mirrors_are_possible() -> None:
+    """Raises ConfigurationError if this user may not create the links of a mirror."""
+    if not can_create_symlinks():
+        raise ConfigurationError(
+            "several ranks on one machine would overwrite each other's files, and separate working "
+            "directories need symbolic links, which this user may not create. Turn on Developer "
+            'Mode in the settings of Windows, or put "{rank}" into the name of the program\'s '
+            "output folder, or use --ranks 1"
+        )
 
 
 def create_mirror(source: Path, local_rank: int) -> Path:

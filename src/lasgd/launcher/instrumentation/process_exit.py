@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import builtins
-import fcntl
 import functools
 import multiprocessing
 import os
@@ -15,8 +14,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
-from lasgd.launcher.processes.rank_process import exit_immediately, pid_file, record_error
-from lasgd.library.common.rank_state_file import STATE_FILE
+import filelock
+
+from lasgd.launcher.processes.rank_process import exit_immediately, record_error
+from lasgd.library.common.rank_state_file import STATE_FILE, announce_process
+
+_held_locks: list[filelock.BaseFileLock] = []
+"""A lock is released when it is garbage collected, so it needs a reference."""
 
 
 def claim_rank() -> bool:
@@ -27,18 +31,17 @@ def claim_rank() -> bool:
     if multiprocessing.parent_process() is not None:  # a worker of a DataLoader or of a pool
         return False
     state_file = Path(os.environ[STATE_FILE])
-    descriptor = os.open(pid_file(state_file), os.O_RDWR | os.O_CREAT, 0o600)
+    lock = filelock.FileLock(state_file.with_suffix(".lock"), thread_local=False)
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # The lock ends with its process, but the state file shows that one has trained before.
-        is_free = not state_file.exists()
-    except OSError:
-        is_free = False
-    if not is_free:
-        os.close(descriptor)
+        lock.acquire(blocking=False)
+    except OSError:  # this includes filelock.Timeout
         return False
-    os.ftruncate(descriptor, 0)
-    os.write(descriptor, b"%d" % os.getpid())
+    # The lock ends with its process, but the state file shows that one has trained before.
+    if state_file.exists():
+        lock.release()
+        return False
+    _held_locks.append(lock)
+    announce_process()
     return True
 
 

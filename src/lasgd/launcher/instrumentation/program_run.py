@@ -494,7 +494,7 @@ class ProgramRun:
         averaging.close()
         self.over_since_s = time.monotonic()
         # The state names no leader, because every program saves the model.
-        Path(os.environ[STATE_FILE]).write_text("finished")
+        Path(os.environ[STATE_FILE]).write_text("finished", encoding="ascii")
 
 
 def _parameter_ids(optimizer: Optimizer) -> set[int]:

@@ -6,7 +6,6 @@ forwards it.
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import time
@@ -17,15 +16,16 @@ from typing import Any
 
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import signal_handler
+from lasgd.library.system.process_groups import ProcessGroup
+from lasgd.library.system.signals import signal_name
 
 POLL_INTERVAL_S = 0.05
 
 
-class ChildProcess(subprocess.Popen[bytes]):
+class ChildProcess(ProcessGroup):
     """A subprocess without stdin whose output is appended to `log`, or inherited if `log` is None.
 
-    `options` are passed to `Popen` and must create a process group. Raises LasgdError if the
-    command cannot be started.
+    `options` are passed to `ProcessGroup`. Raises LasgdError if the command cannot be started.
     """
 
     def __init__(self, argv: Sequence[str], log: Path | None, **options: Any) -> None:
@@ -42,11 +42,6 @@ class ChildProcess(subprocess.Popen[bytes]):
                     )
             except OSError as error:
                 raise LasgdError(f"{argv[0]} could not be started: {error}.") from error
-
-    def signal_group(self, signum: int) -> None:
-        """Sends a signal to every process in the child's process group, if any is left."""
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, signum)
 
 
 def wait_stopped(
@@ -76,6 +71,4 @@ def describe_exit(code: int) -> str:
     """Formats a return code as `exited with code 3`, or a negative one as `was killed by ...`."""
     if code >= 0:
         return f"exited with code {code}"
-    names = {-signum: signum.name for signum in signal.Signals}
-    name = names.get(code, f"signal {-code}")
-    return f"was killed by {name}"
+    return f"was killed by {signal_name(-code)}"

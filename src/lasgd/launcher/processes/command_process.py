@@ -16,14 +16,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from lasgd.launcher.processes.rank_process import (
-    SUPERVISOR_PID_VARIABLE,
-    die_with_parent,
-    pid_file,
-    record_error,
-)
+from lasgd.launcher.processes.child import POLL_INTERVAL_S
+from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE, record_error
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.rank_state_file import STATE_FILE
+from lasgd.library.common.rank_state_file import STATE_FILE, pid_file
+from lasgd.library.system import signals
+from lasgd.library.system.process_groups import die_with_parent
 
 SHELL_SIGNAL_OFFSET = 128
 """A shell exits with this code plus the number of the signal that has killed its last command."""
@@ -31,42 +29,37 @@ SHELL_SIGNAL_OFFSET = 128
 
 def main(command: list[str]) -> None:
     """Runs `command`, and ends in the same way."""
-    # SIGKILL would end only this process when the launcher dies, so a handler kills the group.
-    signal.signal(signal.SIGUSR1, lambda *_: os.killpg(0, signal.SIGKILL))
-    die_with_parent(int(os.environ[SUPERVISOR_PID_VARIABLE]), signal.SIGUSR1)
-    # Ranks run in the terminal's background, but may write to it.
-    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    die_with_parent(int(os.environ[SUPERVISOR_PID_VARIABLE]), with_group=True)
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, _forward)
-    # The supervisor has blocked SIGINT while Python started.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+    signals.accept_signals_as_child()
     try:
-        code = subprocess.call(command)
+        code = _wait_exit_code(subprocess.Popen(command))
     except OSError as error:
         record_error(ConfigurationError(f"{command[0]} cannot be started: {error.strerror}"))
         sys.exit(1)
     # A rank that was killed inside a shell script counts as lost, not as a failure of the script.
-    if code - SHELL_SIGNAL_OFFSET in (signal.SIGKILL, signal.SIGTERM):
+    if code - SHELL_SIGNAL_OFFSET in (signals.SIGKILL, signal.SIGTERM):
         code = SHELL_SIGNAL_OFFSET - code
     if code < 0:
-        _die(-code)
+        signals.die_of(-code)  # the supervisor then kills the rest of the process group
     sys.exit(code)
+
+
+def _wait_exit_code(process: subprocess.Popen[bytes]) -> int:
+    # On Windows, signal handlers do not run during a wait, so the waits are short.
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return signals.return_code(process.wait(POLL_INTERVAL_S))
 
 
 def _forward(signum: int, frame: object) -> None:
     try:
         state_file = Path(os.environ[STATE_FILE])
-        training_pid = int(pid_file(state_file).read_text())
-        os.kill(training_pid, signum)
+        training_pid = int(pid_file(state_file).read_bytes())
+        signals.send_signal(training_pid, signum)
     except (OSError, ValueError):  # no process trains, so there is nothing to save
-        _die(signum)
-
-
-def _die(signum: int) -> None:
-    """Ends this process with a signal. The supervisor then kills the rest of the process group."""
-    with contextlib.suppress(OSError):  # SIGKILL has no handler to reset
-        signal.signal(signum, signal.SIG_DFL)
-    signal.raise_signal(signum)
+        signals.die_of(signum)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ format, which torchrun can also report.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import faulthandler
 import json
 import os
@@ -26,11 +25,12 @@ from types import TracebackType
 from typing import NoReturn
 
 from lasgd.library.common.errors import escape_controls
+from lasgd.library.common.rank_state_file import withdraw_process
+from lasgd.library.system.process_groups import die_with_parent
+from lasgd.library.system.signals import accept_signals_as_child
 
 SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
-
-_PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 @dataclass(frozen=True)
@@ -43,23 +43,6 @@ class RankErrorReport:
     traceback: str
     time_s: float
     """Wall-clock time of the failure; the rank that failed first is probably the cause."""
-
-
-def pid_file(state_file: Path) -> Path:
-    """Returns the file in which the training process of a command stores its process ID."""
-    return state_file.with_suffix(".pid")
-
-
-def die_with_parent(parent: int, signum: int = signal.SIGKILL) -> None:
-    """Makes the kernel signal this process when its parent, whose process ID is `parent`, exits.
-
-    This works only on Linux. The signal is sent when the *thread* that started this process exits.
-    Child processes do not inherit the setting.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum)
-    if os.getppid() != parent:  # the parent exited before this call
-        os._exit(1)
 
 
 def record_error(error: BaseException) -> None:
@@ -103,12 +86,9 @@ def main(argv: list[str]) -> None:
     supervisor = os.environ.get(SUPERVISOR_PID_VARIABLE)
     if supervisor:
         die_with_parent(int(supervisor))
-    # Ranks run in the terminal's background, but may write to it.
-    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     # Before training there is nothing to save, so Ctrl-C exits without a traceback.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # The supervisor has blocked SIGINT while Python started.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+    accept_signals_as_child()
     faulthandler.enable()
     try:
         _run_program(argv)
@@ -130,6 +110,7 @@ def exit_immediately(code: int) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
+    withdraw_process()
     os._exit(code)
 
 

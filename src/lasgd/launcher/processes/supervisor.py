@@ -29,13 +29,9 @@ from lasgd.launcher.processes.rank_process import (
     RankErrorReport,
     read_error,
 )
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import (
-    STOP_SIGNALS,
-    InterruptCounter,
-    block_sigint,
-    signal_handler,
-)
+from lasgd.library.common.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
+from lasgd.library.common.signals import InterruptCounter, signal_handler
+from lasgd.library.system.signals import SIGKILL, STOP_SIGNALS, block_sigint, return_code
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL."""
@@ -127,7 +123,7 @@ class ProcessSupervisor:
     def __enter__(self) -> ProcessSupervisor:
         with ExitStack() as stack:
             stack.enter_context(signal_handler(self._handle_signal, STOP_SIGNALS))
-            stack.callback(self._wait_stopped, signal.SIGKILL)
+            stack.callback(self._wait_stopped, SIGKILL)
             for rank, command in self._commands.items():
                 self._running[rank] = _start_rank(command)
             # If a rank cannot be started, the stack kills the earlier ones. Otherwise it is kept.
@@ -175,7 +171,7 @@ class ProcessSupervisor:
                     callback()
                 time.sleep(POLL_INTERVAL_S)
         if self._interrupts.count > 1:
-            self._wait_stopped(signal.SIGKILL)
+            self._wait_stopped(SIGKILL)
         else:
             self._wait_stopped(signal.SIGTERM)
         return self._result
@@ -276,8 +272,10 @@ class ProcessSupervisor:
             del self._running[rank]
             # Kill any children that the rank left. A process group ID is not reused while the
             # group has members.
-            process.signal_group(signal.SIGKILL)
-            error = read_error(self._commands[rank].error_file)
+            process.signal_group(SIGKILL)
+            command = self._commands[rank]
+            error = read_error(command.error_file)
+            code = return_code(code, was_abrupt=error is None and _has_pid_file(command))
             time_s = time.time() if error is None else error.time_s
             status = RankExit(rank, code, time_s, error)
             self._result.ended[rank] = status
@@ -297,6 +295,12 @@ class ProcessSupervisor:
             process.send_signal(signum)
 
 
+def _has_pid_file(command: RankCommand) -> bool:
+    """Returns whether a rank's training process has announced itself, and not withdrawn."""
+    state_file = command.environment.get(STATE_FILE)
+    return state_file is not None and pid_file(Path(state_file)).exists()
+
+
 def _start_rank(command: RankCommand) -> ChildProcess:
     command.error_file.unlink(missing_ok=True)
     environment = os.environ | command.environment
@@ -305,6 +309,4 @@ def _start_rank(command: RankCommand) -> ChildProcess:
     # rank_process unblocks it. Ranks stay in this session because Linux divides CPU time between
     # sessions first.
     with block_sigint():
-        return ChildProcess(
-            command.argv, command.log, env=environment, cwd=command.directory, process_group=0
-        )
+        return ChildProcess(command.argv, command.log, env=environment, cwd=command.directory)

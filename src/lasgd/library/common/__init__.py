@@ -1,4 +1,4 @@
 """What every layer uses: errors, validation of peer input, signals, devices and the version.
 
-These modules import nothing else of lasgd, and only `devices` imports torch.
+These modules import nothing else of lasgd than `system`, and only `devices` imports torch.
 """

@@ -16,8 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 from lasgd.library.common.rank_state_file import INTERRUPTED
-
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+from lasgd.library.system.signals import STOP_SIGNALS
 
 
 @contextmanager
@@ -58,16 +57,6 @@ def raise_on_sigint() -> AbstractContextManager[None]:
     It has no effect if SIGINT is ignored or has a custom handler.
     """
     return signal_handler(signal.default_int_handler, [signal.SIGINT], replaces=signal.SIG_DFL)
-
-
-@contextmanager
-def block_sigint() -> Iterator[None]:
-    """Blocks SIGINT in this thread. Processes started within the block inherit the signal mask."""
-    previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
 class InterruptCounter:

@@ -11,6 +11,7 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.file_utils import atomic_write
 from lasgd.library.run_folder.progress import drop_current_state
 from lasgd.library.run_folder.records import has_checkpoint, read_run
+from lasgd.library.system import files
 
 
 def reopen_finished(out: Path) -> Path | None:
@@ -35,7 +36,7 @@ def reopen_finished(out: Path) -> Path | None:
             if path.name not in ("run.json", "settings.json"):
                 _link_or_copy(path, target / path.name)
         with contextlib.suppress(FileNotFoundError):  # another rank was faster
-            (out / "run.json").replace(target / "run.json")
+            files.replace(out / "run.json", target / "run.json")
             drop_current_state(out)
     except OSError as error:
         raise ConfigurationError(

@@ -6,7 +6,6 @@ Imports neither torch nor pydantic.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import queue
 import threading
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from lasgd.library.common.errors import LasgdError
+from lasgd.library.system import files
 
 _SEARCH_ATTEMPTS = 100
 
@@ -33,8 +33,8 @@ def atomic_write(path: Path) -> Iterator[Path]:
         yield temporary
         with open(temporary, "rb+") as file:
             os.fsync(file.fileno())
-        os.replace(temporary, path)
-        _sync_folder(path.parent)
+        files.replace(temporary, path)
+        files.sync_folder(path.parent)
     except BaseException as error:
         with contextlib.suppress(OSError):
             temporary.unlink(missing_ok=True)
@@ -46,19 +46,6 @@ def atomic_write(path: Path) -> Iterator[Path]:
                 f"{path} could not be written: {error.strerror or error}; {outcome}."
             ) from error
         raise
-
-
-def _sync_folder(path: Path) -> None:
-    """Makes the renames in a folder durable."""
-    folder = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    except OSError as error:
-        # The shared folders of virtual machines do not support it.
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
-            raise
-    finally:
-        os.close(folder)
 
 
 def find_paths(folder: Path, pattern: str) -> list[Path]:

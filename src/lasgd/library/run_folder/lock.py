@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import os
 import shutil
 import tempfile
 import time
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from shlex import quote
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.progress import PROGRESS_FILE
@@ -21,43 +18,36 @@ from lasgd.library.run_folder.records import (
     is_finished,
     is_safe_to_overwrite,
 )
+from lasgd.library.system import files
+from lasgd.library.system.terminal import quote_command
 
 POLL_INTERVAL_S = 0.05
 
 
 @contextlib.contextmanager
-def lock_folder(path: Path, mode: int = fcntl.LOCK_EX) -> Iterator[int]:
-    """Locks an existing folder or file with `flock`, and yields the file descriptor.
+def lock_folder(path: Path, is_shared: bool = False) -> Iterator[int]:
+    """Locks an existing folder or file, and yields the file descriptor that holds the lock.
 
     The lock is exclusive by default. Raises ConfigurationError if another process holds a
     conflicting one. Does nothing on a file system without locks. On network file systems, the lock
     on a folder is visible only to processes of the same host.
     """
-    # NFS locks need write access, but a folder cannot be opened for writing.
-    access = os.O_RDONLY if path.is_dir() else os.O_RDWR
-    descriptor = os.open(path, access)
-    try:
-        try:
-            fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError) as error:
-            raise _in_use_error(path) from error
-        except OSError:
-            pass  # the file system has no locks
+    with files.open_for_locking(path) as descriptor:
+        with contextlib.suppress(OSError):  # the file system has no locks
+            if not files.try_lock(descriptor, is_shared):
+                raise _in_use_error(path)
         yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def is_locked(path: Path) -> bool | None:
     """Returns whether a process holds a lock on a folder or file, or None if that is unknown."""
     # Files are only locked exclusively, so a shared lock detects that without disturbing concurrent
     # checks. Ranks hold shared locks on folders, which only an exclusive lock detects.
-    mode = fcntl.LOCK_EX if path.is_dir() else fcntl.LOCK_SH
     try:
-        with lock_folder(path, mode) as descriptor:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # fails on a file system without locks
-    except ConfigurationError:
-        return True
+        with files.open_for_locking(path) as descriptor:
+            if not files.try_lock(descriptor, is_shared=not path.is_dir()):
+                return True
+            files.unlock(descriptor)
     except OSError:
         return None
     return False
@@ -118,7 +108,7 @@ def _check_overwritable(out: Path) -> None:
         return
     hint = ""
     if has_checkpoint(out) and not is_finished(out):
-        hint = f", or continue its run with lasgd train --resume {quote(str(out))}"
+        hint = f", or continue its run with lasgd train --resume {quote_command([str(out)])}"
     raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it{hint}.")
 
 
@@ -151,7 +141,7 @@ class RankFolderLock:
         folder.mkdir(parents=True, exist_ok=True)
         if validate:
             # The lock is shared among the ranks, and excludes commands such as `lasgd train`.
-            _acquire(folder, fcntl.LOCK_SH, locks)
+            _acquire(folder, locks, is_shared=True)
             _check_reusable(folder)
             # This file must exist before ranks/ does, so that the check passes on the other ranks.
             (folder / PROGRESS_FILE).touch()
@@ -160,7 +150,7 @@ class RankFolderLock:
         # start at the same time, at least one therefore sees the other.
         self._registry.mkdir(parents=True, exist_ok=True)
         self._lock_file(self._rank).touch()
-        _acquire(self._lock_file(self._rank), fcntl.LOCK_EX, locks)
+        _acquire(self._lock_file(self._rank), locks)
         for path in folder.glob("ranks/*/*.lock"):
             if path.parent != self._registry and is_locked(path):
                 raise _in_use_error(folder)
@@ -224,12 +214,12 @@ class RankFolderLock:
         return self._registry / f"{rank}.json"
 
 
-def _acquire(path: Path, mode: int, locks: contextlib.ExitStack) -> None:
+def _acquire(path: Path, locks: contextlib.ExitStack, is_shared: bool = False) -> None:
     """Locks `path` until `locks` is closed."""
-    descriptor = locks.enter_context(lock_folder(path, mode))
+    descriptor = locks.enter_context(lock_folder(path, is_shared))
     # Closing the descriptor would not release a lock that forked data loader workers have
     # inherited.
-    locks.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+    locks.callback(files.unlock, descriptor)
 
 
 def _check_reusable(folder: Path) -> None:

@@ -32,6 +32,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.run_folder.file_utils import atomic_write, find_paths
+from lasgd.library.system.host import cpu_name
 
 RecordT = TypeVar("RecordT", bound=BaseModel)
 Status = Literal["finished", "failed", "interrupted"]
@@ -383,7 +384,7 @@ def environment() -> dict[str, Any]:
         "python": platform.python_version(),
         "platform": platform.platform(),
         "cpu_count": os.cpu_count(),
-        "cpu": _cpu_name(),
+        "cpu": cpu_name(),
     }
 
 
@@ -392,18 +393,6 @@ def _version(package: str) -> str | None:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
-
-
-def _cpu_name() -> str:
-    with (
-        contextlib.suppress(OSError),
-        open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines,
-    ):
-        for line in lines:
-            key, _, value = line.partition(":")
-            if key.strip() == "model name":
-                return value.strip()
-    return platform.processor() or platform.machine()
 
 
 def as_json(obj: Any) -> Any:

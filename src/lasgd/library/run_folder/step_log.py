@@ -7,14 +7,14 @@ is written without buffering, which takes some tens of microseconds.
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import struct
-import threading
 import time
 import weakref
 from pathlib import Path
 from typing import NamedTuple
+
+from lasgd.library.system.host import CpuWaitMeter
 
 _ENTRY = struct.Struct("<dqqd")  # the fields of a StepRecord
 _NAME = re.compile(r"steps-(\d+)\.bin")
@@ -39,10 +39,9 @@ class StepLog:
 
     def __init__(self, out: Path, rank: int):
         path = out / "logs" / f"steps-{rank}.bin"
-        self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        weakref.finalize(self, os.close, self._file)
-        self._schedstats: dict[int, int] = {}  # file descriptors, by thread id
-        self._cpu_wait_ns: dict[int, int] = {}  # cumulative, by thread id
+        self._file = open(path, "ab", buffering=0)  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+        self._cpu_wait = CpuWaitMeter()
 
     def add(self, samples: int, round_: int) -> None:
         """Logs the local step that has just ended.
@@ -50,26 +49,7 @@ class StepLog:
         I/O errors are ignored and leave a gap in the log.
         """
         with contextlib.suppress(OSError):
-            os.write(self._file, _ENTRY.pack(time.time(), samples, round_, self._cpu_wait_s()))
-
-    def _cpu_wait_s(self) -> float:
-        # After a fork, `native_id` still refers to the parent's thread, so query the current
-        # thread's id.
-        thread_ids = {threading.get_native_id()}
-        thread_ids.update(thread.native_id or 0 for thread in threading.enumerate())
-        for thread_id in thread_ids:
-            # This fails if the thread has exited, or on another system than Linux.
-            with contextlib.suppress(OSError, IndexError, ValueError):
-                fields = os.pread(self._schedstat(thread_id), 100, 0).split()
-                self._cpu_wait_ns[thread_id] = int(fields[1])  # the time spent on a run queue
-        return sum(self._cpu_wait_ns.values()) / 1e9
-
-    def _schedstat(self, thread: int) -> int:
-        """Returns a descriptor of the file in which Linux reports a thread's scheduling times."""
-        if thread not in self._schedstats:
-            self._schedstats[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
-            weakref.finalize(self, os.close, self._schedstats[thread])
-        return self._schedstats[thread]
+            self._file.write(_ENTRY.pack(time.time(), samples, round_, self._cpu_wait.total_s()))
 
 
 def read_steps(out: Path) -> dict[int, list[StepRecord]]:

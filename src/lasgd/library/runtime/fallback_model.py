@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from lasgd.library.common.errors import PeerError
+from lasgd.library.common.rank_state_file import withdraw_process
 from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_client import StoreClient
@@ -156,6 +157,7 @@ class FallbackSaver(RuntimeComponent):
             logger.warning(
                 f"rank {self._rank}: {reason}. The model cannot be saved in {os.getcwd()}"
             )
+            withdraw_process()
             os._exit(1)  # an exit handler has no other way to change the exit code
         else:
             logger.warning(f"rank {self._rank}: {reason}. The model is in {path}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from lasgd.library.common.rank_state_file import announce_process
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.rank_runtime import RankRuntime
@@ -21,6 +22,7 @@ class LauncherLink(RuntimeComponent):
         self._runtime = runtime
         self._state_file = state_file
         self._state = ""
+        announce_process()
         runtime.loop.on_iteration(self._after_iteration)
 
     @property
@@ -45,4 +47,4 @@ class LauncherLink(RuntimeComponent):
         self._state = state
         text = state if leader is None else f"{state} {leader}"
         with contextlib.suppress(OSError):
-            self._state_file.write_text(text)
+            self._state_file.write_text(text, encoding="ascii")

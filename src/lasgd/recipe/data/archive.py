@@ -10,32 +10,27 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import lzma
-import os
 import shutil
 import tarfile
 import tempfile
-import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import filelock
+
 from lasgd.library.common.errors import ConfigurationError, DataError
+from lasgd.library.system import files
+from lasgd.library.system.private_files import cache_folder
 
 LOCK_TIMEOUT_S = 600.0
-LOCK_POLL_INTERVAL_S = 0.05
 MAX_GROWTH = 50
 MIN_SIZE_LIMIT_BYTES = 100 * 10**6
 """Guard against decompression bombs: an archive may expand by this factor or to this many bytes,
 whichever is more."""
-
-
-def default_cache() -> Path:
-    """Returns the dataset cache folder: $XDG_CACHE_HOME/lasgd, or ~/.cache/lasgd."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "lasgd"
 
 
 def archive_stem(archive: Path) -> str:
@@ -61,7 +56,7 @@ def unpack_cached(
     identity = f"{archive.resolve()}\0{stat.st_size}\0{stat.st_mtime_ns}"
     digest = hashlib.sha256(identity.encode(errors="surrogateescape")).hexdigest()[:16]
     name = f"{archive_stem(archive)}-{digest}"
-    cache = cache or default_cache()
+    cache = cache or cache_folder()
     target = cache / name
     if target.is_dir():
         return target
@@ -91,7 +86,7 @@ def _unpack(archive: Path, target: Path, check: Callable[[Path], object]) -> Non
     try:
         _extract(archive, temporary)
         check(temporary)
-        temporary.rename(target)
+        files.replace(temporary, target)
     except BaseException:  # also clean up after KeyboardInterrupt
         shutil.rmtree(temporary, ignore_errors=True)
         raise
@@ -158,30 +153,15 @@ def wait_lock(path: Path, timeout_s: float) -> Iterator[None]:
 
     Raises DataError after waiting for `timeout_s`.
     """
-    deadline_s = time.monotonic() + timeout_s
-    while True:
-        with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600)) as file:
-            if _try_lock(file.fileno(), path):
-                try:
-                    yield
-                finally:
-                    path.unlink(missing_ok=True)
-                return
-        if time.monotonic() > deadline_s:
-            raise DataError(
-                f"{path}: another process has been unpacking for {timeout_s:.0f} s. Stop it if it "
-                "is stuck, or unpack the archive manually and pass the folder instead."
-            )
-        time.sleep(LOCK_POLL_INTERVAL_S)
-
-
-def _try_lock(file: int, path: Path) -> bool:
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # The previous holder may have removed the file. A lock on it would then exclude nobody.
-        return os.path.samestat(os.fstat(file), path.stat())
-    except (BlockingIOError, FileNotFoundError):
-        return False
+        held = filelock.FileLock(path).acquire(timeout_s)
+    except filelock.Timeout:
+        raise DataError(
+            f"{path}: another process has been unpacking for {timeout_s:.0f} s. Stop it if it "
+            "is stuck, or unpack the archive manually and pass the folder instead."
+        ) from None
+    with held:
+        yield
 
 
 def _first_line(error: BaseException) -> str:

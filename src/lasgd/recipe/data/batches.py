@@ -5,8 +5,6 @@ A training batch depends only on the seed, the epoch and its sample indices.
 
 from __future__ import annotations
 
-import shutil
-import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -23,6 +21,7 @@ from lasgd.library.common import devices
 from lasgd.library.common.errors import DataError, escape_controls
 from lasgd.library.runtime.data.sampler import ElasticSampler
 from lasgd.library.runtime.data.shared_loader import SharedLoader
+from lasgd.library.system.files import fits_shared_memory
 from lasgd.recipe.data import augment, sample_order
 from lasgd.recipe.data.dataset import DIGIT_ARRAYS, ImageSplits
 from lasgd.recipe.data.images import Images, InMemoryImageDataset, Label, Pixels, format_names
@@ -71,15 +70,9 @@ class Batch:
         if self.pixels.nbytes <= MAX_PIPED_BYTES:
             return _rebuild_batch, (self.pixels.numpy(), None, *fields)
         with suppress(OSError, RuntimeError):  # other workers compete for the space
-            if _fits_shared_memory(self.pixels.nbytes):
+            if fits_shared_memory(4 * self.pixels.nbytes):
                 return _rebuild_batch, (self.pixels.share_memory_(), None, *fields)
         return _rebuild_batch, (self.pixels.numpy(), self.pixels.stride(), *fields)
-
-
-def _fits_shared_memory(num_bytes: int) -> bool:
-    if sys.platform != "linux":
-        return True
-    return shutil.disk_usage("/dev/shm").free > 4 * num_bytes
 
 
 def _rebuild_batch(

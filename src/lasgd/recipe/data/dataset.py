@@ -15,6 +15,7 @@ from typing import Any, Literal
 import numpy as np
 
 from lasgd.library.common.errors import DataError, format_count, unknown_name_error
+from lasgd.library.system.private_files import cache_folder
 from lasgd.recipe.data import archive
 from lasgd.recipe.data.augment import Augmentation
 from lasgd.recipe.data.images import (
@@ -144,7 +145,7 @@ def open_data(
             )
         return _open_digits(image_size, augmentation)
     with _dataset_folder(name_or_path, cache, find_splits) as (folder, name):
-        files = list_splits(folder, cache or archive.default_cache())
+        files = list_splits(folder, cache or cache_folder())
     native_size, is_gray, bit_depth = _probe(files.train)
     _probe(files.val)  # fails before training if no validation image can be read
     if native_size is not None and native_size > MAX_NATIVE_SIZE and native_size != image_size:
@@ -202,7 +203,7 @@ def open_validation(
         if not was_trained_on and not find_shards(folder):
             split = find_split(folder)
         if split is None:
-            splits = list_splits(folder, archive.default_cache())
+            splits = list_splits(folder, cache_folder())
             files = splits.val
             all_names = _printable(splits.classes)
             is_held_out = splits.is_val_held_out

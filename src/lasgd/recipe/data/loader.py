@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import queue
-import sys
 import threading
 import warnings
 from collections import deque
@@ -21,9 +20,10 @@ from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 from lasgd.launcher.processes.child import describe_exit
-from lasgd.launcher.processes.rank_process import die_with_parent
 from lasgd.library.common.errors import DataError, LasgdError
-from lasgd.library.common.signals import block_sigint
+from lasgd.library.system.host import WORKER_START_METHOD
+from lasgd.library.system.process_groups import isolate_worker
+from lasgd.library.system.signals import block_sigint, return_code
 
 Item = TypeVar("Item")
 
@@ -39,7 +39,7 @@ class RestartingDataLoader(Iterator[Item]):
     Each of the `workers` processes loads `prefetch` items ahead. With 0 workers, items are loaded
     in the calling process and not pinned. `note` receives a message for each restart. Workers
     ignore Ctrl-C and torchrun's SIGTERM, because a rank needs batches until it has stopped
-    gracefully. On Linux they die with the main process.
+    gracefully. They die with the main process.
 
     A LasgdError that the dataset returns as an item is raised; this keeps the worker's traceback
     out of its message. Raises DataError after three consecutive worker failures.
@@ -126,7 +126,6 @@ class RestartingDataLoader(Iterator[Item]):
         parent = None
         if threading.current_thread() is threading.main_thread():
             parent = os.getpid()
-        start_method = "fork" if sys.platform == "linux" else None
         with block_sigint(), warnings.catch_warnings():
             # Forking is safe here because workers use no lock that the averaging threads could
             # hold.
@@ -138,18 +137,15 @@ class RestartingDataLoader(Iterator[Item]):
                 # Otherwise the DataLoader draws a seed from the global generator.
                 generator=torch.Generator(),
                 worker_init_fn=partial(_init_worker, parent),
-                multiprocessing_context=start_method,
+                multiprocessing_context=WORKER_START_METHOD,
                 **self._options,
             )
             return _CrashDetectingLoaderIter(loader)
 
 
 def _init_worker(parent: int | None, worker_id: int) -> None:
-    if sys.platform == "linux" and parent is not None:
-        # An orphaned worker would keep the rank's sockets open and hide its death from its peers.
-        die_with_parent(parent)
-        with suppress(OSError):
-            os.setpgid(0, 0)  # torchrun signals the rank's whole process group
+    # An orphaned worker would keep the rank's sockets open and hide its death from its peers.
+    isolate_worker(parent)
     # Warnings about image metadata would repeat in every epoch.
     warnings.filterwarnings("ignore", module=r"PIL\.")
 
@@ -196,7 +192,9 @@ class _CrashDetectingLoaderIter(_MultiProcessingDataLoaderIter):
                     raise  # the error is in this process, for example too many open files
             if wait(self._sentinels, 0):
                 self._kill_workers()
-                raise ChildProcessError(describe_exit(self._first_exited.exitcode or 0))
+                raise ChildProcessError(
+                    describe_exit(return_code(self._first_exited.exitcode or 0))
+                )
         self._kill_workers()
         raise ChildProcessError(f"stalled for {STALL_TIMEOUT_S:g} s")
 

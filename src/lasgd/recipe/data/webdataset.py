@@ -81,8 +81,9 @@ class WebDatasetFiles(ImageFiles):
         """Returns the contents of image file `index`, truncated to `max_bytes` if that is given."""
         shard, offset, size = self._locations[index].tolist()
         length = size if max_bytes is None else min(size, max_bytes)
-        with open(self._shards[shard], "rb", buffering=0) as file:
-            data = os.pread(file.fileno(), length, offset)
+        with open(self._shards[shard], "rb") as file:
+            file.seek(offset)
+            data = file.read(length)
         if max_bytes is None and len(data) < size:
             raise DataError("is truncated because its shard ends too early")
         return data
@@ -146,8 +147,8 @@ def _scan_shard(path: Path) -> Iterator[tuple[bytes, int, int, int]]:
                 key = f"{folder}/{key}"
                 if suffix == "cls":
                     length = min(member.size, MAX_LABEL_BYTES)
-                    text = os.pread(file.fileno(), length, member.offset_data)
-                    labels[key] = _parse_label(text, member.name)
+                    file.seek(member.offset_data)  # tarfile seeks again for the next member
+                    labels[key] = _parse_label(file.read(length), member.name)
                     continue
                 # An unsupported format never replaces another image of the same key. The suffix
                 # starts at the first dot, which excludes files such as KEY.mask.png.

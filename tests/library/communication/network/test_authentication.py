@@ -14,6 +14,7 @@ from lasgd.library.communication.network import authentication, sockets
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.system import listeners
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="blocking connections needs Linux")
 
@@ -87,10 +88,10 @@ def test_ipv6_sources_are_matched_by_their_full_address():
     except OSError:
         pytest.skip("IPv6 is not available")
     with listener:
-        sockets.block_connections(listener, "::2")
-        sockets.block_connections(listener, "1::1")
+        listeners.block_connections(listener, "::2")
+        listeners.block_connections(listener, "1::1")
         socket.create_connection(listener.getsockname()[:2], LIMIT_S).close()
-        sockets.block_connections(listener, "::1")
+        listeners.block_connections(listener, "::1")
         with pytest.raises(TimeoutError):
             socket.create_connection(listener.getsockname()[:2], 0.05)
 
@@ -98,9 +99,10 @@ def test_ipv6_sources_are_matched_by_their_full_address():
 @pytest.mark.processes
 def test_connections_can_be_blocked_without_privileges():
     script = (
-        "import os, socket; from lasgd.library.communication.network import sockets; listener = "
+        "import os, socket; from lasgd.library.communication.network import sockets; "
+        "from lasgd.library.system import listeners; listener = "
         "sockets.listen('127.0.0.1', 0);os.getuid() or os.setuid(65534); "
-        "sockets.block_connections(listener); client = socket.socket();client.settimeout(0.2); "
+        "listeners.block_connections(listener); client = socket.socket();client.settimeout(0.2); "
         "client.connect(listener.getsockname())"
     )
     result = subprocess.run(

@@ -19,6 +19,7 @@ from lasgd.library.communication.network import sockets
 from lasgd.library.communication.transport import gloo_port, gloo_transport
 from lasgd.library.communication.transport.gloo_process_group import GlooProcessGroup
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.system import listeners
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux", reason="only Linux closes a port that is in use"
@@ -47,13 +48,13 @@ def sums(members: list[GlooTransport]) -> list[float]:
 def ports(monkeypatch) -> list[int]:
     """Where the ranks' Gloo devices listen."""
     blocked: list[int] = []
-    block = sockets.block_connections
+    block = listeners.block_connections
 
     def record(listener):
         blocked.append(listener.getsockname()[1])
         block(listener)
 
-    monkeypatch.setattr(sockets, "block_connections", record)
+    monkeypatch.setattr(listeners, "block_connections", record)
     return blocked
 
 
@@ -81,7 +82,7 @@ def test_looking_for_ports_leaves_the_locks_on_files_alone(tmp_path):
     file = tmp_path / "locked"
     with open(file, "w") as mine:
         fcntl.lockf(mine, fcntl.LOCK_EX)
-        assert isinstance(sockets.find_listeners(), dict)
+        assert isinstance(listeners.find_listeners(), dict)
         script = (
             f"import fcntl; fcntl.lockf(open({str(file)!r}, 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
         )

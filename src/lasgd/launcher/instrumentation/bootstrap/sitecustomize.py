@@ -27,7 +27,7 @@ if __name__ == "sitecustomize":
         # This is the format of `rank_process.record_error`, which cannot be imported here.
         details = {"kind": "ConfigurationError", "text": text, "time_s": time.time()}
         report = {"message": {"message": text, "extraInfo": {"py_callstack": ""}}, "lasgd": details}
-        with open(os.environ["TORCHELASTIC_ERROR_FILE"], "w") as file:
+        with open(os.environ["TORCHELASTIC_ERROR_FILE"], "w", encoding="utf-8") as file:
             json.dump(report, file)
         os._exit(1)
 

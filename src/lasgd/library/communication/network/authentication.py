@@ -26,6 +26,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from lasgd.library.communication.network import sockets
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.system import listeners
 
 HANDSHAKE_TIMEOUT_S = 40.0
 """A handshake takes five round trips, each of which can take seconds on a saturated link."""
@@ -65,7 +66,7 @@ class _HandshakeLimiter:
         changed = blocked ^ self._blocked
         self._blocked = blocked
         for source, listener in itertools.product(changed, self.listeners.values()):
-            sockets.block_connections(listener, source, source in blocked)
+            listeners.block_connections(listener, source, source in blocked)
 
     def _record_event(self, event: Mapping[str, Any]) -> None:
         """Records that a connection has been accepted or closed."""
@@ -75,8 +76,8 @@ class _HandshakeLimiter:
             self.disconnected_s = time.monotonic()
             return
         # The connection may be closed by now, and its descriptor may have been reused.
-        with contextlib.suppress(OSError), sockets.borrow(descriptor) as connection:
-            if connection.family != socket.AF_UNIX:
+        with contextlib.suppress(OSError), listeners.borrow(descriptor) as connection:
+            if connection.family in (socket.AF_INET, socket.AF_INET6):
                 source = connection.getpeername()[0]
                 self._pending[descriptor] = (source, time.monotonic())
 

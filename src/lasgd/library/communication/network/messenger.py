@@ -18,6 +18,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+import psutil
 import zmq
 
 from lasgd.library.common.errors import ConfigurationError
@@ -72,8 +73,6 @@ MAX_CLOSED_CHANNELS = 256
 MAX_PEERS = 512
 """With this many peers, a messenger ignores names that it has not been given, because each may cost
 a socket."""
-DEFAULT_MEMORY_BYTES = 2**34
-"""The size of the machine's memory if the operating system does not report it."""
 DISCARDED_CHANNEL = "discard"
 """Its messages are acknowledged but never delivered, which allows measuring a link."""
 
@@ -595,6 +594,4 @@ def _max_unread_bytes() -> int:
 
     The limit is high, because a single message may hold a whole model.
     """
-    if not hasattr(os, "sysconf"):
-        return DEFAULT_MEMORY_BYTES // 2
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+    return psutil.virtual_memory().total // 2

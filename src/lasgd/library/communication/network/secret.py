@@ -12,12 +12,12 @@ import hashlib
 import os
 import re
 import secrets
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.system import private_files
 
 MIN_LENGTH = 16
 """Minimum number of characters. Recorded traffic allows offline guessing, so a short password is
@@ -25,7 +25,7 @@ too weak."""
 
 MAX_LENGTH = 4096
 
-_GENERATE_HINT = "Generate one with: python3 -c 'import secrets; print(secrets.token_hex(32))'"
+_GENERATE_HINT = 'Generate one with: python -c "import secrets; print(secrets.token_hex(32))"'
 
 
 class KeyPair(NamedTuple):
@@ -155,22 +155,15 @@ def private_folder() -> Path:
     """
     for folder in _user_folders():
         with contextlib.suppress(OSError):
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            status = folder.stat()
-            if (
-                status.st_uid == os.getuid()
-                and not status.st_mode & 0o022
-                and os.access(folder, os.W_OK)
-            ):
-                return folder
+            private_files.create_folder(folder)
+            return folder
     raise ConfigurationError(
         f"cannot create the private folder {_user_folders()[0]}. Set XDG_CACHE_HOME"
     )
 
 
 def _user_folders() -> tuple[Path, Path]:
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
-    return cache / "lasgd", Path(tempfile.gettempdir()) / f"lasgd-{os.getuid()}"
+    return private_files.cache_folder(), private_files.temporary_folder()
 
 
 def _read_or_create(path: Path) -> Secret:
@@ -178,16 +171,8 @@ def _read_or_create(path: Path) -> Secret:
 
     Raises OSError unless only the current user can access it.
     """
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    private_files.create_folder(path.parent)
     if not path.exists():
-        # Linking a complete file is atomic, so ranks that start together read the same secret.
-        with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # mode 0600
-            file.write(secrets.token_hex(32))
-            file.flush()
-            with contextlib.suppress(FileExistsError):  # another rank created it first
-                os.link(file.name, path)
-    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as file:
-        status = os.fstat(file.fileno())
-        if status.st_uid != os.getuid() or status.st_mode & 0o077:
-            raise PermissionError(f"{path} belongs to another user, or others can read it")
-        return Secret(file.read(MAX_LENGTH + 2), str(path))
+        # Ranks that start together must read the same secret, so the first file stays.
+        private_files.write(path, secrets.token_hex(32), overwrites=False)
+    return Secret(private_files.read(path, MAX_LENGTH + 2), str(path))

@@ -62,7 +62,7 @@ def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
             # a peer without a valid IP address stays unreachable
             with contextlib.suppress(OSError, ValueError):
                 status = probe.connect_ex((str(ipaddress.ip_address(host)), port))
-                if status in (0, errno.EINPROGRESS):
+                if status in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
                     selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
         while selector.get_map():
             ready = selector.select(max(0.0, deadline_s - time.monotonic()))

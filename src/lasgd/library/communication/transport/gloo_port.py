@@ -7,14 +7,13 @@ hundred of them exhaust the file descriptors, and Gloo then aborts the process.
 from __future__ import annotations
 
 import logging
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
 
-from lasgd.library.communication.network import sockets
+from lasgd.library.system import listeners
 
 _creation_lock = threading.Lock()
 
@@ -34,24 +33,22 @@ def listen(
     # Gloo does not expose its sockets, so they are identified as the listeners that appear during
     # this block.
     with _creation_lock:
-        existing = sockets.find_listeners()
+        existing = listeners.find_listeners()
         devices = []
         for binding in bindings:
             devices += [dist.ProcessGroupGloo.create_device(**binding) for _ in range(count)]
-        listeners = sockets.find_listeners().items() - existing.items()
+        opened = listeners.find_listeners().items() - existing.items()
     # Another thread has opened a port at the same time, and that one must not be blocked.
-    if len(listeners) > len(devices) and retries:
+    if len(opened) > len(devices) and retries:
         return listen(address, interfaces, count, retries - 1)
 
     def block_ports() -> None:
         try:
-            if len(listeners) != len(devices) and sys.platform == "linux":
-                raise OSError(
-                    f"found {len(listeners)} new listening sockets, expected {len(devices)}"
-                )
-            for descriptor, _ in listeners:
-                with sockets.borrow(descriptor) as listener:
-                    sockets.block_connections(listener)
+            if len(opened) != len(devices) and listeners.CAN_BLOCK:
+                raise OSError(f"found {len(opened)} new listening sockets, expected {len(devices)}")
+            for descriptor, _ in opened:
+                with listeners.borrow(descriptor) as listener:
+                    listeners.block_connections(listener)
         except OSError as error:
             logging.getLogger("lasgd").warning(
                 f"Gloo's ports stay open to any client ({error}); use a firewall"

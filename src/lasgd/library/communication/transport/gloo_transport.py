@@ -19,7 +19,6 @@ import torch.distributed as dist
 from msgspec import Meta
 from torch import Tensor
 
-from lasgd.library.common.cpu_cores import usable_cores
 from lasgd.library.common.errors import PeerError
 from lasgd.library.common.protocol import Label, PositiveCount, decode_all, decode_text, encode
 from lasgd.library.communication.network import interfaces
@@ -39,6 +38,7 @@ from lasgd.library.communication.transport.gloo_process_group import (
 )
 from lasgd.library.communication.transport.store_exchange import StoreExchange
 from lasgd.library.communication.transport.zmq_p2p import ZmqP2PTransport
+from lasgd.library.system.cpu_cores import usable_cores
 
 MAX_CONNECT_ATTEMPTS = 5
 """How often the ranks try to connect when an unauthenticated client takes a peer's connection."""

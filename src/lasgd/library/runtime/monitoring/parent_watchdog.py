@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.system.process_groups import is_parent_alive
 
 
 class ParentWatchdog(RuntimeComponent):
@@ -24,8 +25,7 @@ class ParentWatchdog(RuntimeComponent):
 
     def step_done(self) -> None:
         """Asks all ranks to stop, like `Averaging.stop`, if torchrun has died."""
-        # The operating system gives an orphan a new parent.
-        if self._parent_pid is None or os.getppid() == self._parent_pid:
+        if self._parent_pid is None or is_parent_alive(self._parent_pid):
             return
         self._parent_pid = None
         if self._leave is None:

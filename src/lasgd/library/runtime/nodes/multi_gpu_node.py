@@ -11,7 +11,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from lasgd.library.common.cpu_cores import ranks_sharing_cores, usable_cores
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Rank, decode_all, encode
 from lasgd.library.communication.network.store import PrefixStore
@@ -20,6 +19,7 @@ from lasgd.library.communication.rendezvous.torchrun import wait_rendezvous, wai
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.library.system.cpu_cores import ranks_sharing_cores, usable_cores
 
 Nodes = tuple[tuple[int, ...], ...]
 """The ranks of every node in torch's default process group, which in an elastic run spans only one

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-import resource
 import sys
 from pathlib import Path
 
 import psutil
+
+from lasgd.library.system import host
+
+if sys.platform != "win32":
+    import resource
 
 CGROUP = Path("/sys/fs/cgroup")
 
@@ -14,6 +18,8 @@ CGROUP = Path("/sys/fs/cgroup")
 def available_bytes() -> int:
     """Returns the memory that this process may still allocate on its machine and in its cgroup."""
     available = psutil.virtual_memory().available
+    if not host.IS_LINUX:
+        return available
     try:
         limit = int((CGROUP / "memory.max").read_text())
         used = int((CGROUP / "memory.current").read_text())
@@ -27,5 +33,7 @@ def available_bytes() -> int:
 
 def peak_bytes() -> int:
     """Returns the largest resident size that this process has had."""
+    if sys.platform == "win32":
+        return psutil.Process().memory_info().peak_wset
     unit_bytes = 1 if sys.platform == "darwin" else 1024
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes

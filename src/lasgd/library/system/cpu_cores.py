@@ -19,6 +19,6 @@ def ranks_sharing_cores(environment: Mapping[str, str] = os.environ) -> int:
 
 def usable_cores() -> int:
     """Returns the number of CPU cores in the affinity mask of this process."""
-    if hasattr(os, "sched_getaffinity"):  # macOS lacks it
+    if hasattr(os, "sched_getaffinity"):  # only Linux has it
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1

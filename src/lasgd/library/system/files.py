@@ -1,0 +1,123 @@
+"""Renames, locks and links, for which Windows has other rules than Linux and macOS."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from lasgd.library.system import host
+
+if sys.platform == "win32":
+    from lasgd.library.system import win32
+else:
+    import fcntl
+
+RENAME_TIMEOUT_S = 5.0
+RENAME_INTERVAL_S = 0.02
+
+
+def replace(source: Path, target: Path) -> None:
+    """Renames a file or folder atomically, and replaces a file at `target`. Raises OSError.
+
+    Windows refuses while any process has either one open, as `lasgd watch` and virus scanners do
+    for a moment. There, it tries for up to `RENAME_TIMEOUT_S`.
+    """
+    attempts = round(RENAME_TIMEOUT_S / RENAME_INTERVAL_S) if host.IS_WINDOWS else 0
+    for _ in range(attempts):
+        with contextlib.suppress(PermissionError):
+            return os.replace(source, target)
+        time.sleep(RENAME_INTERVAL_S)
+    os.replace(source, target)
+
+
+def sync_folder(path: Path) -> None:
+    """Makes the renames in a folder durable. Windows has no such call, but journals them."""
+    if host.IS_WINDOWS:
+        return
+    folder = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    except OSError as error:
+        # The shared folders of virtual machines do not support it.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+    finally:
+        os.close(folder)
+
+
+@contextlib.contextmanager
+def open_for_locking(path: Path) -> Iterator[int]:
+    """Yields a descriptor with which `try_lock` locks an existing file or folder.
+
+    The filelock package cannot serve here, because it has no shared locks and none for folders.
+    """
+    if not path.is_dir():
+        descriptor = os.open(path, os.O_RDWR)  # NFS locks need write access
+    elif host.IS_WINDOWS:
+        # Windows cannot lock a folder. A file takes its place, outside so that it stays empty.
+        key = hashlib.sha256(os.fsencode(os.path.normcase(path.resolve()))).hexdigest()[:32]
+        stand_in = Path(tempfile.gettempdir(), "lasgd-locks", key)
+        stand_in.parent.mkdir(exist_ok=True)
+        descriptor = os.open(stand_in, os.O_RDWR | os.O_CREAT)
+    else:
+        descriptor = os.open(path, os.O_RDONLY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def try_lock(descriptor: int, is_shared: bool) -> bool:
+    """Takes a lock that ends with the descriptor. Returns False if another one conflicts with it.
+
+    Raises OSError on a file system without locks.
+    """
+    if sys.platform == "win32":
+        return win32.try_lock(descriptor, is_shared)
+    mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
+
+
+def unlock(descriptor: int) -> None:
+    """Releases the lock of `try_lock`, also for the processes that have inherited it."""
+    if sys.platform == "win32":
+        win32.unlock(descriptor)
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def can_create_symlinks() -> bool:
+    """Returns whether this user may create symbolic links, which is a privilege on Windows."""
+    if not host.IS_WINDOWS:
+        return True
+    with tempfile.TemporaryDirectory() as folder, contextlib.suppress(OSError):
+        link = Path(folder, "link")
+        link.symlink_to("target")
+        return link.is_symlink()
+    return False
+
+
+def is_executable(path: str) -> bool:
+    """Returns whether the system can start a file by itself, without being told the interpreter."""
+    if host.IS_WINDOWS:
+        return path.lower().endswith((".exe", ".com", ".bat", ".cmd"))
+    return os.access(path, os.X_OK)
+
+
+def fits_shared_memory(num_bytes: int) -> bool:
+    """Returns whether there is room in shared memory, of which containers have little."""
+    if not host.IS_LINUX:
+        return True
+    return shutil.disk_usage("/dev/shm").free > num_bytes

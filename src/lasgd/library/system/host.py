@@ -1,0 +1,118 @@
+"""Which operating system this is, and what it reports about the machine."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import sys
+import threading
+import weakref
+from pathlib import Path
+
+if sys.platform != "win32":
+    import resource
+
+IS_LINUX = sys.platform == "linux"
+IS_WINDOWS = sys.platform == "win32"
+NAME = {"linux": "Linux", "darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
+
+WORKER_START_METHOD = "fork" if IS_LINUX else "spawn"
+"""How data loader workers are started. Windows cannot fork, and on macOS it is unsafe."""
+
+HOSTS_FILE = r"C:\Windows\System32\drivers\etc\hosts" if IS_WINDOWS else "/etc/hosts"
+
+WANTED_OPEN_FILES = 4096
+"""A rank needs several descriptors for each other rank. macOS starts processes with 256."""
+
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+NETWORK_NAMESPACE = Path("/proc/self/ns/net")
+
+
+def loopback_id() -> str | None:
+    """Returns a random value that is equal for the processes that share a loopback interface.
+
+    Only Linux provides one. Elsewhere the result is None, also under Wine, which can read /proc.
+    """
+    if IS_LINUX:
+        # Linux draws a value at each boot, which its containers share.
+        with contextlib.suppress(OSError):
+            return BOOT_ID.read_text(encoding="ascii") + os.readlink(NETWORK_NAMESPACE)
+    return None
+
+
+def loopback_interface() -> str | None:
+    """Returns the name under which Gloo finds the loopback interface, or None if there is none."""
+    if IS_WINDOWS:
+        return None
+    return "lo" if IS_LINUX else "lo0"
+
+
+def cpu_name() -> str:
+    """Returns the model of the processor, or at least its architecture."""
+    if IS_LINUX:
+        with (
+            contextlib.suppress(OSError),
+            open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines,
+        ):
+            for line in lines:
+                key, _, value = line.partition(":")
+                if key.strip() == "model name":
+                    return value.strip()
+    return platform.processor() or platform.machine()
+
+
+def has_nvidia_gpu() -> bool:
+    """Returns whether NVIDIA's driver has found a GPU, whether or not PyTorch can use it."""
+    if IS_WINDOWS:
+        return Path(os.environ.get("SYSTEMROOT", ""), "System32", "nvcuda.dll").exists()
+    return any(Path("/dev").glob("nvidia[0-9]*"))
+
+
+def raise_open_file_limit() -> int | None:
+    """Lets this process and its children open `WANTED_OPEN_FILES` files, if the system permits.
+
+    Returns the resulting limit, or None if there is none.
+    """
+    if sys.platform == "win32":
+        return None
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return None
+    wanted = WANTED_OPEN_FILES
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft < wanted:
+        # macOS may refuse a value below the hard limit, too.
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+class CpuWaitMeter:
+    """Measures how long the Python threads of this process wait for a CPU. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._schedstats: dict[int, int] = {}  # file descriptors, by thread id
+        self._wait_ns: dict[int, int] = {}  # cumulative, by thread id
+
+    def total_s(self) -> float:
+        """Returns the total time so far. It is 0 except on Linux."""
+        if not IS_LINUX:
+            return 0.0
+        # After a fork, `native_id` still refers to the parent's thread, so query the current
+        # thread's id.
+        thread_ids = {threading.get_native_id()}
+        thread_ids.update(thread.native_id or 0 for thread in threading.enumerate())
+        for thread_id in thread_ids:
+            with contextlib.suppress(OSError, IndexError, ValueError):  # the thread has exited
+                fields = os.pread(self._schedstat(thread_id), 100, 0).split()
+                self._wait_ns[thread_id] = int(fields[1])  # the time spent on a run queue
+        return sum(self._wait_ns.values()) / 1e9
+
+    def _schedstat(self, thread: int) -> int:
+        """Returns a descriptor of the file in which Linux reports a thread's scheduling times."""
+        if thread not in self._schedstats:
+            self._schedstats[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
+            weakref.finalize(self, os.close, self._schedstats[thread])
+        return self._schedstats[thread]

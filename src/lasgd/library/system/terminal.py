@@ -1,0 +1,52 @@
+"""The encoding of a command's output, and the quoting of commands that the user is to paste."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterable
+
+from lasgd.library.system import host
+
+_PLAIN_WORD = re.compile(r"[\w+=:./-][\w@+=:,./-]*")
+"""A word that sh, cmd.exe and PowerShell all leave as it is."""
+_SPECIAL_IN_DOUBLE_QUOTES = re.compile(r'["$`!%\n]|\\\\|\\$')
+"""What any of them interprets between double quotes."""
+
+
+def quote_command(words: Iterable[str]) -> str:
+    """Returns a command line that sh, cmd.exe and PowerShell all split into `words`.
+
+    The user may paste it on another system. For the rare word that no notation protects in all
+    three, it uses that of sh, or on Windows that of PowerShell.
+    """
+    return " ".join(map(_quote, words))
+
+
+def _quote(word: str) -> str:
+    if _PLAIN_WORD.fullmatch(word):
+        return word
+    if not _SPECIAL_IN_DOUBLE_QUOTES.search(word):
+        return f'"{word}"'
+    if host.IS_WINDOWS:
+        return "'" + word.replace("'", "''") + "'"
+    return shlex.quote(word)
+
+
+def portable_path(word: str) -> str:
+    """Returns `word` with forward slashes, which every system accepts, if it is a relative path."""
+    if os.path.exists(word) and not os.path.isabs(word):
+        return word.replace(os.sep, "/")
+    return word
+
+
+def use_utf8_output() -> None:
+    """Makes redirected output UTF-8 on Windows, whose default cannot encode most characters."""
+    if not host.IS_WINDOWS or os.environ.get("PYTHONIOENCODING"):
+        return
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors="backslashreplace")
