@@ -115,7 +115,7 @@ def weights() -> Process:
 
 
 def weights_seeds() -> list[bytes]:
-    listing = b"".join(Pieces([torch.ones(3), torch.zeros(2)]).digests)
+    listing = Pieces([torch.ones(3), torch.zeros(2)]).listing
     return [sequence(1, "other", listing, b"\0"), sequence(0, "other", b"", b"\x80")]
 
 
@@ -151,8 +151,8 @@ def filled_buffers() -> Process:
 
 
 def filled_buffer_seeds() -> list[bytes]:
-    listing = b"".join(Pieces([torch.ones(3)]).digests)
-    shapes = {"table": "[3] torch.float32"}
+    listing = Pieces([torch.ones(3)]).listing
+    shapes = {"table": "[3] float32"}
     return [sequence([True, shapes], listing, b"\0"), sequence([False, shapes], b"", b"\x80")]
 
 
@@ -205,7 +205,7 @@ def checkpoint_files() -> Process:
 
 
 def checkpoint_file_seeds() -> list[bytes]:
-    pieces = digest(b"abc") + digest(b"de")
+    pieces = b"\0" + digest(b"abc") + digest(b"de")
     return [sequence(100, ["summary", True], [3, 2], pieces, b"\0")]
 
 

@@ -141,8 +141,8 @@ def test_an_optimizer_that_cannot_work_is_refused_before_any_other_rank_hears_of
             r"'weight' float32 \(2, 3\) on rank 0, 'weight' float32 \(6, 1\) on rank 2",
         ),
         (
-            lambda: nn.Linear(3, 2).bfloat16(),
-            r"weight' float32 \(2, 3\) on rank 0, 'weight' bfloat16 \(2, 3\)",
+            lambda: nn.Linear(3, 2).double(),
+            r"weight' float32 \(2, 3\) on rank 0, 'weight' float64 \(2, 3\)",
         ),
         (lambda: nn.Sequential(nn.Linear(3, 3)), r"'0.weight' float32 \(3, 3\) on rank 2"),
     ],

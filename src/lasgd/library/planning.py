@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import itertools
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Literal, NamedTuple
 
 from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.arguments import AttachArguments
-from lasgd.library.common.protocol import PROTOCOL_VERSION, Amount, decode
+from lasgd.library.common.protocol import PROTOCOL_VERSION, Amount, decode, decode_all, encode
 from lasgd.library.common.torch_distributed import gloo_system
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.checks import check_budget
 from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.outer_momentum import MIN_FRAGMENTS, check_momentum, default_outer_settings
+from lasgd.library.core.outer_momentum import (
+    MIN_FRAGMENTS,
+    check_momentum,
+    default_outer_settings,
+    has_low_precision,
+    with_precisions,
+)
 from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from lasgd.library.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.library.runtime.nodes.role import Role
@@ -38,12 +45,14 @@ def wait_plan(
     """Decides which tensors are averaged, and with which outer momentum. Collective."""
     batch_size = role.wait_batch_size(arguments.batch_size)
     layout = _create_layout(arguments, role)
+    low_precision = _wait_low_precision(arguments, role, group)
     world_size = group.policy.planned_world_size(group.world_size)
     can_adapt = arguments.algorithm.supports_outer_momentum and world_size > 1
     adapts_steps = arguments.adapt_steps and can_adapt
 
     if adapts_steps:
-        algorithm = _derive_momentum(arguments, world_size, role.max_fragments(layout))
+        max_fragments = role.max_fragments(layout)
+        algorithm = _derive_momentum(arguments, world_size, max_fragments, low_precision)
         algorithm = _wait_agreed_momentum(algorithm, arguments, role, group)
     else:
         algorithm = arguments.algorithm
@@ -70,6 +79,7 @@ def wait_plan(
         has_other_saver=files.is_recorded or program is not None,
         model_file=files.model_file,
         program=program,
+        low_precision=low_precision,
     )
 
 
@@ -145,12 +155,33 @@ def _param_groups(arguments: AttachArguments) -> list[dict[str, Any]]:
     return [group for optimizer in arguments.optimizers for group in optimizer.param_groups]
 
 
-def _derive_momentum(arguments: AttachArguments, world_size: int, max_fragments: int) -> Algorithm:
+def _wait_low_precision(arguments: AttachArguments, role: Role, group: RankGroup) -> list[bool]:
+    """Returns for each parameter group whether it has 16 bits on any initial rank. Collective."""
+    own = encode([has_low_precision(param_group) for param_group in _param_groups(arguments)])
+    timeout_s = arguments.config.start_timeout_s
+
+    def exchange() -> list[bool]:
+        if group.is_joining:
+            stored = group.rendezvous.share_startup_value("run precisions", own) or own
+            return decode(stored, "the lighthouse", "the precisions", schema=list[bool])
+        payloads = group.wait_exchange("precisions", own, timeout_s)
+        rows = decode_all(payloads, group.members, "its precisions", schema=list[bool])
+        agreed = [any(column) for column in itertools.zip_longest(*rows)]
+        group.rendezvous.share_startup_value("run precisions", encode(agreed))
+        return agreed
+
+    agreed = group.wait_retrying(exchange, timeout_s) if role.is_member else None
+    return role.wait_first("precisions", agreed)
+
+
+def _derive_momentum(
+    arguments: AttachArguments, world_size: int, max_fragments: int, low_precision: Sequence[bool]
+) -> Algorithm:
     """Returns the algorithm with the outer momentum and the boost that suit the optimizers.
 
     Raises ConfigurationError if the combination of local and outer momentum is unstable.
     """
-    param_groups = _param_groups(arguments)
+    param_groups = with_precisions(_param_groups(arguments), low_precision)
     given = arguments.config.algorithm_settings
     fragments = arguments.config.fragments
     if max_fragments != MIN_FRAGMENTS:  # a very small model has fewer than outer momentum needs

@@ -343,6 +343,8 @@ MAY_DIFFER = frozenset(
         "timeout_s",
         "start_timeout_s",
         "device",
+        "precision",
+        "channels_last",
         "averages_on",
         "checkpoint_every_s",
         "compile",

@@ -25,8 +25,9 @@ def receive(scratch, sizes, summary="0" * 40):
     """Returns the result of `wait_newest` on a rank whose peer sends `sizes` and a file of three
     bytes.
     """
+    listing = b"\0" + digest(b"abc")
     return wait_newest(
-        group_of(sequence(100, [summary, True], sizes, digest(b"abc"), b"\0")), None, scratch, 1.0
+        group_of(sequence(100, [summary, True], sizes, listing, b"\0")), None, scratch, 1.0
     )
 
 

@@ -561,11 +561,11 @@ def test_gradients_are_sent_whole_with_zeros_for_missing_ones_and_the_buffers_be
     replica = Replica(model, RankCounters(1))
     sent = replica.gradient()
     assert sent.is_gradient and sent.weight == 1.0
-    assert sent.values.tolist() == [0.5, -0.5, 0.0, 2.0, 5.0]  # fine, unused, coarse, buffer
+    assert sent.values.tolist() == [0.5, -0.5, 2.0, 0.0, 5.0]  # fine, coarse, unused, buffer
     replica.set_gradient(AllReduceResult(torch.tensor([1.0, 2.0, 3.0, 4.0, 6.0]), torch.empty(0)))
     assert model.fine.grad.tolist() == [1.0, 2.0]
-    assert model.unused.grad.tolist() == [3.0]
-    assert (model.coarse.grad.dtype, model.coarse.grad.item()) == (torch.bfloat16, 4.0)
+    assert model.unused.grad.tolist() == [4.0]
+    assert (model.coarse.grad.dtype, model.coarse.grad.item()) == (torch.bfloat16, 3.0)
     assert model.seen.tolist() == [6.0]
     assert model.fine.tolist() == [1.0, 2.0], "parameters are the optimizer's"
 

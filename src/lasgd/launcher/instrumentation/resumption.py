@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.launcher.instrumentation.messages import say
+from lasgd.library.common.precision import common_dtype_name
 from lasgd.library.common.protocol import Count
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.runtime.membership.broadcast import wait_broadcast
@@ -46,7 +47,7 @@ def wait_newest_weights(
     Collective. Raises PeerError.
     """
     tensors = list(unique_state(model).values())
-    signature = [(tensor.shape, tensor.dtype) for tensor in tensors]
+    signature = [(list(tensor.shape), common_dtype_name(tensor.dtype)) for tensor in tensors]
     structure = zlib.crc32(repr(signature).encode())
 
     def synchronize() -> None:

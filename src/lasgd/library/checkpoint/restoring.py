@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch.optim import Optimizer
 
 from lasgd.library.checkpoint.node_state import StateExchange
@@ -19,6 +20,8 @@ from lasgd.library.common.protocol import RandomId
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.data.local_loader import estimate_states
 from lasgd.library.runtime.rank_runtime import RankRuntime
+
+_IMPLEMENTATION_OPTIONS = ("foreach", "fused", "capturable")
 
 
 class CheckpointRestorer:
@@ -168,7 +171,8 @@ class CheckpointRestorer:
         for name, optimizer in optimizers_in(self._objects).items():
             saved_groups = self._loaded[name]["param_groups"]
             for group, saved in zip(optimizer.param_groups, saved_groups, strict=False):
-                group.update({key: value for key, value in saved.items() if key != "params"})
+                values = _with_own_implementation(saved, group)
+                group.update({key: value for key, value in values.items() if key != "params"})
 
     def release_loaded(self) -> None:
         """Frees the loaded states, which are out of date after a step."""
@@ -206,6 +210,8 @@ class CheckpointRestorer:
         elif has_other_budget and follows_steps(stateful):
             # Its state dict would bring back the length of the old schedule.
             replay_scheduler(stateful, state)
+        elif isinstance(stateful, torch.GradScaler) and not state:
+            pass  # it was disabled on the machine that saved it, so this one starts anew
         else:
             stateful.load_state_dict(state)
 
@@ -220,7 +226,10 @@ class CheckpointRestorer:
                 "again, with new state"
             )
             state = _first_groups(state, num_groups)
-        optimizer.load_state_dict(state)
+        # `load_state_dict` places the step counts according to the implementation in `state`.
+        pairs = zip(optimizer.param_groups, state["param_groups"], strict=False)
+        groups = [_with_own_implementation(saved, own) for own, saved in pairs]
+        optimizer.load_state_dict(state | {"param_groups": groups})
 
         # A run that has stopped at the very end of an epoch resumes with `scheduler.step()`.
         # PyTorch would warn that the optimizer has never stepped, because its state dict does not
@@ -230,6 +239,15 @@ class CheckpointRestorer:
             # A scheduler that is created later starts from this value.
             for group in optimizer.param_groups:
                 group["lr"] = group.get("initial_lr", group["lr"])
+
+
+def _with_own_implementation(saved: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a `saved` parameter group with the options of `own` that depend on the machine.
+
+    Those are the choice of the kernels, and the options that the saving PyTorch did not have.
+    """
+    kept = {key: own[key] for key in own if key in _IMPLEMENTATION_OPTIONS or key not in saved}
+    return {**saved, **kept}
 
 
 def _first_groups(state: Mapping[str, Any], num_groups: int) -> dict[str, Any]:

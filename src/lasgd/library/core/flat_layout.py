@@ -1,11 +1,10 @@
 """Maps a model's averaged tensors to one flat vector, and partitions that vector into fragments.
 
-The vector holds, in this order, the trainable parameters of its own dtype, those of a lower
-precision (bf16 in a float32 vector), and the buffers. Those are the floating-point ones, and
-boolean masks in the shape of a parameter. Buffers that contain infinity, such as attention masks,
-are excluded, and so are the singular vectors of spectral normalization.
+The vector holds the trainable parameters and then the buffers. Those are the floating-point ones,
+and boolean masks in the shape of a parameter. Buffers that contain infinity, such as attention
+masks, are excluded, and so are the singular vectors of spectral normalization.
 
-Offsets follow each tensor's logical order rather than its memory format, so they are equal on all
+Offsets depend neither on a tensor's memory format nor on its precision, so they are equal on all
 ranks. Fragment boundaries fall between rows (indices of the first dimension), because a range of
 rows is a view for any strides. A complex tensor takes two elements per number, as in
 `torch.view_as_real`.
@@ -28,6 +27,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.precision import common_dtype_name
 from lasgd.library.core.float64_buffers import keep_if_rounded
 from lasgd.library.core.masks import is_mask, replace_mask
 
@@ -37,7 +37,7 @@ MAX_FINITE = 1e30
 
 
 class Section(IntEnum):
-    """The three kinds of tensor in the flat vector, in storage order."""
+    """The three kinds of tensor in the flat vector."""
 
     EXACT = 0  # parameters of the vector's precision
     LOW_PRECISION = 1  # parameters of a lower precision: the residual keeps their rounding error
@@ -268,17 +268,14 @@ class FlatLayout:
         """The number of elements in the flat vector, written D in shapes."""
 
     def _create_slots(self, parameters: list[_ModelTensor]) -> tuple[TensorSlot, ...]:
-        """Assigns consecutive offsets to the `parameters` and the buffers, section by section."""
-        exact = [p for p in parameters if p.tensor.dtype.to_real() == self.dtype]
-        low_precision = [p for p in parameters if p.tensor.dtype.to_real() != self.dtype]
-        sections = {
-            Section.EXACT: exact,
-            Section.LOW_PRECISION: low_precision,
-            Section.BUFFER: self._buffers,
-        }
+        """Assigns consecutive offsets to the `parameters` and then to the buffers."""
+        runs = [
+            (section, list(tensors))
+            for section, tensors in itertools.groupby(parameters, self._section_of)
+        ]
         slots = []
         offset = 0
-        for section, tensors in sections.items():
+        for section, tensors in [*runs, (Section.BUFFER, self._buffers)]:
             for name, owner, key, tensor in tensors:
                 values = real_view(tensor)
                 # A buffer keeps its place in a later layout, even if it has been resized since.
@@ -301,6 +298,11 @@ class FlatLayout:
                 slots.append(slot)
                 offset = slot.end
         return tuple(slots)
+
+    def _section_of(self, parameter: _ModelTensor) -> Section:
+        if parameter.tensor.dtype.to_real() == self.dtype:
+            return Section.EXACT
+        return Section.LOW_PRECISION
 
     def find_masks(self) -> None:
         """Adds the buffers that are masks by now to `masks`. Training thread only. Synchronizes."""
@@ -421,10 +423,7 @@ class FlatLayout:
 
         It must be equal on all ranks.
         """
-        return [
-            (slot.name, list(slot.shape), str(slot.dtype).removeprefix("torch."))
-            for slot in self.slots
-        ]
+        return [(slot.name, list(slot.shape), common_dtype_name(slot.dtype)) for slot in self.slots]
 
     def digest(self) -> str:
         """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
@@ -537,7 +536,7 @@ def _check_parameters(parameters: list[_ModelTensor]) -> None:
 
 def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
     """Returns the name, shape and dtype of a tensor, for comparison across ranks."""
-    return name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")
+    return name, list(tensor.shape), common_dtype_name(tensor.dtype)
 
 
 def local_tensor(tensor: Tensor) -> Tensor:

@@ -72,14 +72,13 @@ class FragmentViews:
         if device_buffer is not None:
             self._device_residual = device_buffer[: fragment.size]
 
-        # A fragment holds exact parameters, then low-precision parameters, and then buffers.
+        # A fragment holds parameters and then buffers.
         sizes = dict.fromkeys(Section, 0)
         for rows in fragment.rows:
             sizes[rows.slot.section] += rows.end - rows.begin
         buffer_size = sizes[Section.BUFFER]
-        self._exact_end = sizes[Section.EXACT]
         self.parameter_end = fragment.size - buffer_size
-        self.has_low_precision = self._exact_end < self.parameter_end
+        self.has_low_precision = sizes[Section.LOW_PRECISION] > 0
         self.residual_parameters = self.residual[: self.parameter_end]
         self.residual_buffers = self.residual[self.parameter_end :]
         self.sent_parameters = self.sent[: self.parameter_end]
@@ -188,7 +187,9 @@ class FragmentViews:
         # The residual stays in use, so the parts that have been applied must be zero.
         self._device_residual[self.parameter_end :].zero_()
         if not skipped:
-            self._device_residual[: self._exact_end].zero_()
+            for group in self.parameter_groups:
+                if group.section is Section.EXACT:
+                    torch._foreach_zero_(group.device_residual)
         if is_offloaded:
             self.residual.copy_(self._device_residual, non_blocking=True)
         return True
@@ -218,7 +219,7 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
     elif group.section is Section.EXACT:
         torch._foreach_add_(tensors, residuals)
         if skipped:
-            # Skipped tensors lie in between, so the caller cannot zero this section as a whole.
+            # Skipped tensors lie in between, so the caller cannot zero this group as a whole.
             torch._foreach_zero_(residuals)
     else:
         # x <- round(x + r) ; r <- (x + r) - round(x + r)

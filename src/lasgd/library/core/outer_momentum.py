@@ -82,6 +82,8 @@ DEFAULT_BOOST = 3.0
 REFERENCE_MOMENTUM = 0.8
 """The strength that `boost="auto"` uses, and the outer momentum up to which it does."""
 
+_LOW_PRECISION_KEY = "lasgd_low_precision"
+
 BoostStrength = float | Literal["auto"]
 """The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the
 world size."""
@@ -168,7 +170,7 @@ def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) 
 def max_outer_momentum(group: Hyperparameters, ranks: int) -> float:
     """Returns the largest default outer momentum for the parameters of one group."""
     # Outer momentum shortens the local steps, and short steps round to nothing in 16 bits.
-    is_low_precision = _is_low_precision(group)
+    is_low_precision = has_low_precision(group)
     if is_normalized(group):
         momentum = group["betas"][0] if "betas" in group else group["momentum"]
         outer_momentum = min(momentum, MAX_OUTER_MOMENTUM_WITH_ADAM)
@@ -183,8 +185,23 @@ def max_outer_momentum(group: Hyperparameters, ranks: int) -> float:
     return round(1 - (1 - momentum) / (1 - local_momentum), 9)
 
 
-def _is_low_precision(group: Hyperparameters) -> bool:
+def with_precisions(
+    groups: Sequence[Hyperparameters], low_precision: Sequence[bool]
+) -> list[Hyperparameters]:
+    """Returns copies of `groups` for which `has_low_precision` returns the given values.
+
+    All ranks need the same outer momentum, even if their parameters have different dtypes. Groups
+    without a value are unchanged.
+    """
+    pairs = zip(groups, low_precision, strict=False)
+    marked = [{**group, _LOW_PRECISION_KEY: is_low} for group, is_low in pairs]
+    return [*marked, *groups[len(marked) :]]
+
+
+def has_low_precision(group: Hyperparameters) -> bool:
     """Returns whether most of a group's trainable elements have fewer than 32 bits."""
+    if _LOW_PRECISION_KEY in group:
+        return group[_LOW_PRECISION_KEY]
     parameters = group.get("params", ())
     # Some loops set requires_grad only for the duration of each backward pass.
     trainable = [p for p in parameters if p.requires_grad] or parameters

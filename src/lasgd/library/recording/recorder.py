@@ -210,10 +210,11 @@ class Recorder(RuntimeComponent):
         def gather() -> None:
             nonlocal reports, are_identical
             reports = self._wait_reports()
-            digest = layout.content_digest().encode()
+            dtypes = sorted({str(slot.dtype) for slot in layout.slots})
+            digest = " ".join([*dtypes, layout.content_digest()]).encode()
             digests = self._group.wait_exchange("final digest", digest, timeout_s)
             if not was_stopped:  # a stopped run need not end with equal replicas
-                are_identical = len(set(digests)) == 1
+                are_identical = _are_identical(digests)
 
         with self._warn_on_error("could not gather the reports of all ranks: "):
             self._group.wait_retrying(gather, REPORT_TIMEOUT_S)
@@ -451,3 +452,17 @@ class Recorder(RuntimeComponent):
             yield
         except LasgdError as error:
             self.warnings.add(f"{prefix}{error}")
+
+
+def _are_identical(digests: Sequence[bytes]) -> bool | None:
+    """Compares the final weights of the ranks, given the dtypes and the digest of each.
+
+    Returns None if they differ only between ranks of different precisions.
+    """
+    versions = set(digests)
+    if len(versions) == 1:
+        return True
+    precisions = {digest.rpartition(b" ")[0] for digest in versions}
+    if len(precisions) == len(versions):
+        return None
+    return False

@@ -53,3 +53,5 @@ class RunPlan:
     model_file: Path | None
     """Where a recorder writes the final model by itself."""
     program: UnchangedProgram | None
+    low_precision: Sequence[bool] = ()
+    """For each parameter group, whether it has 16 bits on any initial rank."""

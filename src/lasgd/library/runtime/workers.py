@@ -246,6 +246,7 @@ class RankWorkers:
             plan.algorithm.outer_momentum,
             plan.algorithm.boost,
             limits_momentum="outer_momentum" not in (plan.config.algorithm_settings or {}),
+            low_precision=plan.low_precision,
             local=[parameter for name, parameter in parameters if name in plan.layout.local],
             lr_scale=self.sync.lr_scale,
         )

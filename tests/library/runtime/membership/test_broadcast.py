@@ -88,7 +88,7 @@ def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_back
     assert all(map(torch.equal, tensors[1], make(0)))
 
 
-def test_ranks_with_equal_weights_start_after_one_exchange_of_digests(received):
+def test_ranks_with_equal_weights_start_after_exchanging_precisions_and_digests(received):
     models = [adapted_model(0, 0) for _ in range(3)]
 
     def rank(group: lasgd.RankGroup) -> None:
@@ -99,7 +99,7 @@ def test_ranks_with_equal_weights_start_after_one_exchange_of_digests(received):
 
     on_all_ranks(3, rank)
     assert received.keys() == {"exchanges", "exchanged"}
-    assert received["exchanges"] == 1 and received["exchanged"] < 100
+    assert received["exchanges"] == 2 and received["exchanged"] < 110
 
 
 def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received, tmp_path):

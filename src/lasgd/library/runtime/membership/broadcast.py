@@ -3,6 +3,8 @@
 The source lists the digests of its pieces, every rank answers which ones it lacks, and those travel
 in chunks. Timeouts apply to each chunk. A piece that has arrived stays, so a transfer that is
 repeated with another source continues.
+
+Tensors travel in the precision of the source. A rank with another one converts them.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from msgspec import Meta
 from torch import Tensor
 
 from lasgd.library.common.errors import format_ranks
+from lasgd.library.common.precision import INTERCHANGEABLE_DTYPES
 from lasgd.library.common.protocol import Count, Label, require
 from lasgd.library.common.transfer_progress import TransferProgress
 from lasgd.library.communication.rendezvous.group import RankGroup
@@ -39,6 +42,10 @@ DIGEST_BYTES = LENGTH_BYTES + HASH_BYTES
 
 MAX_RESIZED_ELEMENTS = 2**20
 """Limits the memory that another rank can make this rank allocate for a resized buffer."""
+
+_PRECISIONS = dict(enumerate(INTERCHANGEABLE_DTYPES, start=1))
+_END_OF_PRECISIONS = b"\0"
+_WRONG_SIZES = "they do not have the expected sizes"
 
 _Shapes = list[Annotated[list[Count], Meta(max_length=64)]]
 
@@ -59,18 +66,42 @@ class Pieces:
 
     def __init__(self, tensors: Iterable[Tensor], piece_bytes: int = PIECE_BYTES):
         """The pieces are views of contiguous tensors, and of CPU copies of the others."""
+        self._tensors = [tensor.detach() for tensor in tensors if tensor.numel()]
+        self._piece_bytes = piece_bytes
+        codes = {dtype: code for code, dtype in _PRECISIONS.items()}
+        dtypes = [tensor.dtype for tensor in self._tensors]
+        self.precisions = bytes(codes[dtype] for dtype in dtypes if dtype in codes)
+        """One byte for each tensor whose dtype may differ between ranks."""
+        self._split(self.precisions)
+
+    def _split(self, precisions: bytes) -> None:
         self.views: list[Tensor] = []
         self._copies: list[tuple[Tensor, Tensor]] = []
-        for tensor in tensors:
-            if not tensor.numel():
-                continue
-            memory = tensor.detach()
-            if not memory.is_contiguous():
-                copy = memory.contiguous().cpu()
+        vars(self).pop("digests", None)
+        codes = iter(precisions)
+        for memory in self._tensors:
+            dtype = memory.dtype
+            if dtype in INTERCHANGEABLE_DTYPES:
+                dtype = _PRECISIONS[next(codes)]
+            if not memory.is_contiguous() or dtype != memory.dtype:
+                copy = memory.contiguous().cpu().to(dtype)
                 self._copies.append((memory, copy))
                 memory = copy
             flat = memory.as_strided((memory.numel(),), (1,))
-            self.views += flat.view(torch.uint8).split(piece_bytes)
+            self.views += flat.view(torch.uint8).split(self._piece_bytes)
+
+    @contextlib.contextmanager
+    def converted(self, precisions: bytes) -> Iterator[None]:
+        """Context manager in which the pieces have another rank's `precisions`.
+
+        At its end, the tensors get the values of the pieces.
+        """
+        self._split(precisions)
+        try:
+            yield
+        finally:
+            self.flush()
+            self._split(self.precisions)
 
     @functools.cached_property
     def digests(self) -> list[bytes]:
@@ -78,6 +109,11 @@ class Pieces:
         # A copy, because `numpy` would make the tensor's storage unresizable, and observers resize
         # their buffers.
         return [digest(view.to("cpu", copy=True).numpy().data) for view in self.views]
+
+    @property
+    def listing(self) -> bytes:
+        """The precisions and the digests, as the source of a transfer sends them."""
+        return self.precisions + _END_OF_PRECISIONS + b"".join(self.digests)
 
     @property
     def summary(self) -> str:
@@ -90,7 +126,7 @@ class Pieces:
         self.digests[index] = its_digest
 
     def flush(self) -> None:
-        """Updates the tensors that are not contiguous from their pieces."""
+        """Updates the tensors whose pieces are copies."""
         for tensor, copy in self._copies:
             tensor.copy_(copy)
 
@@ -161,8 +197,13 @@ def wait_copied(
     taken from there. The source never writes to its tensors, so it may be in a backward pass.
     `what` names the data in progress reports.
     """
-    digests, sizes = _wait_listing(group, pieces, source, what, timeout_s)
+    precisions, digests, sizes = _wait_listing(group, pieces, source, what, timeout_s)
     with contextlib.ExitStack() as stack:
+        if pieces.views and precisions != pieces.precisions:
+            stack.enter_context(pieces.converted(precisions))
+        if pieces.views or group.rank == source:
+            has_equal_sizes = sizes.tolist() == [len(view) for view in pieces.views]
+            require(has_equal_sizes, f"rank {source}", f"the pieces of {what}", _WRONG_SIZES)
         lacks = np.zeros(len(digests), dtype=bool)
         if pieces.views and pieces.digests != digests:
             # Even after a failure, the pieces that have arrived must reach their tensors.
@@ -201,24 +242,26 @@ def wait_copied(
 
 def _wait_listing(
     group: RankGroup, pieces: Pieces, source: int, what: str, timeout_s: float
-) -> tuple[list[bytes], np.ndarray]:
-    """Returns the digest and the size of each of the source's pieces. Collective."""
+) -> tuple[bytes, list[bytes], np.ndarray]:
+    """Returns the source's precisions, and the digest and the size of each piece. Collective."""
     is_source = group.rank == source
     # Every rank hashes its pieces now, at the same time as the source.
-    own_listing = b"".join(pieces.digests)
+    own_listing = pieces.listing
     if not is_source:
         own_listing = b""
     listings = group.wait_exchange(group.next_topic("pieces"), own_listing, timeout_s)
-    listing = listings[group.members.index(source)]
+    precisions, _, listing = listings[group.members.index(source)].partition(_END_OF_PRECISIONS)
     digests = split_digests(listing)
     sizes = np.array([int.from_bytes(entry[:LENGTH_BYTES]) for entry in digests], dtype=np.int64)
 
     is_valid = len(listing) % DIGEST_BYTES == 0 and ((sizes > 0) & (sizes <= PIECE_BYTES)).all()
-    if pieces.views or is_source:
-        is_valid = is_valid and sizes.tolist() == [len(view) for view in pieces.views]
-    problem = "they do not have the expected sizes"
-    require(is_valid, f"rank {source}", f"the pieces of {what}", problem)
-    return digests, sizes
+    if is_source:
+        is_valid = is_valid and precisions == pieces.precisions
+    elif pieces.views:
+        is_valid = is_valid and len(precisions) == len(pieces.precisions)
+        is_valid = is_valid and _PRECISIONS.keys() >= set(precisions)
+    require(is_valid, f"rank {source}", f"the pieces of {what}", _WRONG_SIZES)
+    return precisions, digests, sizes
 
 
 def _copy_known(pieces: Pieces, wanted_digests: Sequence[bytes], known: Pieces) -> None:

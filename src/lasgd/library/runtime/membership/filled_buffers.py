@@ -17,6 +17,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from lasgd.library.common.precision import common_dtype_name
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout, memory_key
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -128,7 +129,9 @@ class FilledBuffers(RuntimeComponent):
         """
         group = self._group
         own = self._agreed or self._copies
-        shapes = {name: f"{list(values.shape)} {values.dtype}" for name, values in own.items()}
+        shapes = {}
+        for name, values in own.items():
+            shapes[name] = f"{list(values.shape)} {common_dtype_name(values.dtype)}"
         own_report = BufferReport(bool(self._agreed), shapes)
         rows = group.wait_gather("buffers", own_report, report_timeout_s, schema=BufferReport)
         reports = {rank: row for rank, row in zip(group.members, rows, strict=True) if row.shapes}

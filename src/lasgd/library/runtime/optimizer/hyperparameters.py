@@ -28,6 +28,7 @@ from lasgd.library.core.outer_momentum import (
     rare_row_hyperparameters,
     sparse_hyperparameters,
     sparse_lr_scale,
+    with_precisions,
 )
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.optimizer.optimizer_hooks import register_step_hooks, wrap_closure
@@ -73,11 +74,13 @@ class HyperparameterOverride(RuntimeComponent):
         limits_momentum: bool = False,
         local: Iterable[Tensor] = (),
         lr_scale: Callable[[], float | None] = lambda: None,
+        low_precision: Sequence[bool] = (),
     ):
         """With `limits_momentum`, a group's outer momentum may be lower.
 
         `local` parameters keep the user's values. `lr_scale` returns the factor of this rank's
-        learning rate if ranks are weighted by shard, and otherwise None.
+        learning rate if ranks are weighted by shard, and otherwise None. `low_precision` says for
+        each group of the `optimizers` whether the run treats it as having 16 bits.
         """
         self._ranks = ranks
         self._outer_momentum = outer_momentum
@@ -102,7 +105,26 @@ class HyperparameterOverride(RuntimeComponent):
 
         self._has_stepped: set[Optimizer] = set()
         self._handles: list[RemovableHandle] = []
+        self._choose_initial_momenta(optimizers, low_precision)
         self.set_optimizers(optimizers)
+
+    def _choose_initial_momenta(
+        self, optimizers: Sequence[Optimizer], low_precision: Sequence[bool]
+    ) -> None:
+        groups = {}
+        for optimizer in optimizers:
+            for index, group in enumerate(optimizer.param_groups):
+                groups[optimizer, index] = group
+        marked = with_precisions(list(groups.values()), low_precision)
+        for key, group in zip(groups, marked, strict=True):
+            # The impossible count makes `_group_momentum` fill `_momenta`.
+            self._group_momenta[key] = self._choose_momentum(group), -1
+
+    def _choose_momentum(self, group: Hyperparameters) -> float:
+        if not self._limits_momentum:
+            return self._outer_momentum
+        # The choice is final, and an elastic run that starts with one rank may get more.
+        return min(self._outer_momentum, max_outer_momentum(group, max(2, self._ranks)))
 
     def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Moves the hooks to these optimizers, and keeps no reference to others."""
@@ -179,11 +201,8 @@ class HyperparameterOverride(RuntimeComponent):
     def _group_momentum(self, optimizer: Optimizer, index: int) -> float:
         """Returns a group's outer momentum, which is chosen when the group is first seen."""
         group = optimizer.param_groups[index]
-        momentum, size = self._group_momenta.get((optimizer, index), (self._outer_momentum, None))
-        is_new = size is None
-        if is_new and self._limits_momentum:
-            # The choice is final, and an elastic run that starts with one rank may get more.
-            momentum = min(momentum, max_outer_momentum(group, max(2, self._ranks)))
+        chosen = self._group_momenta.get((optimizer, index))
+        momentum, size = chosen or (self._choose_momentum(group), -1)
         if size != len(group["params"]):  # the script may add parameters to a group
             self._group_momenta[optimizer, index] = momentum, len(group["params"])
             for parameter in group["params"]:
