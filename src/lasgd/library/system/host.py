@@ -20,6 +20,10 @@ NAME = {"linux": "Linux", "darwin": "macOS", "win32": "Windows"}.get(sys.platfor
 WORKER_START_METHOD = "fork" if IS_LINUX else "spawn"
 """How data loader workers are started. Windows cannot fork, and on macOS it is unsafe."""
 
+NEEDS_TCP_RETRANSMISSION_LIMIT = IS_LINUX
+"""Linux retransmits to a dead peer for 15 minutes. Windows gives up sooner by itself, Wine rejects
+the socket option, and ZeroMQ ignores it on macOS."""
+
 HOSTS_FILE = r"C:\Windows\System32\drivers\etc\hosts" if IS_WINDOWS else "/etc/hosts"
 
 WANTED_OPEN_FILES = 4096

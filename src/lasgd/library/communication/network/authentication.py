@@ -26,7 +26,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from lasgd.library.communication.network import sockets
 from lasgd.library.communication.network.secret import Secret
-from lasgd.library.system import listeners
+from lasgd.library.system import host, listeners
 
 HANDSHAKE_TIMEOUT_S = 40.0
 """A handshake takes five round trips, each of which can take seconds on a saturated link."""
@@ -219,12 +219,13 @@ def configure_socket(endpoint: zmq.Socket, max_frame_bytes: int) -> None:
         (zmq.IPV6, 1),
         (zmq.MAXMSGSIZE, max_frame_bytes + CURVE_BYTES),
         (zmq.HANDSHAKE_IVL, int(1000 * HANDSHAKE_TIMEOUT_S)),
-        (zmq.TCP_MAXRT, int(1000 * DEAD_CONNECTION_S)),
         # for proxies, which acknowledge data themselves
         (zmq.HEARTBEAT_IVL, int(1000 * DEAD_CONNECTION_S)),
         (zmq.HEARTBEAT_TIMEOUT, int(1000 * DEAD_CONNECTION_S)),
     ):
         endpoint.setsockopt(option, value)
+    if host.NEEDS_TCP_RETRANSMISSION_LIMIT:
+        endpoint.setsockopt(zmq.TCP_MAXRT, int(1000 * DEAD_CONNECTION_S))
 
 
 def configure_client(client: zmq.Socket, secret: Secret) -> None:
