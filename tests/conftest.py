@@ -7,7 +7,9 @@ import inspect
 import os
 import random
 import signal
+import sys
 from itertools import groupby
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -31,6 +33,29 @@ settings.register_profile(
     "repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("repeatable")
+
+
+class _LinuxModule(pytest.Module):
+    def collect(self) -> list[pytest.Item]:
+        pytest.skip("needs Linux", allow_module_level=True)
+
+
+def pytest_pycollect_makemodule(
+    module_path: Path, parent: pytest.Collector
+) -> pytest.Module | None:
+    """Skips the tests of Linux's tools elsewhere, where they might not even be imported."""
+    is_linux_tool = module_path.parent.name == "benchmarks" or "namespaces" in module_path.name
+    if is_linux_tool and sys.platform != "linux":
+        return _LinuxModule.from_parent(parent, path=module_path)
+    return None
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skips a test on the operating systems that its marks exclude."""
+    if item.get_closest_marker("linux") and sys.platform != "linux":
+        pytest.skip("needs Linux")
+    if item.get_closest_marker("posix") and sys.platform == "win32":
+        pytest.skip("needs Linux or macOS")
 
 
 @pytest.fixture(autouse=True)

@@ -307,24 +307,24 @@ def test_a_cut_moves_all_sides_but_the_first_to_bridges_of_their_own_until_it_is
 
 
 def test_without_root_the_reason_says_so(monkeypatch):
-    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(network_namespaces, "IS_LINUX", True)
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert namespaces_unavailable_reason() == "network namespaces need root"
 
 
 def test_too_many_ranks_are_a_reason(monkeypatch):
-    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(network_namespaces, "IS_LINUX", True)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert "64 ranks at most" in str(namespaces_unavailable_reason(world_size=65))
 
 
 def test_off_linux_the_reason_says_so(monkeypatch):
-    monkeypatch.setattr(sys, "platform", "darwin")
+    monkeypatch.setattr(network_namespaces, "IS_LINUX", False)
     assert "on Linux only" in str(namespaces_unavailable_reason())
 
 
 def test_a_missing_tool_is_named(monkeypatch):
-    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(network_namespaces, "IS_LINUX", True)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(
         network_namespaces.shutil,
@@ -335,7 +335,7 @@ def test_a_missing_tool_is_named(monkeypatch):
 
 
 def test_without_netem_and_wirefilter_both_are_named_and_the_probe_is_gone(machine, monkeypatch):
-    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(network_namespaces, "IS_LINUX", True)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(network_namespaces, "_path_of", PATH_OF)
     monkeypatch.setattr(

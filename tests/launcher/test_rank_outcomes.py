@@ -17,6 +17,7 @@ from lasgd.launcher.rank_outcomes import (
 )
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.library.system.signals import SIGKILL
 
 
 def exited(code: int, rank: int = 0) -> RankExit:
@@ -33,7 +34,7 @@ def judge(
     return judge_machine(ranks, script_failure, cause, stop_signal, has_ended)
 
 
-KILLED = exited(-signal.SIGKILL)
+KILLED = exited(-SIGKILL)
 FINISHED = RankOutcome(exited(0, rank=2), "finished", leader=1)
 
 
@@ -99,7 +100,7 @@ def test_a_machine_fails_with_its_script_even_if_the_replacement_finishes(stop_s
 
 
 @pytest.mark.parametrize(
-    ("signum", "stop_signal"), [(signal.SIGKILL, None), (signal.SIGTERM, signal.SIGTERM)]
+    ("signum", "stop_signal"), [(SIGKILL, None), (signal.SIGTERM, signal.SIGTERM)]
 )
 def test_a_machine_fails_if_a_rank_is_killed_between_the_end_of_training_and_the_end_of_its_script(
     signum, stop_signal

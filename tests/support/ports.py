@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
+import getpass
 import os
 import socket
 import tempfile
 from pathlib import Path
+
+import filelock
 
 PORTS = range(12_000, 29_000)
 
@@ -18,8 +20,8 @@ def free_port() -> int:
     The kernel may give a port that it has chosen to any other socket in the meantime. These ports
     are below its range, and all test processes take them in turn from a shared counter.
     """
-    with open(Path(tempfile.gettempdir()) / f"lasgd-tests-ports-{os.getuid()}", "ab") as counter:
-        fcntl.flock(counter, fcntl.LOCK_EX)
+    path = Path(tempfile.gettempdir(), f"lasgd-tests-ports-{getpass.getuser()}")
+    with filelock.FileLock(f"{path}.lock"), open(path, "ab") as counter:
         for _ in PORTS:
             counter.write(b".")
             counter.flush()

@@ -3,7 +3,7 @@ once.
 
 Importing them takes a new interpreter about 4 s of processor time. `Python("-m", "lasgd", "train",
 ...)` stands for a new interpreter with these arguments, and the interpreters that it starts in turn
-are forked from it.
+are forked from it. This needs Linux. Elsewhere, a test that uses it is skipped.
 """
 
 from __future__ import annotations
@@ -24,32 +24,47 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from multiprocessing import context, forkserver, resource_tracker, util
+from multiprocessing import context, forkserver, process, resource_tracker, util
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-STACKS_SIGNAL = signal.SIGURG
+STACKS_SIGNAL = getattr(signal, "SIGURG", 0)
 """Makes a forked process print its stacks. Other processes ignore this signal by default."""
 
 
-class _Forked(context.ForkServerProcess):
+def _create_server() -> Any:
+    class Server(context.ForkServerContext):
+        Process = _Forked
+
+    created = Server()
+    created.set_forkserver_preload(["warm_modules"])
+    return created
+
+
+class _Forked(process.BaseProcess):
+    _start_method = "forkserver"
+
     @staticmethod
-    def _Popen(process: Any) -> Any:
+    def _Popen(child: Any) -> Any:
         path = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
         # where the server looks for warm_modules.py
         with patch.dict(os.environ, PYTHONPATH=os.pathsep.join(path)):
             forkserver.ensure_running()
-        return context.ForkServerProcess._Popen(process)
+        return context.ForkServerProcess._Popen(child)
 
 
-class _Server(context.ForkServerContext):
-    Process = _Forked
+class _NoServer:
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # pytest inspects the globals of test modules
+            raise AttributeError(name)
+        import pytest
+
+        pytest.skip("needs Linux, where processes are forked from one that has imported torch")
 
 
-server = _Server()
+server = _create_server() if sys.platform == "linux" else _NoServer()
 """Starts functions of the tests in processes that have torch already."""
-server.set_forkserver_preload(["warm_modules"])
 
 
 class Python:

@@ -9,7 +9,6 @@ can be frozen, like with SIGSTOP, and killed, like with SIGKILL. `virtual_module
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import heapq
 import itertools
 import math
@@ -19,6 +18,8 @@ from dataclasses import dataclass, field
 
 import greenlet
 import torch
+
+from lasgd.library.system import files
 
 MIN_WAIT_S = 0.04
 """Shorter timeouts expire late, as they do on a busy machine. Otherwise polling loops would take
@@ -184,7 +185,7 @@ class Scheduler:
         torch.set_grad_enabled(True)
         for descriptor in process.descriptors:
             with contextlib.suppress(OSError):
-                fcntl.flock(descriptor, fcntl.LOCK_UN)
+                files.unlock(descriptor)
 
 
 class WaitQueue:

@@ -41,6 +41,7 @@ OTHER_MODULES = (
     "common.transfer_progress",
     "communication.transport.selection",
     "communication.transport.zmq_transport",
+    "system.files",
 )
 CLOCK_TICK_S = 1e-6
 """Reading the clock takes this long, so that no measured duration is zero."""

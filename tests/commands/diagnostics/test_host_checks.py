@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import shutil
 import socket
 from pathlib import Path
@@ -11,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from lasgd.commands.diagnostics import host_checks
+from lasgd.library.system import host
 
 
 def test_each_thing_that_is_wrong_comes_with_one_sentence_of_what_to_do(monkeypatch, tmp_path):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "wire9")
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (256, 4096))
+    monkeypatch.setattr(host, "raise_open_file_limit", lambda: 256)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10**9, 10**9, 0))  # type: ignore[attr-defined]
     monkeypatch.setattr(host_checks.time, "time", lambda: 0.0)
     monkeypatch.setattr(socket, "getfqdn", lambda: "no-such-host.invalid")
@@ -46,6 +46,8 @@ def test_a_host_without_a_default_route_is_reached_at_its_first_address_that_is_
     assert host_checks.external_address() == "10.0.0.1"
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
+@pytest.mark.linux
 def test_a_run_folder_that_cannot_be_written_is_wrong():
+    if os.geteuid() == 0:
+        pytest.skip("root may write everywhere")
     assert host_checks._check_disk(Path("/proc/runs")).is_error

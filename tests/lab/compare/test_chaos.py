@@ -7,6 +7,7 @@ import pytest
 from lasgd.lab.compare.chaos import ChaosLimits, check_run, longest_round_gap_s
 from lasgd.library.run_folder import step_log
 from lasgd.library.run_folder.step_log import StepLog, read_steps
+from lasgd.library.system.host import CpuWaitMeter
 
 
 @pytest.fixture
@@ -14,7 +15,7 @@ def step_logs(tmp_path, monkeypatch):
     """Ranks 0 and 1 step every 0.1 s from 1000 s on, and each step ends a round."""
     (tmp_path / "logs").mkdir()
     logs = [StepLog(tmp_path, rank) for rank in range(2)]
-    monkeypatch.setattr(StepLog, "_cpu_wait_s", lambda log: 0.0)
+    monkeypatch.setattr(CpuWaitMeter, "total_s", lambda meter: 0.0)
 
     def step(rank, at, samples, round_):
         monkeypatch.setattr(step_log.time, "time", lambda: 1000.0 + at)
@@ -79,7 +80,7 @@ def test_a_gap_counts_unless_the_rank_hung_on_purpose(step_logs):
 def test_time_without_a_core_is_no_pause(step_logs, monkeypatch):
     folder, step = step_logs
     for number in range(1, 31):
-        monkeypatch.setattr(StepLog, "_cpu_wait_s", lambda log, number=number: 0.05 * number)
+        monkeypatch.setattr(CpuWaitMeter, "total_s", lambda meter, number=number: 0.05 * number)
         step(0, 2.0 + 0.1 * number, 672, 20)
     step(1, 5.1, 672, 21)
     assert longest_round_gap_s(read_steps(folder)) == pytest.approx(3.1 - 0.05 * 30)
@@ -87,13 +88,14 @@ def test_time_without_a_core_is_no_pause(step_logs, monkeypatch):
 
 def test_time_without_a_core_is_no_gap(step_logs, monkeypatch):
     folder, step = step_logs
-    monkeypatch.setattr(StepLog, "_cpu_wait_s", lambda log: 0.85)
+    monkeypatch.setattr(CpuWaitMeter, "total_s", lambda meter: 0.85)
     step(1, 3.0, 672, 21)
     assert failed(run_checks(run(), folder, run())) == []
     step(1, 4.0, 704, 21)
     assert failed(run_checks(run(), folder, run())) == ["longest gap between local steps"]
 
 
+@pytest.mark.linux
 @pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="this system does not tell")
 def test_a_log_reports_how_long_its_threads_had_no_core(tmp_path):
     (tmp_path / "logs").mkdir()

@@ -8,6 +8,9 @@ import sys
 import pytest
 
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand
+from lasgd.library.system.signals import STOP_SIGNALS
+
+pytestmark = pytest.mark.posix  # tests/library/system tests the signals of all systems
 
 # SIGINT is blocked when a rank starts, so this one gets it when it is ready.
 ENDS_CLEANLY = """
@@ -39,7 +42,7 @@ def send_twice(number: signal.Signals) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", STOP_SIGNALS[1:])
 def test_a_signal_that_is_no_ctrl_c_often_comes_twice_and_counts_once(supervisor, number):
     send_twice(number)
     assert supervisor.wait_ended(30).ended[0].code == 130

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import shutil
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,6 +23,7 @@ STATE = {"model": {"weight": torch.arange(100_000.0)}}
 @contextmanager
 def files_of_at_most(n_bytes: int):
     """Writing beyond fails, as on a full disk; needs no root."""
+    resource = pytest.importorskip("resource", reason="Windows cannot limit the size of files")
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (n_bytes, before[1]))
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import subprocess
 import sys
 
@@ -11,6 +10,7 @@ import pytest
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.lock import lock_folder, prepare_run_folder
+from lasgd.library.system import files
 
 
 def test_a_locked_folder_is_refused_until_it_is_released(tmp_path):
@@ -68,6 +68,6 @@ def test_locking_does_nothing_on_a_file_system_without_locks(tmp_path, monkeypat
     def refuse(*_):
         raise OSError(errno.ENOTSUP, "not supported")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(files, "try_lock", refuse)
     with lock_folder(tmp_path), lock_folder(tmp_path):
         pass

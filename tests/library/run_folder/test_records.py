@@ -7,7 +7,6 @@ import errno
 import json
 import math
 import os
-import resource
 import socket
 import stat
 
@@ -66,6 +65,7 @@ def record(**changes) -> RunRecord:
 @contextlib.contextmanager
 def full_disk(limit_bytes: int):
     """No file may grow beyond the limit: the write that would fails, as on a full disk."""
+    resource = pytest.importorskip("resource", reason="Windows cannot limit the size of files")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit_bytes, hard))
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import socket
@@ -15,6 +14,7 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.lock import lock_folder
 from lasgd.library.run_folder.progress import PROGRESS_FILE, ProgressWriter
 from lasgd.library.run_folder.status import HEARTBEAT_TIMEOUT_S, newest_run, read_status
+from lasgd.library.system import files
 
 
 def write_line(out, started_at: float = 0.0) -> None:
@@ -61,7 +61,7 @@ def test_a_silent_run_has_vanished_unless_its_folder_is_locked(tmp_path, monkeyp
     def refuse(*_):
         raise OSError(errno.ENOLCK, "no locks available")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(files, "try_lock", refuse)
     assert read_status(tmp_path).status == "running", (
         "a network disk may not tell that another machine is at work there"
     )

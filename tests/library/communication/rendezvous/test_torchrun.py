@@ -26,6 +26,7 @@ from lasgd.library.communication.rendezvous.torchrun import (
 )
 from lasgd.library.communication.transport import store_exchange
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.system import signals
 from ports import free_port
 from training_runs import wait_until
 from warm_python import server
@@ -272,7 +273,7 @@ def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("number", [signals.SIGKILL, signals.SIGSTOP])
 def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, monkeypatch, number):
     """However long it may wait, as for a rank that is in its last local step."""
     monkeypatch.setattr(store_exchange, "MAX_STORE_OUTAGE_S", 1.0)

@@ -4,7 +4,6 @@ detected.
 
 from __future__ import annotations
 
-import fcntl
 import socket
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from lasgd.library.communication.transport.gloo_process_group import GlooProcess
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.system import listeners
 
+fcntl = pytest.importorskip("fcntl", reason="needs Linux")
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux", reason="only Linux closes a port that is in use"
 )
