@@ -58,7 +58,7 @@ def test_a_silent_run_has_vanished_unless_its_folder_is_locked(tmp_path, monkeyp
         assert seen.status == "running" and seen.silent_s > 99
     assert read_status(tmp_path).status == "vanished"
 
-    def refuse(*_):
+    def refuse(*_, **__):
         raise OSError(errno.ENOLCK, "no locks available")
 
     monkeypatch.setattr(files, "try_lock", refuse)
