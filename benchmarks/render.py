@@ -43,13 +43,6 @@ def _block(name: str, results: Mapping[str, Result]) -> str:
     if name == "crossover":
         return _crossover(results["clusters"]["figures"]["crossover"])
     result = results.get(name)
-    if name == "gpu_check" and (
-        result is None or result["card"]["settings"].get("device") != "cuda"
-    ):
-        return (
-            "**Not run on a GPU yet.** Statements about CUDA are based on code inspection and on "
-            "tests on a CPU.\n"
-        )
     if name.startswith("comparison_") and result is not None:
         return "\n".join(["", *_comparison(name, result)])
     if result is None:

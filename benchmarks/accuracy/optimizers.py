@@ -67,7 +67,7 @@ def train_with_lasgd(tasks: Sequence[Task], seed: int) -> tuple[float, int]:
                 time.sleep(PAUSE_S)
         return len(averaging.runtime.run_state.membership.health_incidents)
 
-    resets = run_ranks(len(tasks), torch.device("cpu"), train)[0]
+    resets = run_ranks(len(tasks), train)[0]
     return tasks[0].error(), resets
 
 

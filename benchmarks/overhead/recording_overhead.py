@@ -82,7 +82,7 @@ def run(seconds: float, out: Path | None) -> CpuCost:
             (end_s - begin_s) / averaging.runtime.counters.local_steps, writing_s / seconds
         )
 
-    [cost] = run_ranks(1, torch.device("cpu"), body)
+    [cost] = run_ranks(1, body)
     return cost
 
 

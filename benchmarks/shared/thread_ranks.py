@@ -1,16 +1,12 @@
-"""Runs ranks as threads of one process over Gloo, so that several ranks can use one GPU without a
-launcher.
-"""
+"""Runs ranks as threads of one process over Gloo."""
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TypeVar
 
-import torch
 import torch.distributed as dist
 
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
@@ -23,16 +19,11 @@ TIMEOUT_S = 300.0
 _runs = itertools.count()
 
 
-def run_ranks(
-    world_size: int, device: torch.device, body: Callable[[int, GlooTransport], Result]
-) -> list[Result]:
-    """Calls `body(rank, group)` in one thread per rank, each with its own CUDA stream on a GPU.
+def run_ranks(world_size: int, body: Callable[[int, GlooTransport], Result]) -> list[Result]:
+    """Calls `body(rank, group)` in one thread per rank. A single rank runs in the calling thread.
 
-    A single rank runs in the calling thread, because the profiler must be started from the main
-    thread.
-
-    Returns the results in rank order after synchronizing the streams. Raises the first error of any
-    rank, or RuntimeError on a timeout.
+    Returns the results in rank order. Raises the first error of any rank, or RuntimeError on a
+    timeout.
     """
     store, prefix = dist.HashStore(), f"run-{next(_runs)}"
     results: dict[int, Result] = {}
@@ -40,14 +31,13 @@ def run_ranks(
 
     def rank_main(rank: int) -> None:
         try:
-            with use_new_stream(device):
-                group = GlooTransport(
-                    dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S
-                )
-                try:
-                    results[rank] = body(rank, group)
-                finally:
-                    group.leave()
+            group = GlooTransport(
+                dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S
+            )
+            try:
+                results[rank] = body(rank, group)
+            finally:
+                group.leave()
         except BaseException as error:
             errors.append(error)
 
@@ -69,26 +59,3 @@ def run_ranks(
             f"only ranks {sorted(results)} of {world_size} were done after {TIMEOUT_S:g} s"
         )
     return [results[rank] for rank in range(world_size)]
-
-
-@contextlib.contextmanager
-def use_new_stream(device: torch.device) -> Iterator[None]:
-    """Runs the block on a new CUDA stream and synchronizes that stream on exit.
-
-    Does nothing on a CPU.
-    """
-    if device.type != "cuda":
-        yield
-        return
-    with torch.cuda.device(device):
-        stream = torch.cuda.Stream()
-        stream.wait_stream(torch.cuda.default_stream())
-        with torch.cuda.stream(stream):
-            yield
-        stream.synchronize()
-
-
-def synchronize_stream(device: torch.device) -> None:
-    """Synchronizes the current CUDA stream. Does nothing on a CPU."""
-    if device.type == "cuda":
-        torch.cuda.current_stream(device).synchronize()

@@ -156,17 +156,6 @@ def test_a_long_table_lists_every_bar_that_does_not_hold_and_no_other():
     assert f"All {len(many)} bars hold." in rendered and "|" not in rendered
 
 
-def test_the_page_says_that_the_gpu_check_has_not_run_until_it_has_on_a_gpu():
-    import render
-
-    page = "<!-- begin: gpu_check -->\n<!-- end: gpu_check -->\n"
-    on_cpu = result()
-    on_cpu["card"]["settings"] = {"quick": False, "device": "cpu"}
-    for results in ({}, {"gpu_check": on_cpu}):
-        assert "Not run on a GPU yet" in render.render(page, results)
-    assert "Not run on a GPU yet" not in render.render(page, {"gpu_check": result()})
-
-
 def test_a_bar_holds_what_it_says():
     from shared.reporting import Bar
 
