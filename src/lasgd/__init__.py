@@ -13,7 +13,11 @@ Each package imports only from those above it:
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+if sys.version_info < (3, 11):  # noqa: UP036  pip does not check a folder on PYTHONPATH
+    raise ImportError(f"lasgd needs Python 3.11 or later, but {sys.executable} is older")
 
 from lasgd.library.common.errors import (
     ConfigurationError,
@@ -23,7 +27,7 @@ from lasgd.library.common.errors import (
     LasgdError,
     PeerError,
 )
-from lasgd.library.common.extras import require
+from lasgd.library.common.extras import require, require_torch
 from lasgd.library.common.version import __version__
 
 if TYPE_CHECKING:
@@ -81,5 +85,6 @@ def __getattr__(name: str) -> Any:
     if name == "load_classifier":
         require("train", "loading a classifier")
     if name in _LAZY_MODULES:
+        require_torch()
         return getattr(importlib.import_module(f"lasgd.{_LAZY_MODULES[name]}"), name)
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

@@ -7,6 +7,7 @@ from typing import Literal
 
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.extras import require_torch
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_model
 
@@ -83,6 +84,7 @@ def check_data_and_model(settings: TrainSettings) -> str:
     This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
     the data to print. Raises ConfigurationError or DataError.
     """
+    require_torch()
     from lasgd.library.common.devices import resolve_device_type
     from lasgd.recipe.models import BUILT_IN, build_model, check_model
     from lasgd.recipe.setup import open_dataset

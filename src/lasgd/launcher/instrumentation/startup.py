@@ -17,6 +17,7 @@ from typing import Any
 
 from lasgd.launcher.instrumentation.private_directory import copy_on_write
 from lasgd.launcher.instrumentation.settings import ProgramSettings
+from lasgd.library.common.extras import require_torch
 
 
 def install() -> None:
@@ -32,6 +33,7 @@ def install() -> None:
         # The program uses lasgd itself, whose modules are only partly initialized at this point.
         if _is_importing_lasgd():
             return
+        require_torch()
         from lasgd.launcher.instrumentation.torch_patches import patch_torch
 
         torch.manual_seed(settings.seed)

@@ -1,10 +1,13 @@
-"""Optional dependencies, and a check that names the pip extra to install when one is missing."""
+"""Checks the dependencies, and names what to install if one is missing or too old."""
 
 from __future__ import annotations
 
+import re
 from importlib.util import find_spec
 
 from lasgd.library.common.errors import ConfigurationError
+
+MIN_TORCH = (2, 6)
 
 _RECORD = ("pydantic", "safetensors")
 _TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD)
@@ -32,3 +35,19 @@ def require(extra: str, feature: str) -> None:
                 f"{feature} needs more than the core: pip install '.[{extra}]' in lasgd's source "
                 f"folder ({package} is missing)"
             )
+
+
+def require_torch() -> None:
+    """Imports PyTorch, and raises ConfigurationError if it is too old.
+
+    pip checks that too, but not with --no-deps, or when PyTorch is replaced later.
+    """
+    import torch
+
+    version = tuple(map(int, re.findall(r"\d+", torch.__version__)[:2]))
+    if version < MIN_TORCH:
+        minimum = ".".join(map(str, MIN_TORCH))
+        raise ConfigurationError(
+            f"lasgd needs PyTorch {minimum} or later, but this machine has {torch.__version__}. "
+            "Upgrade PyTorch here. The other machines need not have the same version"
+        )
