@@ -128,3 +128,21 @@ def test_the_cluster_description_needs_no_torch():
 
 def test_public_names_exist():
     assert all(hasattr(lasgd, name) for name in lasgd.__all__)
+
+
+def test_nothing_that_ranks_decide_reads_the_wall_clock():
+    """The clocks of machines may be hours apart, and may jump."""
+    deciding = re.compile(r"library\.(algorithms|core|communication|checkpoint|runtime)|launcher")
+    reading = re.compile(r"(?<!`)time\.time(_ns)?\b|datetime\.now|st_mtime")
+    readers = [
+        name
+        for name, path in MODULES.items()
+        if deciding.match(name) and reading.search(path.read_text(encoding="utf-8"))
+    ]
+    # These show a time to the user, or order the failures of one machine's processes.
+    assert readers == [
+        "launcher.instrumentation.bootstrap.sitecustomize",
+        "launcher.processes.rank_process",
+        "launcher.processes.supervisor",
+        "library.runtime.monitoring.stall_detector",
+    ]

@@ -53,7 +53,7 @@ def _wait_end(folder: Path) -> RunStatus:
         while current.status == "running":
             show_status(display, current)
             time.sleep(POLL_INTERVAL_S)
-            current = read_status(folder)
+            current = read_status(folder, current)
     return current
 
 

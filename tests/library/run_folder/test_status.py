@@ -7,6 +7,8 @@ import json
 import os
 import socket
 import time
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,8 +19,8 @@ from lasgd.library.run_folder.status import HEARTBEAT_TIMEOUT_S, newest_run, rea
 from lasgd.library.system import files
 
 
-def write_line(out, started_at: float = 0.0) -> None:
-    ProgressWriter(out).write({"elapsed_s": 1.0, "samples": 10, "started_at": started_at})
+def write_line(out, attempt_s: float = 1000.0) -> None:
+    ProgressWriter(out).write({"elapsed_s": 1.0, "samples": 10, "attempt_s": attempt_s})
 
 
 def age(path, seconds: float) -> None:
@@ -39,7 +41,7 @@ def test_a_run_that_writes_is_running_and_one_that_has_ended_says_how(tmp_path):
 def test_the_record_of_an_earlier_attempt_is_ignored_after_a_resume(tmp_path):
     (tmp_path / "run.json").write_text(json.dumps({"status": "interrupted"}))
     age(tmp_path / "run.json", 60)
-    write_line(tmp_path, started_at=time.time())
+    write_line(tmp_path, attempt_s=1.0)
     assert read_status(tmp_path).status == "running"
 
 
@@ -73,6 +75,36 @@ def test_a_silent_run_of_another_host_counts_as_running(tmp_path, monkeypatch):
     assert read_status(tmp_path).status == "vanished"
     monkeypatch.setattr(socket, "gethostname", lambda: "another")
     assert read_status(tmp_path).status == "running"
+
+
+@pytest.mark.parametrize("offset_s", [-5 * 3600, 5 * 3600])
+def test_the_silence_of_a_run_is_measured_right_if_the_clock_is_hours_off(
+    tmp_path, monkeypatch, offset_s
+):
+    elapsed_s = 0.0
+    clock = SimpleNamespace(time=lambda: time.time() + offset_s, monotonic=lambda: elapsed_s)
+    monkeypatch.setattr("lasgd.library.run_folder.status.time", clock)
+    monkeypatch.setattr("lasgd.library.run_folder.progress.time", clock)
+    with lock_folder(tmp_path):
+        write_line(tmp_path)
+        age(tmp_path / PROGRESS_FILE, 1)
+        seen = read_status(tmp_path)
+        write_line(tmp_path, attempt_s=2.0)
+        seen = read_status(tmp_path, seen)
+        assert (seen.status, seen.silent_s) == ("running", 0.0)
+        elapsed_s += 100
+        assert read_status(tmp_path, seen).silent_s == 100
+        (tmp_path / "run.json").write_text(json.dumps({"status": "failed"}))
+        assert read_status(tmp_path, seen).status == "failed"
+
+
+def test_a_run_has_finished_although_the_clock_was_set_back_meanwhile(tmp_path):
+    (tmp_path / "settings.json").write_text("{}")
+    age(tmp_path / "settings.json", -3600)
+    (tmp_path / "run.json").write_text(json.dumps({"status": "finished"}))
+    seen = read_status(tmp_path)
+    earlier = replace(seen, read_s=seen.read_s - HEARTBEAT_TIMEOUT_S - 1)
+    assert read_status(tmp_path, earlier).status == "finished"
 
 
 def test_what_is_no_run_folder_is_an_error(tmp_path):

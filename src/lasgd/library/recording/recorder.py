@@ -104,7 +104,7 @@ class Recorder(RuntimeComponent):
         self._report_group = group
         self._managed = managed
         self._created_s = time.monotonic()
-        self._started_at = time.time()
+        self._started_s = time.monotonic()
         self._compute_s = 0.0
         self._reported_s = 0.0
         self._progress: ProgressWriter | None = None
@@ -305,7 +305,8 @@ class Recorder(RuntimeComponent):
 
     def _write_progress(self, entry: LogEntry) -> None:
         title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
-        header = {"title": title, "started_at": self._started_at, "logged": entry.logged}
+        attempt_s = time.monotonic() - self._started_s
+        header = {"title": title, "attempt_s": attempt_s, "logged": entry.logged}
         progress = self._open_files()
         line = progress_line(asdict(entry.stats)) | header
         if self._on_progress is not None:

@@ -26,7 +26,7 @@ MIN_INTERVAL_FRACTION = 1 / 400
 
 It gives 400 (1 + ln(T / 400 s)) lines."""
 
-_CURRENT_STATE_FIELDS = ("ranks", "lost", "title", "started_at", "at", "host")
+_CURRENT_STATE_FIELDS = ("ranks", "lost", "title", "attempt_s", "at", "host")
 """The fields that history lines omit."""
 
 

@@ -1,11 +1,16 @@
-"""Determines from a run folder whether its run is in progress, has ended, or has crashed."""
+"""Determines from a run folder whether its run is in progress, has ended, or has crashed.
+
+The clocks of the run's host, of a network disk and of the reader may be hours apart, or jump. Only
+the first reading therefore compares a file's time with the reader's clock.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -35,11 +40,16 @@ class RunStatus:
     """The contents of run.json, once the run has ended."""
     silent_s: float
     """Seconds since the run folder was last updated."""
+    modified_at: Sequence[float] = ()
+    """The modification times of the run's files."""
+    read_s: float = 0.0
+    """The `time.monotonic()` at which they were read."""
 
 
-def read_status(folder: Path) -> RunStatus:
+def read_status(folder: Path, previous: RunStatus | None = None) -> RunStatus:
     """Returns the current state of the run in `folder`.
 
+    Pass the `previous` result when polling, so that the silence is measured by the reader alone.
     Raises ConfigurationError if it is not a run folder.
     """
     if not any((folder / name).exists() for name in _RUN_FILES):
@@ -47,21 +57,33 @@ def read_status(folder: Path) -> RunStatus:
         raise ConfigurationError(f"{folder} {problem}.")
     lines = read_progress(folder)
     latest: Mapping[str, Any] = lines[-1] if lines else {}
-    updated_at = max(_modified_at(folder / name) for name in _RUN_FILES)
-    silent_s = max(0.0, time.time() - updated_at)
+    modified_at = [_modified_at(folder / name) for name in _RUN_FILES]
+    progress_at, _, settings_at = modified_at
+    now_s = time.monotonic()
+    if previous is None:
+        silent_s = max(0.0, time.time() - max(modified_at))
+    elif modified_at == previous.modified_at:
+        silent_s = previous.silent_s + now_s - previous.read_s
+    else:
+        silent_s = 0.0
+    current = RunStatus("running", lines, None, silent_s, modified_at, now_s)
 
     # A resumed run may find the run.json of its previous attempt, which is older than its own
     # start. `lasgd train` marks that start by writing settings.json.
-    started_at = max(_modified_at(folder / "settings.json"), latest.get("started_at", 0.0))
+    started_at = max(settings_at, progress_at - latest.get("attempt_s", math.inf))
     run = _read_record(folder, since=started_at)
     if run is not None:
-        return RunStatus(run["status"], lines, run, silent_s)
+        return replace(current, status=run["status"], run=run)
 
     # If the folder is on a network disk, the locks of another host are not visible here.
     is_local = latest.get("host", host_id()) == host_id()
     if silent_s > HEARTBEAT_TIMEOUT_S and is_local and is_locked(folder) is False:
-        return RunStatus("vanished", lines, None, silent_s)
-    return RunStatus("running", lines, None, silent_s)
+        # A finished run is never resumed, so its record only looks old if the clock was set back.
+        run = _read_record(folder, since=0.0)
+        if run is not None and run["status"] == "finished":
+            return replace(current, status="finished", run=run)
+        return replace(current, status="vanished")
+    return current
 
 
 def newest_run(folder: Path) -> Path:

@@ -361,9 +361,11 @@ class RunWatcher:
         self._display = display
         self._warnings = warnings
         self._polled_s = 0.0
+        self._status: RunStatus | None = None
 
     def poll(self) -> None:
         """Reads the run folder and updates the display, at most once a second."""
         if time.monotonic() - self._polled_s >= POLL_INTERVAL_S:
             self._polled_s = time.monotonic()
-            show_status(self._display, read_status(self._out), self._warnings)
+            self._status = read_status(self._out, self._status)
+            show_status(self._display, self._status, self._warnings)

@@ -149,7 +149,8 @@ class MessageStream:
 
         # The state of sending.
         self._is_flushing = False
-        self._oldest = time.time_ns()  # above the numbers of any earlier stream to the same peer
+        # This is above the numbers of any earlier stream from this process to the same peer.
+        self._oldest = time.monotonic_ns()
         self._in_flight: deque[tuple[bytes, bytes]] = deque()  # chunk header and content
         self._to_repeat: deque[tuple[bytes, bytes]] = deque()
         self._in_flight_bytes = 0
