@@ -12,7 +12,7 @@ from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.arguments import AttachArguments
 from lasgd.library.common.protocol import PROTOCOL_VERSION, Amount, decode, decode_all, encode
-from lasgd.library.common.torch_distributed import gloo_system
+from lasgd.library.common.torch_distributed import gloo_build
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.checks import check_budget
 from lasgd.library.core.flat_layout import FlatLayout
@@ -125,7 +125,7 @@ def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> InitialState
     settings["run"] = arguments.files.kind
     settings["the statistics in lasgd's status header"] = ", ".join(SHARED_STATISTICS)
     if plan.config.transport == "gloo":  # a joining rank must fail before it is admitted
-        settings['the operating system (transport="gloo" needs one)'] = gloo_system()
+        settings["the system and the release of Gloo"] = gloo_build()
     batch_sizes, must_resume = wait_initial_sync(
         group,
         settings,

@@ -5,6 +5,7 @@ This must happen before the program learns the length of its loader.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
@@ -91,7 +92,9 @@ def wait_plan(group: RankGroup, own: Proposal, timeout_s: float) -> Plan:
     first = initial[min(initial)]
     initial_speeds = [proposal.speed for proposal in initial.values()]
     speeds, basis = relative_speeds(initial_speeds)
-    shares = {rank: speed / sum(speeds) for rank, speed in zip(initial, speeds, strict=True)}
+    # The shares must be equal on all ranks, and `sum` rounds differently from Python 3.12 on.
+    total = math.fsum(speeds)
+    shares = {rank: speed / total for rank, speed in zip(initial, speeds, strict=True)}
     if group.is_joining:
         _check_same_data(["the running job", "this machine"], [first.data, own.data])
         speeds, basis = relative_speeds([*initial_speeds, own.speed])

@@ -148,8 +148,9 @@ class _FileTransfer:
         raise ConfigurationError(
             f"rank {self.group.rank} needs the checkpoint of rank {self.source} to resume, but "
             f"PyTorch {torch.__version__} cannot safely read a file from another machine "
-            "(CVE-2026-24747). Install PyTorch 2.10 or later on this machine. If you trust the "
-            "other machine, you can instead copy its checkpoints into this machine's run folder"
+            "(CVE-2026-24747). Install PyTorch 2.10 or later on this machine, or start it again "
+            "once the others train. If you trust the other machine, you can instead copy its "
+            "checkpoints into this machine's run folder"
         )
 
     def _received_path(self, sizes: list[int], summary: str) -> Path:

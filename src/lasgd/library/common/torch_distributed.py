@@ -7,12 +7,11 @@ functions, but not while they are imported.
 
 from __future__ import annotations
 
-import sys
-
 import torch
 import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.system import host
 
 
 def has_default_group() -> bool:
@@ -20,19 +19,20 @@ def has_default_group() -> bool:
     return dist.is_available() and dist.is_initialized()
 
 
-def gloo_system() -> str:
-    """Returns the name of the operating system if this build has Gloo, and otherwise "".
+def gloo_build() -> str:
+    """Returns the system and the release of PyTorch, such as "Linux 2.13", or "" without Gloo.
 
-    Gloo connects only processes for which it is equal.
+    Gloo does not connect different systems, and its protocol may change between releases.
     """
     if dist.is_available() and dist.is_gloo_available():
-        return sys.platform
+        major, minor, *_ = torch.__version__.split(".")
+        return f"{host.NAME} {major}.{minor}"
     return ""
 
 
 def require_gloo(feature: str, remedy: str) -> None:
     """Raises ConfigurationError if this build lacks what `feature` needs."""
-    if not gloo_system():
+    if not gloo_build():
         raise ConfigurationError(
             f"{feature} needs torch.distributed with Gloo, which this build of PyTorch "
             f"({torch.__version__}) does not have. {remedy}"

@@ -427,7 +427,7 @@ class CommunicationController:
 
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times
-        latency_steps = PAYLOAD_FACTOR * min(times.latency, times.latency**0.5)
+        latency_steps = PAYLOAD_FACTOR * min(times.latency, math.sqrt(times.latency))
         payload_steps = max(MIN_PAYLOAD_STEPS * min_steps, latency_steps)
         target_load = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
         if self._tunes_fragments:

@@ -19,6 +19,9 @@ progress, and leaves each decision to one of its parts:
     milestones     when to save a checkpoint or evaluate               milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
 
+Ranks may have different systems and versions of Python. Decisions therefore use only operations
+that round alike everywhere: `math.fsum` and `math.sqrt`, but not `sum`, `**` or `math.exp`.
+
 Between rounds, all members make the same calls, such as `set_members`. A joining rank loads a
 member's `state_dict` instead of the tables that it has missed. Only `depart`, `update_locally` and
 `membership.require_change` act on what a single rank knows.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import io
 import os
+import posixpath
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -258,7 +259,8 @@ class FolderImageFiles(ImageFiles):
 
     def name(self, index: int) -> str:
         """Returns the display name of image file `index`, as train/<class>/<file>."""
-        return os.path.relpath(self.path(index), self._parent).decode(errors="backslashreplace")
+        relative = os.path.relpath(self.path(index), self._parent)
+        return relative.replace(os.sep.encode(), b"/").decode(errors="backslashreplace")
 
 
 @dataclass(frozen=True, eq=False)
@@ -299,7 +301,7 @@ def list_images(folder: bytes) -> list[bytes]:
     """Returns the sorted relative paths of the images under a folder.
 
     Hidden files and folders are skipped. Symbolic links are followed, unless they lead back to an
-    enclosing folder.
+    enclosing folder. The separator is a slash, so that the list is equal on all systems.
     """
     paths: list[bytes] = []
     # Each entry is a relative path to scan, and the resolved paths of the folders that lead to it.
@@ -315,9 +317,9 @@ def list_images(folder: bytes) -> list[bytes]:
                 if entry.name.startswith(b"."):
                     continue
                 if entry.is_dir():
-                    pending.append((os.path.join(subfolder, entry.name), [*enclosing, resolved]))
+                    pending.append((posixpath.join(subfolder, entry.name), [*enclosing, resolved]))
                 elif entry.name.lower().endswith(LISTED_EXTENSIONS) and entry.is_file():
-                    paths.append(os.path.join(subfolder, entry.name))
+                    paths.append(posixpath.join(subfolder, entry.name))
     return sorted(paths)
 
 

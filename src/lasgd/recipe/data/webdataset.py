@@ -41,7 +41,8 @@ def find_shards(folder: Path) -> dict[str, list[Path]] | None:
         if any(path.is_dir() for path in folder.glob(pattern)):
             return None
     tar_files = [*folder.glob("*.tar"), *folder.glob("*/*.tar")]
-    paths = sorted(path for path in tar_files if not path.name.startswith("."))
+    visible = [path for path in tar_files if not path.name.startswith(".")]
+    paths = sorted(visible, key=lambda path: path.parts)  # on Windows, paths ignore the case
     if not paths:
         return None
 

@@ -190,12 +190,19 @@ def test_an_elastic_run_on_several_hosts_is_encrypted_however_close_they_are():
 
 
 @pytest.mark.parametrize(
-    "systems", [("linux", "win32"), ("win32", "win32"), ("darwin", "darwin"), ("linux", "")]
+    "systems",
+    [
+        ("Linux 2.9", "Windows 2.9"),
+        ("Windows 2.9", "Windows 2.9"),
+        ("macOS 2.9", "macOS 2.9"),
+        ("Linux 2.9", "Linux 2.6"),
+        ("Linux 2.9", ""),
+    ],
 )
-def test_only_linux_ranks_that_all_have_gloo_choose_it(systems):
+def test_only_linux_ranks_with_one_release_of_gloo_choose_it(systems):
     with messengers(2) as created:
         contacts = [
-            messenger.contact._replace(gloo_system=system)
+            messenger.contact._replace(gloo_build=system)
             for messenger, system in zip(created, systems, strict=True)
         ]
         options = TransportOptions(messenger=created[0], contacts=contacts, channel="run")

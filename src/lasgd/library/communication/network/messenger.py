@@ -90,8 +90,8 @@ class Contact(NamedTuple):
     """The `host:port` for direct connections, which may be unreachable."""
     host: Label = ""
     """Its `machine_id`, which is equal for processes that share a loopback interface."""
-    gloo_system: Label = ""
-    """The operating system of its process, or "" if that cannot use Gloo."""
+    gloo_build: Label = ""
+    """The `gloo_build` of its process, which must be equal for processes that use Gloo."""
 
 
 class LinkStatus(NamedTuple):
@@ -143,12 +143,12 @@ class Messenger:
         relay: str | None = None,
         port: int = 0,
         announced: str = "",
-        gloo_system: str = "",
+        gloo_build: str = "",
     ):
         """Listens on `host` and `port`, and connects to the store server at `relay`.
 
         `announced` is the `host:port` at which peers reach the listening socket, if a port mapping
-        changes it. `gloo_system` becomes part of the `contact`. Raises ConfigurationError.
+        changes it. `gloo_build` becomes part of the `contact`. Raises ConfigurationError.
         """
         try:
             listener = sockets.listen(host, port)
@@ -160,7 +160,7 @@ class Messenger:
             ) from error
         address = announced or sockets.format_address(*listener.getsockname()[:2])
         machine = machine_id(listener.getsockname()[0])
-        self.contact = Contact(os.urandom(8).hex(), address, machine, gloo_system)
+        self.contact = Contact(os.urandom(8).hex(), address, machine, gloo_build)
         self._secret = secret
         self._context = zmq.Context(io_threads=1)
         self._listener = self._context.socket(zmq.ROUTER)

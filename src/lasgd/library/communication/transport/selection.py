@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Label, decode_all, encode
-from lasgd.library.common.torch_distributed import gloo_system, require_gloo
+from lasgd.library.common.torch_distributed import gloo_build, require_gloo
 from lasgd.library.communication.network import interfaces
 from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.network.secret import Secret
@@ -26,7 +26,7 @@ from lasgd.library.communication.transport.store_exchange import StoreExchange
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 
 TRANSPORTS = ("auto", "gloo", "zeromq")
-RELIABLE_GLOO_SYSTEM = "linux"
+RELIABLE_GLOO_SYSTEM = "Linux"
 """Gloo is unreliable on Windows (pytorch#150381), and untested on macOS."""
 MAX_CLUSTER_ROUND_TRIP_S = 0.005
 """A rank whose requests to the store take longer than this is not in the same cluster as the store.
@@ -52,9 +52,9 @@ class TransportSelector:
 
     All ranks choose the same transport, and one log line names it.
 
-    "auto" chooses Gloo if all ranks run on Linux and have it, and if they are on one host or form
-    a static run inside a cluster: they have private addresses, reach each other, and have a fast
-    link to the store. In every other case the traffic is encrypted.
+    "auto" chooses Gloo if all ranks have the same release of it on Linux, and if they are on one
+    host or form a static run inside a cluster: they have private addresses, reach each other, and
+    have a fast link to the store. In every other case the traffic is encrypted.
     """
 
     name: str = "auto"
@@ -93,7 +93,7 @@ class TransportSelector:
     ) -> Transport:
         """Chooses without communication, from the contacts that the lighthouse has sent to all."""
         is_local = _share_host(options.contacts)
-        self._check_systems(options.contacts)
+        self._check_builds(options.contacts)
         # Even inside a cluster, "auto" encrypts, because a member from anywhere may join later.
         suits_gloo = is_local and _all_prefer_gloo(options.contacts)
         if self.name == "zeromq" or (self.name == "auto" and not suits_gloo):
@@ -155,7 +155,7 @@ class TransportSelector:
 
         # The choice depends only on values that all ranks have received, so it is equal on all.
         is_local = _share_host(contacts)
-        self._check_systems(contacts)
+        self._check_builds(contacts)
         if self.name != "auto":
             name = self.name
         elif not _all_prefer_gloo(contacts):
@@ -168,24 +168,25 @@ class TransportSelector:
             _log_choice(name, is_local)
         return contacts if name == "zeromq" else []
 
-    def _check_systems(self, contacts: Sequence[Contact]) -> None:
+    def _check_builds(self, contacts: Sequence[Contact]) -> None:
         """Raises ConfigurationError if Gloo was requested, but cannot connect these ranks."""
-        systems = sorted({contact.gloo_system or "a build without Gloo" for contact in contacts})
-        if self.name == "gloo" and len(systems) > 1:
+        builds = sorted({contact.gloo_build or "a build without Gloo" for contact in contacts})
+        if self.name == "gloo" and len(builds) > 1:
             raise ConfigurationError(
                 'transport="gloo", which the DDP baseline implies, needs the same operating system '
-                f"on all ranks, but they have {' and '.join(systems)}. Use the default transport "
-                "and another algorithm"
+                f"and release of PyTorch on all ranks, but they have {' and '.join(builds)}. Use "
+                "the default transport and another algorithm"
             )
 
 
 def prefers_gloo() -> bool:
     """Returns whether "auto" would choose Gloo for a run of only this process."""
-    return gloo_system() == RELIABLE_GLOO_SYSTEM
+    return gloo_build().startswith(RELIABLE_GLOO_SYSTEM)
 
 
 def _all_prefer_gloo(contacts: Sequence[Contact]) -> bool:
-    return all(contact.gloo_system == RELIABLE_GLOO_SYSTEM for contact in contacts)
+    builds = {contact.gloo_build for contact in contacts}
+    return len(builds) == 1 and builds.pop().startswith(RELIABLE_GLOO_SYSTEM)
 
 
 def _share_host(contacts: Sequence[Contact]) -> bool:
@@ -247,7 +248,7 @@ def create_messenger(relay: str, secret: Secret) -> Messenger:
         if interfaces.configured_interface():
             raise
         host = interfaces.LOOPBACK  # the caller's requests report that the server is unreachable
-    create = functools.partial(Messenger, secret, host, relay, gloo_system=gloo_system())
+    create = functools.partial(Messenger, secret, host, relay, gloo_build=gloo_build())
     if not first_port:
         return create()
     # The ranks of one machine have the same variables, so each takes the next free port.

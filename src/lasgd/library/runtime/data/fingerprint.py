@@ -48,7 +48,10 @@ def _weighted_sum(values: Any) -> float:
     magnitudes = values.detach().cpu().flatten().double().abs().nan_to_num(nan=0.0, posinf=0.0)
     # Unequal weights tell apart sequences that have the same sum.
     weights = torch.arange(1, len(magnitudes) + 1, dtype=torch.float64) * math.e % 1
-    return float(magnitudes @ weights)
+    # Ranks compare hashes of this value. A cumulative sum has a fixed order, whereas the rounding
+    # of a dot product depends on the BLAS library and the processor.
+    partial_sums = (magnitudes * weights).cumsum(0)
+    return float(partial_sums[-1]) if len(partial_sums) else 0.0
 
 
 def differs(saved: Sequence[float], *reads: Sequence[float]) -> bool:

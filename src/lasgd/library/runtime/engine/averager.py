@@ -6,6 +6,7 @@ core/compressed_all_reduce.py has the arithmetic of compressed rounds. This modu
 from __future__ import annotations
 
 import logging
+import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -98,7 +99,7 @@ class Averager:
         Returns the total weight in that sum, and its arrival time.
         """
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
-        return sum(_weights(header)), arrived_s
+        return math.fsum(_weights(header)), arrived_s
 
     def state(self, copies: bool = True) -> dict[str, Any]:
         """Returns the averager's checkpoint state, which is empty without compression."""
@@ -220,7 +221,7 @@ class CompressingAverager(Averager):
 
         total = sum((row for row in received if len(row)), torch.zeros_like(own_chunk))
         arrived_s = group.wait_all_gather(total, chunks, timeout_s)
-        return sum(weights), arrived_s
+        return math.fsum(weights), arrived_s
 
     # Compressed rounds
 
@@ -366,7 +367,7 @@ class CompressingAverager(Averager):
             _, arrived_s = self._group.wait_all_reduce(placeholder, total, timeout_s)
 
         def write(target: Tensor) -> None:
-            means = total.div_(sum(_weights(header))).split(block_size)
+            means = total.div_(math.fsum(_weights(header))).split(block_size)
             # An empty tensor splits into one block, so the lengths may differ.
             for index, mean in zip(changed, means, strict=False):
                 target[index * block_size : (index + 1) * block_size].copy_(mean)

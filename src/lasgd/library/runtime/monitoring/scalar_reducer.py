@@ -86,14 +86,13 @@ class ScalarReducer(RuntimeComponent):
                 stacklevel=3,
             )
 
-        # Adding in rank order gives the same rounding on all ranks.
         ranks = sorted(by_rank)
         if op == "sum":  # it includes the ranks that have left
-            return float(sum(by_rank[rank] for rank in ranks))
+            return _add_in_order([by_rank[rank] for rank in ranks])
         numbers = [by_rank[rank] for rank in ranks if rank in members]
         if not numbers:
             return math.nan
-        return sum(numbers) / len(numbers)
+        return _add_in_order(numbers) / len(numbers)
 
     def _publish_tensor(self, key: int, name: str, value: Tensor) -> None:
         check_scalar("all_reduce", name, value)
@@ -217,3 +216,12 @@ class ScalarReducer(RuntimeComponent):
 def _key(name: str) -> int:
     # 48 bits are exact in the float64 header, and 0 means that a rank sends no scalar.
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6]) + 1
+
+
+def _add_in_order(numbers: list[float]) -> float:
+    """Returns the sum with the same rounding on all ranks, whatever their versions of Python."""
+    # `sum` has changed in Python 3.12, and `math.fsum` rejects infinities of both signs.
+    total = 0.0
+    for number in numbers:
+        total += number
+    return total
