@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import inspect
 import os
 import random
 import signal
@@ -84,11 +83,11 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     if marker is None:
         return None
     import simulated_devices
+    from shared import simulated_device
 
-    pyfuncitem.config.add_cleanup(simulated_devices.close_workers)
-    names = inspect.signature(pyfuncitem.obj).parameters
-    arguments = {name: pyfuncitem.funcargs[name] for name in names}
-    simulated_devices.run_test(marker.args[0], pyfuncitem.obj, arguments)
+    if simulated_device.settings.kind is not None:  # this is that process
+        return None
+    simulated_devices.run_in_worker(marker.args[0], pyfuncitem)
     return True
 
 

@@ -8,12 +8,12 @@ import math
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from torch import nn
 
-from helpers import raise_any, wait_all
 from shared import simulated_device
 from shared.simulated_device import hazards, on_host, settings, usage
 from simulated_devices import needs_simulated_device, on_devices
@@ -284,7 +284,8 @@ def test_mps_tolerates_one_thread_and_only_blocking_copies_to_it(device):
     values = torch.ones(4).to(device)
     assert not hazards
     for call in (values.sum, torch.mps.synchronize, lambda: torch.empty(1, device=device)):
-        raise_any(wait_all([call]))
+        with ThreadPoolExecutor(1) as other_thread:
+            other_thread.submit(call).result()
         assert take_hazards() == {"second thread on MPS"}
     values.copy_(torch.ones(4), non_blocking=True)
     assert take_hazards() == {"non-blocking copy from pageable memory to MPS"}

@@ -16,6 +16,7 @@ import lasgd
 from lasgd.library.checkpoint.storage import list_shards
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
+from shared.simulated_device import act_as_training_thread, current_device
 
 LIMIT_S = 60.0
 """Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a
@@ -32,6 +33,7 @@ def wait_all(targets: list[Callable[[], Any]], timeout_s: float = LIMIT_S) -> li
     results: list[Any] = [TimeoutError("never ended")] * len(targets)
 
     def run(index: int) -> None:
+        act_as_training_thread()
         try:
             results[index] = targets[index]()
         except BaseException as error:
@@ -65,12 +67,13 @@ def alone(model: nn.Module, optimizer, **options) -> lasgd.Averaging:
 
 def small_model(seed: int = 0) -> nn.Sequential:
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 2))
+    return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 2)).to(current_device())
 
 
 def batch(seed: int, size: int = 8) -> tuple[torch.Tensor, torch.Tensor]:
     generator = torch.Generator().manual_seed(seed)
-    return torch.randn(size, 4, generator=generator), torch.randn(size, 2, generator=generator)
+    x, y = torch.randn(size, 4, generator=generator), torch.randn(size, 2, generator=generator)
+    return x.to(current_device()), y.to(current_device())
 
 
 def train_step(model: nn.Module, optimizer, seed: int) -> None:
@@ -127,7 +130,7 @@ def until_finished(r: int, model: nn.Module, averaging: lasgd.Averaging, optimiz
 
 def values(model: nn.Module) -> torch.Tensor:
     """All parameters, one after the other."""
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
+    return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).cpu()
 
 
 def complete_checkpoints(folder: Path) -> list[tuple[int, int]]:

@@ -3,30 +3,31 @@
     @on_devices("cpu", "cuda", "mps")
     def test_the_model_is_averaged(device): ...
 
-A device cannot be removed from a process, so such a test runs in a worker process that has it. Its
-arguments must be picklable, and it fails if it leaves a hazard in `simulated_device.hazards`.
+    @also_on_devices
+    def test_whose_helpers_use_the_current_device(): ...
+
+A device cannot be removed from a process, so such a test runs with its fixtures in a worker process
+that has the device. It fails if it leaves a hazard in `simulated_device.hazards`.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import faulthandler
 import gc
-import random
-import traceback
-import warnings
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Generator
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 
 from shared import simulated_device
-from warm_python import STACKS_SIGNAL, server
+from warm_python import server
 
-TIMEOUT_S = 90.0
+TIMEOUT_S = 110.0
+"""Longer than the time after which a test prints its stacks, and shorter than its own timeout."""
 
 needs_simulated_device = pytest.mark.skipif(
     simulated_device.unavailable_reason() is not None,
@@ -38,12 +39,17 @@ def on_devices(*kinds: str) -> pytest.MarkDecorator:
     """Parametrizes the argument `device`, a `torch.device`. "cpu" runs in pytest's own process."""
     cases = []
     for kind in kinds:
-        marks = []
-        if kind != "cpu":
-            marks = [pytest.mark.simulated_device(kind), pytest.mark.slow, needs_simulated_device]
-        device = torch.device("cpu") if kind == "cpu" else kind
-        cases.append(pytest.param(device, marks=marks, id=kind))
+        if kind == "cpu":
+            cases.append(pytest.param(torch.device("cpu"), id=kind))
+            continue
+        marks = [pytest.mark.simulated_device(kind), pytest.mark.slow, needs_simulated_device]
+        cases.append(pytest.param(simulated_device.device_of(kind), marks=marks, id=kind))
     return pytest.mark.parametrize("device", cases)
+
+
+def also_on_devices(test: Callable[..., None]) -> Callable[..., None]:
+    """Also runs `test` with "cuda" and with "mps" as `simulated_device.current_device()`."""
+    return on_devices("cpu", "cuda", "mps")(pytest.mark.usefixtures("device")(test))
 
 
 def describe(hazards: Any) -> str:
@@ -53,23 +59,30 @@ def describe(hazards: Any) -> str:
     )
 
 
+# In pytest's own process
+
+
 class _Worker:
-    def __init__(self, kind: str) -> None:
+    def __init__(self, kind: str, config: pytest.Config) -> None:
+        folder = config._tmp_path_factory.mktemp(f"simulated-{kind}")
+        self._log = folder / "output"
         self._connection, other_end = server.Pipe()
-        self._process = server.Process(target=_serve, args=(kind, other_end))
+        arguments = (kind, other_end, config.rootpath, folder)
+        self._process = server.Process(target=_serve, args=arguments)
         self._process.start()
         other_end.close()
 
-    def run(self, test: Callable[..., None], arguments: dict[str, Any]) -> str | None:
-        """Returns why the test has failed, or None."""
-        self._connection.send((test, arguments))
-        if not self._connection.poll(TIMEOUT_S):
-            return f"the test has not ended within {TIMEOUT_S} s"
+    def run(self, node_id: str) -> tuple[str, str]:
+        """Returns "passed", "skipped" or "failed", and the reason."""
+        self._connection.send(node_id)
+        problem = f"the test has not ended within {TIMEOUT_S} s"
         try:
-            return self._connection.recv()
+            if self._connection.poll(TIMEOUT_S):
+                return self._connection.recv()
         except EOFError:
             self._process.join(10)
-            return f"the test's process has ended with code {self._process.exitcode}"
+            problem = f"the test's process has ended with code {self._process.exitcode}"
+        return "failed", f"{problem}\n{self._log.read_text()}"
 
     def close(self) -> None:
         self._process.kill()
@@ -80,55 +93,88 @@ class _Worker:
 _workers: dict[str, _Worker] = {}
 
 
-def run_test(kind: str, test: Callable[..., None], arguments: dict[str, Any]) -> None:
-    # The worker is reused only after a success, since a failure may leave threads behind.
-    worker = _workers.pop(kind, None) or _Worker(kind)
+def run_in_worker(kind: str, item: pytest.Item) -> None:
+    item.config.add_cleanup(_close_workers)
+    if kind not in _workers:
+        _workers[kind] = _Worker(kind, item.config)
+    outcome = "failed"
     try:
-        failure = worker.run(test, arguments)
-        if failure is not None:
-            pytest.fail(failure, pytrace=False)
-    except BaseException:
-        worker.close()
-        raise
-    _workers[kind] = worker
+        outcome, reason = _workers[kind].run(item.nodeid)
+    finally:
+        if outcome == "failed":  # which may leave threads behind
+            _workers.pop(kind).close()
+    if outcome == "failed":
+        pytest.fail(reason, pytrace=False)
+    if outcome == "skipped":
+        pytest.skip(reason)
 
 
-def close_workers() -> None:
+def _close_workers() -> None:
     while _workers:
         _workers.popitem()[1].close()
 
 
-def _serve(kind: str, connection: Connection) -> None:
-    faulthandler.enable()
-    faulthandler.register(STACKS_SIGNAL)
+# In a worker
+
+
+def _serve(kind: str, connection: Connection, root: Path, folder: Path) -> None:
+    with open(folder / "output", "w") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    os.chdir(root)
     torch.set_num_threads(1)
-    device = simulated_device.install(kind)
-    defaults = dataclasses.asdict(simulated_device.settings)
-    while True:
-        try:
-            test, arguments = connection.recv()
-        except EOFError:
-            return
-        gc.collect()
+    simulated_device.install(kind)
+    options = ["-p", "no:cacheprovider", "--tb=short", f"--basetemp={folder / 'tests'}"]
+    pytest.main(options, [_RequestedTests(connection)])
+
+
+class _RequestedTests:
+    """A plugin that runs the tests whose IDs it receives, and sends their outcomes."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._settings = dataclasses.asdict(simulated_device.settings)
+        self._items: dict[str, pytest.Item] = {}
+        self._reports: list[pytest.TestReport] = []
+
+    def pytest_collection(self) -> bool:
+        return True
+
+    def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        while True:
+            try:
+                node_id = self._connection.recv()
+            except EOFError:
+                return True
+            if node_id not in self._items:
+                items = session.perform_collect([node_id.partition("::")[0]])
+                self._items = {item.nodeid: item for item in items}
+            self._reports.clear()
+            session.ihook.pytest_runtest_protocol(item=self._items[node_id], nextitem=None)
+            self._connection.send(self._outcome())
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self) -> None:
         torch.accelerator.synchronize()
-        simulated_device.install(**defaults)
+        gc.collect()  # frees the device memory of earlier tests
+        simulated_device.install(**self._settings)
         simulated_device.reset()
-        connection.send(_failure_of(test, arguments | {"device": device}))
+        torch.manual_seed(0)
 
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_call(self) -> Generator[None, None, None]:
+        try:
+            return (yield)
+        finally:
+            if simulated_device.hazards:
+                pytest.fail(describe(simulated_device.hazards), pytrace=False)
 
-def _failure_of(test: Callable[..., None], arguments: dict[str, Any]) -> str | None:
-    random.seed(0)
-    np.random.seed(0)
-    torch.manual_seed(0)
-    failure = ""
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("error")
-            warnings.filterwarnings("ignore", ".*so it is idle until the other ranks finish")
-            test(**arguments)
-    except BaseException:
-        failure = traceback.format_exc()
-    finally:
-        if "monkeypatch" in arguments:
-            arguments["monkeypatch"].undo()
-    return failure + describe(simulated_device.hazards) or None
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._reports.append(report)
+
+    def _outcome(self) -> tuple[str, str]:
+        for report in self._reports:
+            if not report.passed:
+                sections = [f"--- {title}\n{text}" for title, text in report.sections]
+                return report.outcome, "\n".join([report.longreprtext, *sections])
+        return "passed", ""

@@ -20,6 +20,7 @@ import greenlet
 import torch
 
 from lasgd.library.system import files
+from shared.simulated_device import callers, streams
 
 MIN_WAIT_S = 0.04
 """Shorter timeouts expire late, as they do on a busy machine. Otherwise polling loops would take
@@ -48,6 +49,7 @@ class Process:
     freezes: int = 0  # how many faults keep it from running
     tasks: list[Task] = field(default_factory=list)
     descriptors: set[int] = field(default_factory=set)
+    device_context: callers.Process = field(default_factory=callers.Process)
 
     @property
     def is_running(self) -> bool:
@@ -108,6 +110,7 @@ class Scheduler:
 
         def run() -> None:
             torch.set_grad_enabled(True)
+            callers.act_for(process.device_context)
             try:
                 target()
             except BaseException as error:
@@ -177,9 +180,11 @@ class Scheduler:
         """
         process.is_alive = False
         for task in process.tasks:
+            streams.complete_all()  # so that freeing the process's device memory is no hazard
             if task.coroutine:  # it has started and not ended
                 self.current = task
                 task.coroutine.throw(ProcessEnded)
+        streams.complete_all()
         self.current = None
         process.tasks.clear()
         torch.set_grad_enabled(True)

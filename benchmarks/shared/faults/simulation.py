@@ -29,6 +29,7 @@ from lasgd.launcher.lighthouse import RECOVERY_S
 from lasgd.library.common.errors import LasgdError, PeerError
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
+from shared import simulated_device
 from shared.faults.invariants import Event, History, Outcome, Violation, WarningRecorder
 from shared.faults.network import Network, VirtualMessenger, VirtualStoreClient, VirtualStoreServer
 from shared.faults.schedule import NETWORK_KINDS, Fault, Schedule
@@ -96,6 +97,7 @@ class VirtualCluster:
             replaced_globals(replacements),
             mock.patch.dict(os.environ, LASGD_SECRET="the secret of a simulated run"),
             mock.patch.multiple(logger, handlers=[handler], propagate=False),
+            mock.patch.object(simulated_device.settings, "now_s", lambda: self._scheduler.now_s),
             warnings.catch_warnings(action="ignore"),
             _seeded_generators(),
         ):

@@ -23,6 +23,7 @@ import torch
 import lasgd
 from lasgd.library.checkpoint.storage import list_shards, load_shard
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
+from shared.simulated_device import current_device, on_host
 
 MAX_PROCESSES = 32
 BATCH_SIZE = 2
@@ -79,22 +80,27 @@ class StepSetModel(torch.nn.Module):
 
     def describe(self) -> dict[str, Any]:
         """Returns the steps that the model may hold and certainly holds, and its extreme values."""
-        values = self.steps.detach().numpy()[self.elements]
+        values = _numpy(self.steps)[self.elements]
         magnitudes = np.abs(values)
         return {
             "possible": _to_set(magnitudes > ZERO),
             "certain": _to_set(magnitudes > NONZERO),
-            "origin": self.origin.item() - 100.0,
+            "origin": _numpy(self.origin).item() - 100.0,
         }
 
     def weights_by_step(self) -> dict[int, float]:
-        values = self.steps.detach().numpy()[self.elements]
+        values = _numpy(self.steps)[self.elements]
         return {step: float(values[step]) for step in np.flatnonzero(values).tolist()}
 
     def digest(self) -> str:
         return hashlib.sha256(
-            b"".join(each.detach().numpy().tobytes() for each in self.parameters())
+            b"".join(_numpy(each).tobytes() for each in self.parameters())
         ).hexdigest()[:12]
+
+
+def _numpy(tensor: torch.Tensor) -> np.ndarray:
+    """Returns a view. Copying from a simulated device would synchronize, and so hide races."""
+    return on_host(tensor.detach()).numpy()
 
 
 def _to_set(mask: np.ndarray) -> int:
@@ -114,7 +120,7 @@ def train(
     `process` is a number below MAX_PROCESSES that no other process of the run has. `compute` takes
     the time of a step.
     """
-    model = StepSetModel(workload.max_steps, process)
+    model = StepSetModel(workload.max_steps, process).to(current_device())
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=workload.momentum)
     config = lasgd.AveragingConfig(
         wire=workload.wire,
@@ -195,7 +201,7 @@ def _take_steps(
         step = process * workload.max_steps + number if number < workload.max_steps else None
         model.steps.grad.zero_()
         if step is not None:
-            model.steps.grad.numpy()[model.elements[step]] = -1.0
+            _numpy(model.steps.grad)[model.elements[step]] = -1.0
         record("computed", step=step, samples=batch if workload.shares_data else [])
         optimizer.step()
         record(

@@ -11,6 +11,7 @@ raises on mixed devices, on conversion to NumPy, when its memory is full and, as
 Unlike a real one, it records what each thread costs, and every access that is not ordered.
 
     state           `settings`, which a test may change at any time: capacity, latency and rounding
+    callers         for which process and thread a call stands
     costs           launches, synchronizations and copied bytes, by thread and by calling line
     hazard_log      what could corrupt data or crash on a real device
     ordering        vector clocks, and the check of accesses to device memory
@@ -32,6 +33,7 @@ from shared.simulated_device.costs import by_line as costs_by_line
 from shared.simulated_device.costs import by_thread as costs_by_thread
 from shared.simulated_device.hazard_log import Hazard, hazards, read_log
 from shared.simulated_device.installation import (
+    act_as_training_thread,
     environment,
     install,
     install_from_environment,
@@ -39,12 +41,15 @@ from shared.simulated_device.installation import (
     unavailable_reason,
 )
 from shared.simulated_device.memory import on_host, usage
-from shared.simulated_device.state import settings
+from shared.simulated_device.state import current_device, device_of, settings
 
 __all__ = [
     "Hazard",
+    "act_as_training_thread",
     "costs_by_line",
     "costs_by_thread",
+    "current_device",
+    "device_of",
     "environment",
     "hazards",
     "install",

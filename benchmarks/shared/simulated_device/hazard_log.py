@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import threading
 from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
+from shared.simulated_device import callers
 from shared.simulated_device.costs import call_site
 from shared.simulated_device.state import lock, settings
 
@@ -32,8 +32,6 @@ class Log(NamedTuple):
 hazards: Counter[Hazard] = Counter()
 """How often each hazard has occurred in this process."""
 
-_first_thread: threading.Thread | None = None
-
 
 def record(kind: str, earlier: str, later: str) -> None:
     hazard = Hazard(kind, earlier, later)
@@ -45,20 +43,19 @@ def record(kind: str, earlier: str, later: str) -> None:
 
 def note_use() -> None:
     """Notes that the calling thread uses the device. MPS tolerates only one thread."""
-    global _first_thread
-    thread = threading.current_thread()
+    thread = callers.current_thread()
+    process = thread.process
     with lock:
-        if _first_thread is None:
-            _first_thread = thread
+        if process.first_thread is None:
+            process.first_thread = thread
             _append_to_file({"kind": settings.kind})
-    if settings.is_mps and thread is not _first_thread:
+    if settings.is_mps and thread is not process.first_thread:
         record("second thread on MPS", "", call_site())
 
 
 def reset() -> None:
     """Forgets the hazards, and which thread has used the device."""
-    global _first_thread
-    _first_thread = None
+    callers.real_process.first_thread = None
     hazards.clear()
 
 

@@ -9,7 +9,16 @@ from typing import Any
 
 import torch
 
-from shared.simulated_device import backend, costs, hazard_log, kernels, memory, torch_api
+from shared.simulated_device import (
+    backend,
+    callers,
+    costs,
+    hazard_log,
+    kernels,
+    memory,
+    streams,
+    torch_api,
+)
 from shared.simulated_device.backend import unavailable_reason
 from shared.simulated_device.state import lock, settings
 
@@ -62,6 +71,15 @@ def install_from_environment() -> None:
     """Installs the device that the variables of `environment` ask for, if any."""
     if os.environ.get(VARIABLE):
         install(**json.loads(os.environ[VARIABLE]))
+
+
+def act_as_training_thread() -> None:
+    """Lets the calling thread use MPS, because it stands for the main thread of a rank.
+
+    The rank's other threads cannot be told from those of other ranks, so all share one default
+    stream.
+    """
+    callers.act_for(callers.Process(streams.default_stream()))
 
 
 def reset() -> None:

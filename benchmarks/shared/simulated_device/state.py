@@ -3,9 +3,20 @@
 from __future__ import annotations
 
 import threading
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
+
+
+def device_of(kind: str) -> torch.device:
+    return torch.device("cuda" if kind == "rocm" else kind, 0)
+
+
+def current_device() -> torch.device:
+    """Returns the simulated device if this process has one, and otherwise the CPU."""
+    return torch.device("cpu") if settings.kind is None else settings.device
 
 
 @dataclass(slots=True)
@@ -18,6 +29,8 @@ class Settings:
     """An allocation beyond this raises the device's out-of-memory error."""
     latency_s: float = 0.002
     """How long after its submission `query` reports work as complete."""
+    now_s: Callable[[], float] = time.monotonic
+    """The clock of that latency."""
     rounding: str = "cpu"
     """A key of `rounding.ROUNDINGS`."""
     log_file: str | None = None
@@ -25,7 +38,7 @@ class Settings:
 
     @property
     def device(self) -> torch.device:
-        return torch.device("cuda" if self.kind == "rocm" else self.kind, 0)
+        return device_of(self.kind)
 
     @property
     def is_mps(self) -> bool:

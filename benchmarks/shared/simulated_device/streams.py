@@ -3,30 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections import Counter
-from time import monotonic
 
-from shared.simulated_device import costs, hazard_log, host_copies, ordering
+from shared.simulated_device import callers, costs, hazard_log, host_copies, ordering
 from shared.simulated_device.ordering import Clock, Operation
 from shared.simulated_device.state import lock, settings
 
 _streams: list[Stream] = []
-_thread_state = threading.local()
 
 
 class Stream:
-    """A queue of operations. The first one is the default stream."""
+    """A queue of operations."""
 
     def __new__(cls, device: object = None, priority: int = 0) -> Stream:
         with lock:
-            if settings.is_mps and _streams:
-                return _streams[0]  # MPS has only one
+            existing = callers.current_thread().process.default_stream
+            if settings.is_mps and existing is not None:
+                return existing  # MPS has only one
             stream = super().__new__(cls)
             stream.stream_id = len(_streams)
             stream.clock = Counter()
             stream.submitted_s = 0.0
-            stream._outer_streams = threading.local()
+            stream._outer_streams = {}  # a stack for each thread that is in a `with` block
             _streams.append(stream)
             return stream
 
@@ -41,7 +39,7 @@ class Stream:
     def submit(self, site: str) -> Operation:
         """Appends an operation. The caller holds the device's lock."""
         self.clock[self.stream_id] += 1
-        self.submitted_s = monotonic()
+        self.submitted_s = settings.now_s()
         return Operation(self.stream_id, self.clock[self.stream_id], site)
 
     def wait_event(self, event: Event) -> None:
@@ -66,12 +64,12 @@ class Stream:
         return False
 
     def __enter__(self) -> Stream:
-        vars(self._outer_streams).setdefault("stack", []).append(current_stream())
+        self._outer_streams.setdefault(callers.current_thread(), []).append(current_stream())
         set_stream(self)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        set_stream(self._outer_streams.stack.pop())
+        set_stream(self._outer_streams[callers.current_thread()].pop())
 
 
 class Event:
@@ -96,7 +94,7 @@ class Event:
         hazard_log.note_use()
         with lock:
             self._clock = (stream or current_stream()).clock.copy()
-            self._recorded_s = monotonic()
+            self._recorded_s = settings.now_s()
 
     def wait(self, stream: Stream | None = None) -> None:
         hazard_log.note_use()
@@ -115,15 +113,19 @@ class Event:
 
 
 def default_stream(device: object = None) -> Stream:
-    return _streams[0]
+    process = callers.current_thread().process
+    with lock:
+        if process.default_stream is None:
+            process.default_stream = Stream()
+    return process.default_stream
 
 
 def current_stream(device: object = None) -> Stream:
-    return getattr(_thread_state, "stream", _streams[0])
+    return callers.current_thread().stream or default_stream()
 
 
 def set_stream(stream: Stream) -> None:
-    _thread_state.stream = stream
+    callers.current_thread().stream = stream
 
 
 def use_stream(stream: Stream | None) -> contextlib.AbstractContextManager[object]:
@@ -131,11 +133,17 @@ def use_stream(stream: Stream | None) -> contextlib.AbstractContextManager[objec
 
 
 def synchronize_device(device: object = None) -> None:
-    everything: Clock = Counter()
+    _wait(_clock_of_all_streams())
+
+
+def complete_all() -> None:
+    """Completes all work, without counting that as a use of the device."""
+    _complete(_clock_of_all_streams())
+
+
+def _clock_of_all_streams() -> Clock:
     with lock:
-        for stream in _streams:
-            everything |= stream.clock
-    _wait(everything)
+        return Counter({stream.stream_id: stream.clock[stream.stream_id] for stream in _streams})
 
 
 def _wait(clock: Clock) -> None:
@@ -147,7 +155,7 @@ def _wait(clock: Clock) -> None:
 def _query(clock: Clock, submitted_s: float) -> bool:
     hazard_log.note_use()
     with lock:
-        if monotonic() - submitted_s >= settings.latency_s:
+        if settings.now_s() - submitted_s >= settings.latency_s:
             _complete(clock)
         return clock <= ordering.completed
 
@@ -156,6 +164,3 @@ def _complete(clock: Clock) -> None:
     with lock:
         ordering.completed |= clock
         host_copies.finish_completed()
-
-
-Stream()

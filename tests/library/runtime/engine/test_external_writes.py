@@ -21,6 +21,7 @@ import lasgd
 from helpers import slow
 from shared.faults.schedule import Fault
 from shared.faults.scripts import Machine, run_script
+from shared.simulated_device import current_device
 
 WIRES = (
     "sparse",
@@ -75,7 +76,7 @@ def train(
     """
 
     def script(machine: Machine) -> Model:
-        model = create_model()
+        model = create_model().to(current_device())
         optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
         config = lasgd.AveragingConfig(wire=wire, transport="zeromq")
         run = machine.folder if saves else None
@@ -101,7 +102,7 @@ def train(
         return model
 
     results = run_script(script, step_s, **options)
-    first, *others = results.values.values()
+    first, *others = [model.cpu() for model in results.values.values()]
     for other in others:
         torch.testing.assert_close(other.state_dict(), first.state_dict(), rtol=0, atol=0)
     return first.requires_grad_(False), results.warnings
