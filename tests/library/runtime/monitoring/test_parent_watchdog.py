@@ -16,6 +16,7 @@ def test_an_orphan_stops_a_static_run_but_only_leaves_an_elastic_one(monkeypatch
     watchdog.step_done()
     assert not counters.has_requested(RankRequestFlags.END) and not departures
     monkeypatch.setattr("os.getppid", lambda: -1)
+    monkeypatch.setattr("psutil.pid_exists", lambda pid: False)  # on Windows, the ID stays
     watchdog.step_done()
     assert (counters.has_requested(RankRequestFlags.END), len(departures)) == (
         not is_elastic,

@@ -1,0 +1,167 @@
+"""The commands as a user starts them on Windows or macOS, in a folder with an awkward name.
+
+On Linux they run with the restrictions of macOS, and `make test-all` also runs them under Wine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import sysconfig
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from lasgd.commands.app import main
+from lasgd.library.run_folder.progress import read_progress
+from lasgd.library.system import signals
+from portable_processes import LIKE_MACOS, started, wait_gone
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.windows,
+    pytest.mark.timeout(600),
+]
+
+HOSTING = ("--host", "127.0.0.1", "--port", "0")
+
+UNCHANGED_PROGRAM = """
+import os, sys, time, torch
+
+def main():
+    data = torch.utils.data.TensorDataset(torch.arange(4000.0).view(-1, 4) / 4000)
+    workers = {"num_workers": 1} if sys.argv[1] == "0" else {}
+    loader = torch.utils.data.DataLoader(data, 4, shuffle=True, **workers)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    for step, [x] in enumerate(loader):
+        model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == 5:
+            print(f"local rank {sys.argv[1]} trains in {os.getpid()}", flush=True)
+        if not os.path.exists("hurry"):
+            time.sleep(0.5)
+    torch.save(model.state_dict(), f"model-{sys.argv[1]}.pt")
+
+if __name__ == "__main__":
+    main()
+"""
+
+ATTACHED_PROGRAM = """
+import os, sys, time, torch, lasgd
+
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+averaging = lasgd.attach(model, optimizer, samples=10**6, batch_size=1, run="run")
+print("starts with", model.bias.item(), "at", averaging.progress, flush=True)
+for step, x in enumerate(averaging.batches([torch.ones(1, 4)])):
+    model(x).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    time.sleep(0.01)
+    if step == 20:
+        print("trains in", os.getpid(), flush=True)
+        if sys.argv[1:] == ["fails"]:
+            sys.exit(1)
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    path = tmp_path / "Zoë's 机 & co"
+    path.mkdir()
+    return path
+
+
+@pytest.fixture
+def lasgd(folder):
+    """Starts the installed command, which on Windows is an .exe that starts Python."""
+    executable = shutil.which("lasgd", path=sysconfig.get_path("scripts"))
+    command = [executable] if executable else [sys.executable, "-m", "lasgd"]
+    environment = {"XDG_CACHE_HOME": str(folder / "cache"), "OMP_NUM_THREADS": "1"}
+    if sys.platform == "linux":
+        # A Mac's temporary folder has a long name, and the path of a socket is short.
+        temporary = Path("/tmp", f"lasgd-{os.urandom(19).hex()}")
+        temporary.mkdir()
+        environment |= LIKE_MACOS | {"TMPDIR": str(temporary)}
+    yield lambda *arguments: started(*command, *arguments, log=folder / "log", **environment)
+    if sys.platform == "linux":
+        shutil.rmtree(temporary)
+
+
+def kill_as_the_task_manager_does(pid: int) -> None:
+    # On Windows, the second argument is the exit code.
+    os.kill(pid, 1 if sys.platform == "win32" else signals.SIGKILL)
+
+
+def test_a_killed_rank_of_an_unchanged_program_is_replaced(lasgd, folder):
+    (folder / "my program.py").write_text(UNCHANGED_PROGRAM)
+    command = (sys.executable, "my program.py", "{rank}")
+    with lasgd("run", *HOSTING, "--ranks", "2", "--", *command) as run:
+        run.wait_printed("local rank 0 trains")
+        run.wait_printed("local rank 1 trains")
+        kill_as_the_task_manager_does(int(re.findall(r"rank 1 trains in (\d+)", run.output)[0]))
+        run.wait_printed("has joined the run")
+        (folder / "hurry").touch()
+        run.wait_exit(0)
+    assert "rank 1 was killed by SIGKILL; rank 2 replaces it" in run.output
+    assert "transport: ZeroMQ" in run.output
+    weights = [torch.load(folder / f"model-{local_rank}.pt") for local_rank in range(2)]
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+def test_ctrl_c_leaves_a_checkpoint_from_which_the_same_command_resumes(lasgd, folder):
+    (folder / "loop.py").write_text(ATTACHED_PROGRAM)
+    with lasgd("run", *HOSTING, "--", sys.executable, "loop.py") as run:
+        run.wait_printed("trains in")
+        run.send_signal(signal.SIGINT)
+        run.wait_exit(130)
+        wait_gone([int(pid) for pid in re.findall(r"trains in (\d+)", run.output)])
+    assert "Traceback" not in run.output
+
+    # On Windows, a script that fails has the same exit code as one that is killed.
+    with lasgd("run", *HOSTING, "--max-restarts", "0", "loop.py", "fails") as resumed:
+        resumed.wait_exit(1)
+    assert "exited with code 1" in resumed.output
+    [(first_bias, _)] = re.findall(r"starts with (\S+) at (\S+)", run.output)
+    [(bias, progress)] = re.findall(r"starts with (\S+) at (\S+)", resumed.output)
+    assert float(progress) >= 20e-6 and float(bias) < float(first_bias) - 0.1
+
+
+def test_lasgd_train_stops_on_ctrl_c_and_resumes_and_is_watched(lasgd, folder, capsys):
+    generator = np.random.default_rng(0)
+    for name in ("train/ä", "train/机", "val/ä", "val/机"):
+        (folder / "images" / name).mkdir(parents=True)
+        for index in range(16):
+            pixels = generator.integers(0, 255, (16, 16, 3), dtype=np.uint8)
+            Image.fromarray(pixels).save(folder / "images" / name / f"{index}.png")
+    out = folder / "my run"
+    options = ("--data", "images", "--ranks", "2", "--workers", "1", "--batch-size", "4")
+
+    def samples() -> int:
+        return max([0, *(line.get("samples", 0) for line in read_progress(out))])
+
+    with lasgd("train", *options, "--seconds", "3000", "--out", "my run") as run:
+        run.wait_until(samples)
+        assert main(["watch", str(out), "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["status"] == "running"
+        run.send_signal(signal.SIGINT)
+        run.wait_exit(130)
+    assert 'lasgd train --resume "my run"' in run.output
+
+    earlier = json.loads((out / "run.json").read_text(encoding="utf-8"))["samples"]
+    with lasgd("train", "--resume", "my run", "--ranks", "1", "--workers", "0") as resumed:
+        resumed.wait_until(lambda: samples() > earlier + 100)
+        resumed.send_signal(signal.SIGINT)
+        resumed.wait_exit(130)
+    assert "Traceback" not in run.output + resumed.output
+    assert list(out.glob("checkpoints/*/*.pt"))

@@ -1,0 +1,81 @@
+"""Starts new interpreters on any system, for the tests of what differs between systems."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import psutil
+
+from lasgd.library.system.process_groups import ProcessGroup
+
+TIMEOUT_S = 240.0
+LIKE_MACOS = {"PYTHONPATH": str(Path(__file__).parents[1] / "like_macos")}
+"""The variables that give a process on Linux the restrictions of macOS."""
+
+
+class Program(ProcessGroup):
+    """A command whose output goes to the file `log`."""
+
+    def __init__(self, argv: list[str], log: Path, environment: dict[str, str]):
+        self._log = log
+        with open(log, "wb") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            super().__init__(argv, cwd=log.parent, env=os.environ | environment, **streams)
+
+    @property
+    def output(self) -> str:
+        return self._log.read_text(encoding="utf-8", errors="replace")
+
+    def wait_until(self, is_true: Callable[[], object]) -> None:
+        """Waits for a condition, and fails if the command ends first."""
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while True:
+            has_ended = self.poll() is not None
+            if is_true():
+                return
+            assert not has_ended and time.monotonic() < deadline_s, self.output
+            time.sleep(0.05)
+
+    def wait_printed(self, text: str) -> None:
+        self.wait_until(lambda: text in self.output)
+
+    def wait_exit(self, code: int) -> None:
+        assert self.wait(TIMEOUT_S) == code, self.output
+
+
+@contextlib.contextmanager
+def started(*argv: str, log: Path, **environment: str) -> Iterator[Program]:
+    """Runs a command in the folder of `log`, and kills what is left of it after the block."""
+    program = Program(list(argv), log, environment)
+    try:
+        yield program
+    finally:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            for descendant in psutil.Process(program.pid).children(recursive=True):
+                descendant.kill()
+        program.kill()
+        program.wait(TIMEOUT_S)
+
+
+def python(code: str, folder: Path, **environment: str) -> contextlib.AbstractContextManager:
+    return started(sys.executable, "-u", "-c", code, log=folder / "log", **environment)
+
+
+def wait_gone(pids: list[int]) -> None:
+    deadline_s = time.monotonic() + 30
+    while running := list(filter(_is_running, pids)):
+        assert time.monotonic() < deadline_s, f"processes {running} are still running"
+        time.sleep(0.05)
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
