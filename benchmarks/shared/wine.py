@@ -67,6 +67,12 @@ def command(program: str) -> list[str]:
     return _through_pipe(["env", *variables, "wine", str(executable)])
 
 
+def version() -> str:
+    """Returns the version of Wine, such as `wine-8.0`."""
+    environment = os.environ | _WINE_VARIABLES
+    return subprocess.check_output(["wine", "--version"], env=environment, text=True).split()[0]
+
+
 def _through_pipe(words: list[str]) -> list[str]:
     # Python does not start if Wine gives it a Linux file as its output.
     return ["bash", "-c", 'exec "$@" </dev/null > >(cat) 2>&1', "bash", *words]
