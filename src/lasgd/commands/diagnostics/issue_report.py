@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import torch
 
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult
+from lasgd.library.system import host
 
 PUBLIC_HOST_TOPICS = ("versions", "extras", "CPUs", "GPUs", "open files")
 """The details of the other checks of a host are names, addresses and folders."""
@@ -36,7 +37,7 @@ def format_report(host: Sequence[DiagnosticResult], devices: Sequence[Diagnostic
 
 
 def _describe_system() -> str:
-    description = f"{platform.system()} {platform.release()} on {platform.machine()}"
+    description = f"{host.NAME} {platform.release()} on {platform.machine()}"
     if torch.version.hip:
         return f"{description}, PyTorch for ROCm {torch.version.hip}"
     if torch.version.cuda:
