@@ -27,7 +27,13 @@ PORTABLE_NAMES = {
     },
 }
 """What behaves alike everywhere. Add a name after checking its availability in Python's manual."""
-SYSTEM_NAMES = {"sys.platform", "platform.system", "socket.AF_UNIX", "host.IS_WINDOWS"}
+SYSTEM_NAMES = {
+    "sys.platform",
+    "platform.system",
+    "socket.AF_UNIX",
+    "host.IS_WINDOWS",
+    "time.monotonic",  # it has steps of 15.6 ms on Windows; use time.perf_counter
+}
 POSIX_ARGUMENTS = {"pass_fds", "preexec_fn", "process_group", "start_new_session"}
 SYSTEM_PATH = re.compile(r"/(proc|sys|dev|tmp|etc)(/|$)")
 
@@ -87,6 +93,7 @@ def test_no_other_module_depends_on_the_system():
         "from os import killpg",
         "os.kill(pid, 0)",
         "signal.SIGHUP",
+        "time.monotonic()",
         "sys.platform == 'win32'",
         "Path(f'/proc/{pid}/stat')",
         "subprocess.Popen(argv, start_new_session=True)",

@@ -519,10 +519,10 @@ def test_real_packets_are_delayed_lost_kept_in_order_and_translated():
         private.sendto(b"request", (network.rank_address(0), 4000))
         _, source = public.recvfrom(100)
         assert source[0] == network.rank_address(1)
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         public.sendto(b"reply", source)
         assert private.recv(100) == b"reply"
-        assert time.monotonic() - begin_s > 0.098
+        assert time.perf_counter() - begin_s > 0.098
 
         public.settimeout(0.02)
         numbers, sent = [], 0

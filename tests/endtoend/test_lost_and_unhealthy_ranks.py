@@ -61,9 +61,9 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
     with running(Command("--ranks", "2", *SLOW, "--out", "run", cwd=tmp_path)) as command:
         wait_checkpoint(out, 2, 2)
         os.kill(command.rank(1), signal.SIGKILL)
-        killed_s = time.monotonic()
+        killed_s = time.perf_counter()
         assert command.wait() == 1
-        assert time.monotonic() - killed_s < 60
+        assert time.perf_counter() - killed_s < 60
         command.wait_gone()
     assert "Traceback" not in command.out + command.err
     first, *others = command.err.splitlines()

@@ -128,10 +128,10 @@ class Run:
 
     def wait_members(self, name: str, members: tuple[int, ...]) -> None:
         """Until this rank has averaged with exactly these others for some rounds."""
-        deadline_s = time.monotonic() + LATEST_S
+        deadline_s = time.perf_counter() + LATEST_S
         begin: int | None = None
         while begin is None or self.now(name)[0] < begin + 10:
-            assert time.monotonic() < deadline_s, f"{name}: {self.now(name)}, not {members}"
+            assert time.perf_counter() < deadline_s, f"{name}: {self.now(name)}, not {members}"
             round_, present = self.now(name)
             if begin is None and present == members:
                 begin = round_

@@ -78,9 +78,9 @@ def test_a_rank_that_is_killed_ends_the_others_with_its_name(tmp_path, algorithm
     ) as ranks:
         wait_checkpoint(tmp_path / "run", 3, 2)
         ranks.signal(2, signal.SIGKILL)
-        killed_s = time.monotonic()
+        killed_s = time.perf_counter()
         codes = ranks.wait()
-        assert time.monotonic() - killed_s < 60
+        assert time.perf_counter() - killed_s < 60
     assert codes == [1, 1, -signal.SIGKILL]
     assert "silent: rank 2" in ranks.output(0) and "Traceback" not in ranks.output(0)
 

@@ -66,9 +66,9 @@ def test_a_rank_that_is_killed_is_named_within_the_time_out(tmp_path):
     with running(Ranks(*OPTIONS, *LONG, "--timeout-s", "60", cwd=tmp_path)) as ranks:
         wait_checkpoint(tmp_path / "run", 2)
         ranks.signal(1, signal.SIGKILL)
-        killed_s = time.monotonic()
+        killed_s = time.perf_counter()
         assert ranks.wait() == [1, -signal.SIGKILL]
-        assert time.monotonic() - killed_s < 60
+        assert time.perf_counter() - killed_s < 60
     assert re.search(r"rank 0 of 2: round \d+: .* silent: rank 1\.", ranks.output(0)), ranks.output(
         0
     )

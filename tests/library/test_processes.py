@@ -66,7 +66,7 @@ def test_under_torchrun_all_replicas_end_identical_by_digest(tmp_path):
 def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_path):
     with running(Ranks(tmp_path, "raise", 3)) as ranks:
         code, errors = ranks.end(1)
-        raised_s = time.monotonic()
+        raised_s = time.perf_counter()
         assert code == 1 and "too many bananas" in errors
         for rank in (0, 2):
             code, errors = ranks.end(rank)
@@ -75,7 +75,7 @@ def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_pa
                 rf"PeerError: rank {rank} of 3: round \d+: .*Rank 1 left: ValueError: too many",
                 errors,
             )
-        assert time.monotonic() - raised_s < 60
+        assert time.perf_counter() - raised_s < 60
 
 
 @pytest.mark.slow
@@ -127,12 +127,12 @@ for x in torch.ones(3, 1, 1):
 def test_a_rank_that_is_killed_is_named_within_seconds(tmp_path):
     with running(Ranks(tmp_path, "die", 3)) as ranks:
         assert ranks.end(1)[0] == -signal.SIGKILL
-        killed_s = time.monotonic()
+        killed_s = time.perf_counter()
         for rank in (0, 2):
             code, errors = ranks.end(rank)
             assert code == 1
             assert "PeerError" in errors and "silent: rank 1" in errors
-        assert time.monotonic() - killed_s < 60
+        assert time.perf_counter() - killed_s < 60
 
 
 def test_a_port_in_use_is_a_configuration_error(tmp_path):

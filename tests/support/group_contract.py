@@ -81,11 +81,11 @@ class GroupContract:
     @pytest.mark.parametrize("world_size", [1, 3])
     def test_the_header_arrives_no_later_than_the_vector_and_both_within_the_call(self, world_size):
         def body(group: Transport):
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             joined_s, arrived_s = group.wait_all_reduce(
                 torch.zeros(world_size, 2, dtype=torch.float64), torch.ones(50_000), LIMIT_S
             )
-            return begin_s, joined_s, arrived_s, time.monotonic()
+            return begin_s, joined_s, arrived_s, time.perf_counter()
 
         times = raise_any(self.on_all(world_size, body))
         for begin_s, joined_s, arrived_s, end_s in times:
@@ -101,10 +101,10 @@ class GroupContract:
                 [[group.rank, k, 7] for k in range(world_size)], dtype=torch.uint8
             )
             received, everything = torch.zeros_like(pieces), torch.zeros_like(pieces)
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             joined_s, arrived_s = group.wait_all_to_all(header, pieces, received, LIMIT_S)
             gathered_s = group.wait_all_gather(received[group.rank], everything, LIMIT_S)
-            assert begin_s <= joined_s <= arrived_s <= gathered_s <= time.monotonic()
+            assert begin_s <= joined_s <= arrived_s <= gathered_s <= time.perf_counter()
             return header.view(-1).tolist(), received.tolist(), everything.tolist()
 
         for rank, (header, received, everything) in enumerate(
@@ -259,12 +259,12 @@ class GroupContract:
             group.wait_all_reduce(torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), LIMIT_S)
             if group.rank == absent:
                 return None
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             with pytest.raises(PeerError, match=rf"(?i)silent: (rank )?\[?{absent}\b") as caught:
                 group.wait_all_reduce(
                     torch.zeros(3, 1, dtype=torch.float64), torch.zeros(5), SHORT_S
                 )
-            return time.monotonic() - begin_s, str(caught.value)
+            return time.perf_counter() - begin_s, str(caught.value)
 
         for result in raise_any(self.on_all(3, body)):
             assert result is None or result[0] < LIMIT_S / 2
@@ -281,9 +281,9 @@ class GroupContract:
                     )
             return None
 
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         raise_any(self.on_all(3, body))
-        assert time.monotonic() - begin_s < LIMIT_S / 2  # at once, not after the time-out
+        assert time.perf_counter() - begin_s < LIMIT_S / 2  # at once, not after the time-out
 
     def test_leaving_twice_is_harmless_and_a_collective_afterwards_is_a_peer_error(self):
         def body(group: Transport):
@@ -313,9 +313,9 @@ class GroupContract:
             thread = threading.Thread(target=collective, daemon=True)
             thread.start()
             thread.join(0.05)
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             group.leave("closing")
-            left_after_s = time.monotonic() - begin_s
+            left_after_s = time.perf_counter() - begin_s
             left.set()
             thread.join(LIMIT_S)
             return left_after_s, thread.is_alive()

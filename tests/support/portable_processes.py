@@ -34,12 +34,12 @@ class Program(ProcessGroup):
 
     def wait_until(self, is_true: Callable[[], object]) -> None:
         """Waits for a condition, and fails if the command ends first."""
-        deadline_s = time.monotonic() + TIMEOUT_S
+        deadline_s = time.perf_counter() + TIMEOUT_S
         while True:
             has_ended = self.poll() is not None
             if is_true():
                 return
-            assert not has_ended and time.monotonic() < deadline_s, self.output
+            assert not has_ended and time.perf_counter() < deadline_s, self.output
             time.sleep(0.05)
 
     def wait_printed(self, text: str) -> None:
@@ -68,9 +68,9 @@ def python(code: str, folder: Path, **environment: str) -> contextlib.AbstractCo
 
 
 def wait_gone(pids: list[int]) -> None:
-    deadline_s = time.monotonic() + 30
+    deadline_s = time.perf_counter() + 30
     while running := list(filter(_is_running, pids)):
-        assert time.monotonic() < deadline_s, f"processes {running} are still running"
+        assert time.perf_counter() < deadline_s, f"processes {running} are still running"
         time.sleep(0.05)
 
 

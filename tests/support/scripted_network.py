@@ -94,9 +94,9 @@ class ScriptedNetwork:
             self._changed.notify_all()
             if self.deliver_at_once and len(self._joined) == self.world_size:
                 self._finish(None)
-            deadline_s = time.monotonic() + timeout_s
+            deadline_s = time.perf_counter() + timeout_s
             while self.collectives == index:
-                remaining_s = deadline_s - time.monotonic()
+                remaining_s = deadline_s - time.perf_counter()
                 if remaining_s <= 0 or self._departed:
                     silent = sorted(set(range(self.world_size)) - self._arrived)
                     self._joined.pop(rank, None)
@@ -190,7 +190,7 @@ class ScriptedTransport:
         header.copy_(sums[0])
         vector.copy_(sums[1])
         self.bytes_sent += ring_bytes_sent(vector.nbytes + header.nbytes, self.world_size)
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         return now_s, now_s
 
     def wait_all_to_all(
@@ -209,7 +209,7 @@ class ScriptedTransport:
             row.copy_(check_row(rank, rows[rank][self.rank], row).view_as(row))
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
         self.bytes_sent += total_bytes(pieces) - pieces[self.rank].nbytes
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         return now_s, now_s
 
     def wait_all_gather(self, piece: Tensor, received: Rows, timeout_s: float) -> float:
@@ -220,7 +220,7 @@ class ScriptedTransport:
         for rank, row in enumerate(received):
             row.copy_(check_row(rank, pieces[rank], row).view_as(row))
         self.bytes_sent += (self.world_size - 1) * piece.nbytes
-        return time.monotonic()
+        return time.perf_counter()
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
         """Copies the tensor of rank `source` to all ranks."""

@@ -26,9 +26,9 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = LIMIT
 
     Raises TimeoutError.
     """
-    deadline_s = time.monotonic() + timeout_s
+    deadline_s = time.perf_counter() + timeout_s
     while not (value := condition()):
-        if time.monotonic() > deadline_s:
+        if time.perf_counter() > deadline_s:
             raise TimeoutError(f"not within {timeout_s:g} s: {what}")
         time.sleep(0.02)
     return value
@@ -163,9 +163,9 @@ class Ranks:
 
     def wait(self, timeout_s: float = LIMIT_S) -> list[int]:
         """Waits for all ranks and returns their exit codes, which are negative for a signal."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.perf_counter() + timeout_s
         codes = {
-            rank: process.wait(deadline_s - time.monotonic())
+            rank: process.wait(deadline_s - time.perf_counter())
             for rank, process in self.processes.items()
         }
         if None in codes.values():

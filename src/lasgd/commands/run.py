@@ -313,11 +313,11 @@ def _program_settings(options: argparse.Namespace, secret: Secret) -> ProgramSet
 
 def _silence_check(ranks: RankLauncher) -> Callable[[], None]:
     """Returns a callback that warns once if the instrumentation may have missed the program."""
-    deadline_s = time.monotonic() + SILENCE_WARNING_S
+    deadline_s = time.perf_counter() + SILENCE_WARNING_S
 
     def check() -> None:
         nonlocal deadline_s
-        if time.monotonic() > deadline_s:
+        if time.perf_counter() > deadline_s:
             deadline_s = float("inf")
             if not ranks.has_connected:
                 print_error(
@@ -344,10 +344,10 @@ def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:
     elif result.state == "left" and result.leader is None:
         print_line("this machine has left the run")
 
-    begin_s = time.monotonic()
+    begin_s = time.perf_counter()
     run_failure = ranks.wait_run_ended(result)
     # A long wait prints lines of its own, and the last line should explain the exit code.
-    if result.failure and time.monotonic() - begin_s > ANNOUNCE_AFTER_S:
+    if result.failure and time.perf_counter() - begin_s > ANNOUNCE_AFTER_S:
         print_error(f"lasgd: {result.failure}")
     elif run_failure and not result.failure:
         print_error(f"lasgd: {run_failure}")

@@ -78,7 +78,7 @@ class DelayedTransport:
         self,
         transport: Transport,
         link: EmulatedLink,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         """Takes ownership of `transport`.

@@ -168,7 +168,7 @@ class Lighthouse(contextlib.AbstractContextManager):
         interrupts = InterruptCounter()
         # The latest members. They count too, because their launcher may not send reports.
         others: set[int] = set()
-        seen_s = time.monotonic()
+        seen_s = time.perf_counter()
         has_announced = False
         announce_s = seen_s + ANNOUNCE_AFTER_S
         with interrupts.install([signal.SIGINT, signal.SIGTERM]):
@@ -177,14 +177,14 @@ class Lighthouse(contextlib.AbstractContextManager):
                 present = set(service.present) - service.exited
                 if present:
                     others = present
-                    seen_s = time.monotonic()
+                    seen_s = time.perf_counter()
                 # A member that has neither left nor exited may only have lost its connection.
                 may_return = not service.has_ended and bool(others - service.left - service.exited)
-                is_waiting = may_return and time.monotonic() - seen_s < SILENT_TIMEOUT_S
+                is_waiting = may_return and time.perf_counter() - seen_s < SILENT_TIMEOUT_S
                 if not (present or is_waiting or machines.is_needed):
                     self._mark(False)
                     return machines.status.failure
-                if not has_announced and time.monotonic() > announce_s:
+                if not has_announced and time.perf_counter() > announce_s:
                     has_announced = True
                     print_line(
                         "the lighthouse keeps serving the other machines; Ctrl-C or SIGTERM stops "

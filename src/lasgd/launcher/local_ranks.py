@@ -257,8 +257,8 @@ class RankLauncher:
         self._lost.update(node)
         if status.is_peer_error:
             # Another rank of the node may be the cause, and may not have recorded its error yet.
-            deadline_s = time.monotonic() + ROOT_CAUSE_TIMEOUT_S
-            while time.monotonic() < deadline_s and self._is_any_running(node):
+            deadline_s = time.perf_counter() + ROOT_CAUSE_TIMEOUT_S
+            while time.perf_counter() < deadline_s and self._is_any_running(node):
                 time.sleep(POLL_INTERVAL_S)
         else:
             self._secondary.update(node)

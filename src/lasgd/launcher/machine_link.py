@@ -81,12 +81,12 @@ class MachineLink:
         arrives, it returns "", and only the exit code of the leader's machine tells the outcome.
         """
         leader = self.report.leader
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         has_announced = False
         interrupts = InterruptCounter()
         with interrupts.install([signal.SIGINT, signal.SIGTERM]):
             while not self.status.is_decided:
-                waited_s = time.monotonic() - begin_s
+                waited_s = time.perf_counter() - begin_s
                 # The lighthouse is gone, and the leader was still running on its machine.
                 if self.problem and leader is not None and leader in self.status.host_ranks:
                     return leader_failure(leader)

@@ -185,7 +185,7 @@ class MachineRegistry:
         self,
         membership: MembershipService,
         machines: int = 1,
-        now_s: Callable[[], float] = time.monotonic,
+        now_s: Callable[[], float] = time.perf_counter,
     ):
         """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
         self.status = RunStatus()

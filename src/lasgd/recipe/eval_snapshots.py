@@ -143,7 +143,7 @@ class EvalSnapshotSaver:
         shutil.rmtree(self._replicas, ignore_errors=True)
 
     def wall_s(self, monotonic_s: float) -> float:
-        """Converts a `time.monotonic()` value to seconds since the start of the run."""
+        """Converts a `time.perf_counter()` value to seconds since the start of the run."""
         started_s = self._averaging.runtime.counters.started_s or monotonic_s
         return self._earlier_wall_s + monotonic_s - started_s
 

@@ -155,7 +155,7 @@ class ResultWriter:
 
         Raises LasgdError if the model or run.json cannot be written.
         """
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         warn = functools.partial(record.notes.insert, 0)  # the summary prints only the first notes
         writer = FullDiskFallbackWriter(self.out, warn)
         if self.data is not None and self.models:
@@ -169,7 +169,7 @@ class ResultWriter:
             writer.write(lambda out: write_chrome_trace(out / "timeline.json.gz", timelines))
         except LasgdError as error:  # run.json is more important
             record.notes.append(str(error))
-        record.finish_s += time.monotonic() - begin_s
+        record.finish_s += time.perf_counter() - begin_s
         writer.write_last(lambda out: write_run(out, record))
         if self.display:
             self.display.status("")

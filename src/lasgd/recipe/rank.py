@@ -104,7 +104,7 @@ class RankTrainingRun:
         stack: ExitStack,
     ):
         self.out = out
-        self.begin_s = time.monotonic()
+        self.begin_s = time.perf_counter()
         self.stop_requested = False
         self.link_emulation: LinkEmulation = link_emulation
         self.padding: SlowStepEmulator | None = None
@@ -354,7 +354,7 @@ class RankTrainingRun:
             self.out, self.settings, self.data, models, self.display, lambda: self.stop_requested
         )
         last_round_s = runtime.workers.rounds.arrived_s or 0.0
-        end_agreed_s = runtime.end_agreed_s or time.monotonic()
+        end_agreed_s = runtime.end_agreed_s or time.perf_counter()
         wall_s = self.snapshots.wall_s(max(last_round_s, end_agreed_s))
         writer.write(record, timelines, wall_s=wall_s)
         print_summary(record.model_dump(mode="json"), out=str(self.out))

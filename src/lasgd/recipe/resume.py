@@ -50,7 +50,7 @@ class RecipeCheckpointState:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the settings and the elapsed wall-clock time to store in a checkpoint."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         started_s = self._averaging.runtime.counters.started_s or now_s
         wall_s = self.earlier_wall_s + now_s - started_s
         return {"settings": self._settings.model_dump(mode="json"), "wall_s": wall_s}

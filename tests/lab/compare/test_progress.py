@@ -31,7 +31,7 @@ def clock(monkeypatch):
     class Clock:
         now_s = 100.0
 
-        def monotonic(self) -> float:
+        def perf_counter(self) -> float:
             return self.now_s
 
     clock = Clock()

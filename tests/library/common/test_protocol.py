@@ -139,7 +139,11 @@ def test_the_store_does_not_multiply_a_value_in_one_reply():
 
 
 def test_a_chunk_for_which_the_receiver_had_no_room_arrives_later():
-    sender, receiver, now_s = MessageStream("receiver"), MessageStream("sender"), time.monotonic()
+    sender, receiver, now_s = (
+        MessageStream("receiver"),
+        MessageStream("sender"),
+        time.perf_counter(),
+    )
     sender.queues[Priority.NORMAL].append(OutgoingMessage("channel", "key", memoryview(b"content")))
     received = []
     for has_room in (False, False, False, True, True, True):

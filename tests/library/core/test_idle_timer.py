@@ -14,7 +14,7 @@ from lasgd.library.core.run_state import SharedRunState
 
 def test_a_mean_may_take_longer_than_the_time_out_if_parts_of_it_come_in_time(monkeypatch):
     now_s = [0.0]
-    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(timeouts, "time", SimpleNamespace(perf_counter=lambda: now_s[0]))
     keeper = MeanCollector(8, torch.float32)
     run_state = SharedRunState(1, samples=10)
     begins = iter(range(8))

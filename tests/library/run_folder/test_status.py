@@ -82,7 +82,7 @@ def test_the_silence_of_a_run_is_measured_right_if_the_clock_is_hours_off(
     tmp_path, monkeypatch, offset_s
 ):
     elapsed_s = 0.0
-    clock = SimpleNamespace(time=lambda: time.time() + offset_s, monotonic=lambda: elapsed_s)
+    clock = SimpleNamespace(time=lambda: time.time() + offset_s, perf_counter=lambda: elapsed_s)
     monkeypatch.setattr("lasgd.library.run_folder.status.time", clock)
     monkeypatch.setattr("lasgd.library.run_folder.progress.time", clock)
     with lock_folder(tmp_path):

@@ -73,9 +73,9 @@ def step(model, optimizer, gradient=0.0) -> None:
 
 def wait_until(is_true, timeout_s: float = LIMIT_S) -> None:
     """Yields to the communicator until it has got there; a limit, not a schedule."""
-    deadline_s, pause = time.monotonic() + timeout_s, threading.Event()
+    deadline_s, pause = time.perf_counter() + timeout_s, threading.Event()
     while not is_true():
-        assert time.monotonic() < deadline_s, "never came true"
+        assert time.perf_counter() < deadline_s, "never came true"
         pause.wait(0.001)
 
 
@@ -381,7 +381,7 @@ def test_stop_ends_all_in_the_same_round_without_a_last_average():
 def test_waiting_for_the_end_counts_as_waiting_only_until_it_is_agreed(two):
     ranks = two(samples=10**6)
     ranks.begin()
-    begin_s = time.monotonic()
+    begin_s = time.perf_counter()
     ranks.network.deliver_at_once = True
     raise_any(
         wait_all(
@@ -613,9 +613,9 @@ def test_closing_after_a_failure_and_while_a_collective_is_on_its_way_ends_the_t
     ranks = two()
     ranks.step(0)  # rank 0 stands in the first round, rank 1 has not come
     wait_until(lambda: 0 in ranks.network._joined)
-    begin_s = time.monotonic()
+    begin_s = time.perf_counter()
     ranks.averagings[0].close()
-    assert time.monotonic() - begin_s < LIMIT_S / 2
+    assert time.perf_counter() - begin_s < LIMIT_S / 2
     assert not ranks.averagings[0].runtime.workers.communicator.is_alive
     with pytest.raises(PeerError, match="Rank 0 left"):
         ranks.step_until_it_raises(1)

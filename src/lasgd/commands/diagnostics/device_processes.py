@@ -108,8 +108,8 @@ class _RankProcesses:
 
     def wait_measurements(self, check: str) -> list[Measurements]:
         """Returns the measurements of both ranks. Raises _CheckAborted."""
-        deadline_s = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline_s:
+        deadline_s = time.perf_counter() + TIMEOUT_S
+        while time.perf_counter() < deadline_s:
             measurements = [self._poll(check, rank) for rank in range(2)]
             if None not in measurements:
                 return measurements  # type: ignore[return-value]

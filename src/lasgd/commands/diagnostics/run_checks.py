@@ -33,14 +33,14 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
         try:
             # The first request includes the handshake, so the second one is timed.
             client.request("contacts", timeout_s=TIMEOUT_S)
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             contacts = client.request_json("contacts", timeout_s=TIMEOUT_S, schema=ContactList)
         except (TimeoutError, PeerError) as error:
             yield failure(
                 "lighthouse", str(error), "Check that the first machine's command is still running."
             )
             return
-    round_trip = f"round trip {1000 * (time.monotonic() - begin_s):,.1f} ms"
+    round_trip = f"round trip {1000 * (time.perf_counter() - begin_s):,.1f} ms"
     yield DiagnosticResult(
         "lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered"
     )
@@ -48,7 +48,7 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
         # All connections are attempted at once, so their timeouts count from the same moment.
         for _, contact in contacts:
             messenger.add(contact)
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         for rank, (name, *_) in contacts:
             topic = f"rank {rank}" if rank >= 0 else "a new rank"
             yield _check_link(messenger, name, topic, begin_s)
@@ -63,7 +63,7 @@ def _check_link(messenger: Messenger, name: str, topic: str, begin_s: float) -> 
         timeout_s = TIMEOUT_S
         if idle.round_trip_s:  # the rank answers through the relay
             timeout_s = DIRECT_TIMEOUT_S + 5 * idle.round_trip_s
-        if time.monotonic() - begin_s > timeout_s:
+        if time.perf_counter() - begin_s > timeout_s:
             break
         time.sleep(POLL_INTERVAL_S)
     if idle.route == "none":

@@ -55,10 +55,10 @@ def run_child(
     environment.pop("LASGD_INVITATION", None)
     log.unlink(missing_ok=True)
     child = ChildProcess(argv, log, env=environment, is_detached=True, keep_open=keep_open)
-    deadline_s = math.inf if limit_s is None else time.monotonic() + limit_s
+    deadline_s = math.inf if limit_s is None else time.perf_counter() + limit_s
     forwarded = 0
     try:
-        while time.monotonic() < deadline_s:
+        while time.perf_counter() < deadline_s:
             if forwarded < interrupts.count:
                 forwarded += 1
                 if forwarded <= FORWARDED_INTERRUPTS:

@@ -35,7 +35,7 @@ class ComparisonProgress:
         self._completed = 0
         self._durations_s: dict[PlannedRun, float] = {}
         self._current: PlannedRun | None = None
-        self._start_s = time.monotonic()
+        self._start_s = time.perf_counter()
         self._tail: Callable[[], str] = str
         self._last_line = ""
         self._failed = 0
@@ -73,7 +73,7 @@ class ComparisonProgress:
         """Displays the start of a run. `tail` returns the last line of the run's log."""
         self._current = run
         self._tail = tail
-        self._start_s = time.monotonic()
+        self._start_s = time.perf_counter()
         if self._live is None:
             total = self._completed + len(self._remaining)
             time_left = self._format_time_left()
@@ -148,7 +148,7 @@ class ComparisonProgress:
 
     def _render_current(self, run: PlannedRun) -> list[Text]:
         heading = Text(_format_run(run), style="bold", no_wrap=True, overflow="ellipsis")
-        heading.append(f"  {format_duration(time.monotonic() - self._start_s)}", style="dim")
+        heading.append(f"  {format_duration(time.perf_counter() - self._start_s)}", style="dim")
         last_line = self._last_line or "starting ..."
         return [heading, Text(last_line, style="dim", no_wrap=True, overflow="ellipsis")]
 
@@ -159,7 +159,7 @@ class ComparisonProgress:
         remaining_s = sum(map(self._estimate_duration_s, self._remaining))
         if self._current is not None:
             # A run that takes longer than expected does not shorten the estimate for the others.
-            elapsed_s = time.monotonic() - self._start_s
+            elapsed_s = time.perf_counter() - self._start_s
             remaining_s -= min(elapsed_s, self._estimate_duration_s(self._current))
         return f"about {format_duration(remaining_s)} left"
 

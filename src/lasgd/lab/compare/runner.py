@@ -157,7 +157,7 @@ class ComparisonRunner:
         if run.is_virtual:
             command = simulate_command
             settings = settings.model_copy(update={"evaluations": 1})  # only the final loss counts
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         self.progress.start_run(run, lambda: last_line(folder / LOG_FILE))
         reason = None
         code = None
@@ -172,7 +172,7 @@ class ComparisonRunner:
             )
         except LasgdError as error:
             reason = str(error)
-        took_s = time.monotonic() - start_s
+        took_s = time.perf_counter() - start_s
         (folder / LOG_FILE).parent.mkdir(parents=True, exist_ok=True)
         write_json_atomically(
             folder / EXIT_FILE, {"code": code, "took_s": took_s, "reason": reason}

@@ -142,7 +142,7 @@ class SimulatedRun:
     """
 
     def __init__(self, settings: SimulationSettings, out: Path, display: ProgressDisplay):
-        self.begin_s = time.monotonic()
+        self.begin_s = time.perf_counter()
         self.settings = settings
         self.out = out
         self.display = display
@@ -246,7 +246,7 @@ class SimulatedRun:
         Raises DivergenceError if all ranks diverge.
         """
         self.display.status("")
-        self._first_step_s = time.monotonic()
+        self._first_step_s = time.perf_counter()
         torch_state = nullcontext() if self.settings.no_gradients else _isolated_torch_state()
         try:
             with self._live_display(), torch_state:
@@ -256,7 +256,7 @@ class SimulatedRun:
                 self._batches.close()
             if self._pool is not None:
                 self._pool.shutdown(cancel_futures=True)
-        self._end_s = time.monotonic()
+        self._end_s = time.perf_counter()
         self.display.update(self._progress_state())
         if self.run_states[0].end is EndReason.DIVERGED:
             raise DivergenceError(
@@ -380,7 +380,7 @@ class SimulatedRun:
         if virtual_s is None:
             virtual_s = self.cluster.now_s
         has_ended = self._end_s > self._first_step_s
-        now_s = self._end_s if has_ended else time.monotonic()
+        now_s = self._end_s if has_ended else time.perf_counter()
         wall_s = now_s - self._first_step_s
         loss = None
         if self._trainers and self._trainers[0].loss is not None:

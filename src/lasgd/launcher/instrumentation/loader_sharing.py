@@ -245,7 +245,7 @@ class LoaderSharing:
     def _is_over(self) -> bool:
         if self._run is None or self._run.over_since_s is None:
             return False
-        return time.monotonic() > self._run.over_since_s + GRACE_S
+        return time.perf_counter() > self._run.over_since_s + GRACE_S
 
 
 def _lazily(original: Original, sampler: Any) -> Iterator[Any]:

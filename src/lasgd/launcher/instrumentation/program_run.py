@@ -105,7 +105,7 @@ class ProgramRun:
         self.steps = 0
         """The program's calls of `optimizer.step`."""
         self.over_since_s: float | None = None
-        """The `time.monotonic()` at which this rank has left the run, because some rank's program
+        """The `time.perf_counter()` when this rank has left the run, because some rank's program
         has ended."""
         self._status = ProgramStatus()  # replaced here, read by the communicator
         self._swap = WeightSwap(self._model)
@@ -348,15 +348,15 @@ class ProgramRun:
         runtime.replica.renew_copies()  # for the snapshot that the last rank will request
         # The others must not keep following a learning rate that belongs to the end of the epoch.
         self._status = self._status._replace(position=position, learning_rates=())
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         for _ in self._wait_rounds():
-            remaining_s = self._remaining_wait_s(position, time.monotonic() - begin_s)
+            remaining_s = self._remaining_wait_s(position, time.perf_counter() - begin_s)
             if not remaining_s or self._is_stop_requested():
                 break
             if remaining_s > LONG_WAIT_S:
                 self._say_once(WAITS_FOR_EPOCH)
             runtime.on_idle()
-        waited_s = time.monotonic() - begin_s
+        waited_s = time.perf_counter() - begin_s
         self._epoch_waits_s += waited_s
         runtime.counters.add_wait(waited_s)
 
@@ -428,12 +428,12 @@ class ProgramRun:
             # No step boundary follows while the program waits, and the mean needs its last steps.
             runtime.replica.renew_copies()
         self._status = self._status._replace(position=position, wants_snapshot=True)
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         for _ in self._wait_rounds():
             if self._is_served(position):
                 break
         self._status = self._status._replace(wants_snapshot=False)
-        runtime.counters.add_wait(time.monotonic() - begin_s)
+        runtime.counters.add_wait(time.perf_counter() - begin_s)
 
     def _wait_rounds(self) -> Iterator[None]:
         """Yields whenever the exchange may have changed, until rounds have stalled.
@@ -492,7 +492,7 @@ class ProgramRun:
             except LasgdError:  # the other ranks have left already, and this one has the result
                 averaging.close("the other ranks have finished")
         averaging.close()
-        self.over_since_s = time.monotonic()
+        self.over_since_s = time.perf_counter()
         # The state names no leader, because every program saves the model.
         Path(os.environ[STATE_FILE]).write_text("finished", encoding="ascii")
 

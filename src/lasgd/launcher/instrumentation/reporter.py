@@ -21,14 +21,14 @@ class Reporter:
         self._run = run
         self._speed_memory = speed_memory
         self._unit = unit
-        self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
+        self._progress_due_s = time.perf_counter() + PROGRESS_INTERVAL_S
         self._has_warned_of_coverage = False
 
     def report_progress(self) -> None:
         """Prints the progress line if one is due."""
-        if time.monotonic() <= self._progress_due_s:
+        if time.perf_counter() <= self._progress_due_s:
             return
-        self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
+        self._progress_due_s = time.perf_counter() + PROGRESS_INTERVAL_S
         run = self._run
         messages.say(messages.describe_progress(run.averaging.stats(), self._unit))
         if not self._has_warned_of_coverage:

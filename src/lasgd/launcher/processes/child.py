@@ -56,9 +56,9 @@ def wait_stopped(
     """
     for child in children:
         child.send_signal(signum)
-    deadline_s = time.monotonic() + grace_s
+    deadline_s = time.perf_counter() + grace_s
     while any(child.poll() is None for child in children):
-        if time.monotonic() >= deadline_s or should_kill():
+        if time.perf_counter() >= deadline_s or should_kill():
             break
         time.sleep(POLL_INTERVAL_S)
     for child in children:

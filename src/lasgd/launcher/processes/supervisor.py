@@ -140,7 +140,7 @@ class ProcessSupervisor:
 
         The `callbacks` are called after each `on_poll`. Raises TimeoutError after `timeout_s`.
         """
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         first_failure_s: float | None = None
         while self._running:
             self._handle_exits()
@@ -153,15 +153,15 @@ class ProcessSupervisor:
                 break
             failures = self._fatal_failures()
             if failures:
-                first_failure_s = first_failure_s or time.monotonic()
+                first_failure_s = first_failure_s or time.perf_counter()
                 cause = min(failures, key=lambda status: (status.is_peer_error, status.time_s))
                 self._result.cause = cause
                 if not cause.is_peer_error:
                     break
                 # A PeerError is usually a consequence of another failure, which may follow shortly.
-                if time.monotonic() - first_failure_s >= ROOT_CAUSE_TIMEOUT_S:
+                if time.perf_counter() - first_failure_s >= ROOT_CAUSE_TIMEOUT_S:
                     break
-            if timeout_s is not None and time.monotonic() - start_s > timeout_s:
+            if timeout_s is not None and time.perf_counter() - start_s > timeout_s:
                 raise TimeoutError(
                     f"ranks {sorted(self._running)} are still running after {timeout_s} s"
                 )

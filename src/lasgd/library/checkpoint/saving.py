@@ -178,7 +178,7 @@ class CheckpointSaver:
     ) -> Callable[[], None]:
         """Takes the state, after which training may change it, and returns the writer's job."""
         runtime = self._runtime
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
         states.update(collected)
         copies = cpu_bytes(states) <= MAX_COPIED_BYTES
@@ -202,7 +202,7 @@ class CheckpointSaver:
         # step. Only the wait for the disk is left to the writer thread.
         complete_file = storage.start_save(number, shard)
         was_healthy = is_healthy(shard, self._averaged)
-        runtime.counters.add_wait(time.monotonic() - begin_s)
+        runtime.counters.add_wait(time.perf_counter() - begin_s)
 
         def complete_write() -> None:
             complete_file()

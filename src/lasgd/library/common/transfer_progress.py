@@ -23,7 +23,7 @@ class TransferProgress:
         self._label = label
         self._total_bytes = total_bytes
         self._done_bytes = 0
-        self._begin_s = time.monotonic()
+        self._begin_s = time.perf_counter()
         self._is_shown = False  # whether the latest report was of an unfinished transfer
         self._due_s = self._begin_s
         if total_bytes < QUIET_BYTES:
@@ -34,7 +34,7 @@ class TransferProgress:
     def advance(self, n_bytes: int) -> None:
         """Counts `n_bytes` more as transferred."""
         self._done_bytes += n_bytes
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         is_complete = self._done_bytes >= self._total_bytes
         if is_complete and not self._is_shown:
             return  # the end is reported only if the transfer was, and only once

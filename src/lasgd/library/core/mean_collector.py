@@ -24,7 +24,7 @@ class MeanSnapshot:
 
     vector: Tensor  # (D,) on the CPU, owned by the receiver
     samples: int  # processed by all ranks when its last fragment arrived
-    at_s: float  # time.monotonic() of that moment
+    at_s: float  # time.perf_counter() of that moment
     evaluation: int = 0  # the number of the evaluation that it is for
 
 
@@ -126,7 +126,7 @@ class MeanCollector:
             done = self._collecting
             self._collecting = None
             self._callback(
-                MeanSnapshot(done.vector, run_state.samples, time.monotonic(), self._evaluation)
+                MeanSnapshot(done.vector, run_state.samples, time.perf_counter(), self._evaluation)
             )
 
     def wait_vector(self, timeout_s: float, is_over: Callable[[], bool]) -> Tensor | None:

@@ -92,11 +92,11 @@ class RankCounters:
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
 
     started_s: float | None = None
-    """The time.monotonic() at which training started, or None before that."""
+    """The time.perf_counter() at which training started, or None before that."""
     earlier_s: float = 0.0
     """The seconds of training before the checkpoint that this run resumed from."""
     boundary_s: float = 0.0
-    """time.monotonic() of the latest step boundary, or of the start."""
+    """time.perf_counter() of the latest step boundary, or of the start."""
     recent_s: array[float] = field(
         default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False
     )

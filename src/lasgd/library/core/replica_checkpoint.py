@@ -28,13 +28,13 @@ def wait_state(
 
     Raises PeerError if the communicator does not release the lock within `timeout_s`.
     """
-    begin_s = time.monotonic()
+    begin_s = time.perf_counter()
     if not store.lock.acquire(timeout=timeout_s):
         raise PeerError(
             f"the communicator did not release the residual within {timeout_s:g} s, so its "
             "state cannot be saved. Raise timeout_s if the machine is busy"
         )
-    counters.add_wait(time.monotonic() - begin_s)
+    counters.add_wait(time.perf_counter() - begin_s)
     try:
         store.fences.before_saving()
         state = {"residual": _copy_corrections(store), "is_recovering": recovery.is_recovering}

@@ -53,11 +53,11 @@ class NoProgressTimeout:
     def __init__(self, limit_s: float, progress: int):
         self._limit_s = limit_s
         self._progress = progress
-        self._since_s = time.monotonic()
+        self._since_s = time.perf_counter()
 
     def has_expired(self, progress: int) -> bool:
         """Returns whether the progress counter has been unchanged for longer than the limit."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if progress != self._progress:
             self._progress = progress
             self._since_s = now_s

@@ -103,8 +103,8 @@ class Recorder(RuntimeComponent):
         self._title = title
         self._report_group = group
         self._managed = managed
-        self._created_s = time.monotonic()
-        self._started_s = time.monotonic()
+        self._created_s = time.perf_counter()
+        self._started_s = time.perf_counter()
         self._compute_s = 0.0
         self._reported_s = 0.0
         self._progress: ProgressWriter | None = None
@@ -174,7 +174,7 @@ class Recorder(RuntimeComponent):
 
         Raises LasgdError.
         """
-        if time.monotonic() - self._reported_s >= REPORT_INTERVAL_S:
+        if time.perf_counter() - self._reported_s >= REPORT_INTERVAL_S:
             self._save_report()
         # A rank that has written run.json still adds the evaluations that the script logs later.
         if self._record is None and not self.is_leader():
@@ -305,7 +305,7 @@ class Recorder(RuntimeComponent):
 
     def _write_progress(self, entry: LogEntry) -> None:
         title = self._title or f"{self.settings['algorithm']}: {type(self._model).__name__}"
-        attempt_s = time.monotonic() - self._started_s
+        attempt_s = time.perf_counter() - self._started_s
         header = {"title": title, "attempt_s": attempt_s, "logged": entry.logged}
         progress = self._open_files()
         line = progress_line(asdict(entry.stats)) | header
@@ -354,7 +354,7 @@ class Recorder(RuntimeComponent):
         return report
 
     def _save_report(self, error: str | None = None) -> None:
-        self._reported_s = time.monotonic()
+        self._reported_s = time.perf_counter()
         report = self._report()
         if error:
             report.notes.append(error)
@@ -405,7 +405,7 @@ class Recorder(RuntimeComponent):
     def _build_record(self, status: Status, gathered: Sequence[RankReport]) -> RunRecord:
         runtime = self._runtime
         run_state = runtime.run_state
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         first_step_s = runtime.counters.started_s or now_s
         end_s = runtime.end_agreed_s or now_s
         reports = self._complete_reports(gathered)

@@ -17,6 +17,7 @@ from typing import Any
 
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.run_folder.records import as_json
+from lasgd.library.system import host
 
 PROGRESS_FILE = "progress.jsonl"
 
@@ -92,7 +93,9 @@ def progress_line(stats: Mapping[str, Any]) -> dict[str, Any]:
 
 def host_id() -> str:
     """Returns a short hash that identifies this host without revealing its name."""
-    return hashlib.blake2b(socket.gethostname().encode(), digest_size=4).hexdigest()
+    # WSL2 and Wine have the name of their host, but do not see its locks.
+    identity = f"{socket.gethostname()} {host.NAME}"
+    return hashlib.blake2b(identity.encode(), digest_size=4).hexdigest()
 
 
 def read_progress(out: Path) -> list[dict[str, Any]]:

@@ -43,7 +43,7 @@ class RunStatus:
     modified_at: Sequence[float] = ()
     """The modification times of the run's files."""
     read_s: float = 0.0
-    """The `time.monotonic()` at which they were read."""
+    """The `time.perf_counter()` at which they were read."""
 
 
 def read_status(folder: Path, previous: RunStatus | None = None) -> RunStatus:
@@ -59,7 +59,7 @@ def read_status(folder: Path, previous: RunStatus | None = None) -> RunStatus:
     latest: Mapping[str, Any] = lines[-1] if lines else {}
     modified_at = [_modified_at(folder / name) for name in _RUN_FILES]
     progress_at, _, settings_at = modified_at
-    now_s = time.monotonic()
+    now_s = time.perf_counter()
     if previous is None:
         silent_s = max(0.0, time.time() - max(modified_at))
     elif modified_at == previous.modified_at:

@@ -187,11 +187,11 @@ class CollectiveGuard:
     def _wait_key(self, store: Any, key: str, in_loop: bool) -> None:
         """Waits until another rank has written `key`, or until none can be expected to."""
         context = self._context
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         due_s = begin_s  # since when the other ranks should have arrived
         while not store.check([key]):
             context.lifecycle.raise_failure()
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             if not self._are_others_due(in_loop):
                 due_s = now_s  # another rank may be evaluating for a long time
             if now_s - due_s > WAIT_FRACTION * context.timeout_s:

@@ -134,11 +134,11 @@ class FallbackSaver(RuntimeComponent):
         address = self._context.config.lighthouse
         secret = Secret.from_environment()
         assert address and secret
-        deadline_s = time.monotonic() + LEADER_TIMEOUT_S
+        deadline_s = time.perf_counter() + LEADER_TIMEOUT_S
         interrupts = InterruptCounter()
         client = StoreClient(address, secret, waits_for_restart=False)
         with closing(client), interrupts.install([signal.SIGINT, signal.SIGTERM]):
-            while time.monotonic() < deadline_s and not interrupts.count:
+            while time.perf_counter() < deadline_s and not interrupts.count:
                 try:
                     reply = client.request(
                         "script_state", b"%d" % leader, timeout_s=REQUEST_TIMEOUT_S

@@ -137,9 +137,9 @@ class MeanModelProvider:
 
         # If the algorithm averages within a step, no mean can arrive while this thread waits.
         timeout_s = 0 if algorithm.communicate is None else context.timeout_s
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         vector = context.means.wait_vector(timeout_s, is_over)
-        context.replica.counters.add_wait(time.monotonic() - begin_s)
+        context.replica.counters.add_wait(time.perf_counter() - begin_s)
         if vector is not None:
             return vector
 

@@ -163,7 +163,7 @@ class RankRuntime:
 
     @property
     def end_agreed_s(self) -> float | None:
-        """The `time.monotonic()` of the round in which the ranks agreed to finish, or None."""
+        """The `time.perf_counter()` of the round in which the ranks agreed to finish, or None."""
         return self.workers.communicator.end_agreed_s
 
     @property
@@ -219,7 +219,7 @@ class RankRuntime:
         """Starts the algorithm, the run's clock and the background threads."""
         self.lifecycle.move("start")
         self.workers.steps.start()
-        self.counters.start_clock(time.monotonic())
+        self.counters.start_clock(time.perf_counter())
         for component in self.workers.components:
             component.start()
         if not self.group.is_joining:
@@ -251,7 +251,7 @@ class RankRuntime:
         self.workers.write_monitor.continue_run()
         self.has_joined = True
         self._skip_evaluations()
-        self.counters.start_clock(time.monotonic())
+        self.counters.start_clock(time.perf_counter())
 
     def _wait_healthy(self, timeout_s: float) -> None:
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
@@ -336,7 +336,7 @@ class RankRuntime:
         self.lifecycle.raise_failure()
 
         # The algorithm applies the pending corrections, and hands over the next fragments.
-        workers.steps.step_done(time.monotonic(), skipped)
+        workers.steps.step_done(time.perf_counter(), skipped)
         workers.write_monitor.step_done()
         workers.update_unamplified()
         if self.context.shared_data is not None:
@@ -358,7 +358,7 @@ class RankRuntime:
             return
         self._replicas_delivered = evaluation
         weights = self.replica.parameters()
-        snapshot = MeanSnapshot(weights, self.run_state.samples, time.monotonic(), evaluation)
+        snapshot = MeanSnapshot(weights, self.run_state.samples, time.perf_counter(), evaluation)
         self._replica_callback(snapshot)
 
     def _skip_evaluations(self) -> None:
@@ -370,7 +370,7 @@ class RankRuntime:
         """Pauses training, but only if the user has asked for that with `wait_for_ranks`."""
         if waited_s := self.workers.min_ranks.wait(self._is_pause_over):
             self.counters.add_wait(waited_s)
-            self.counters.start_clock(time.monotonic())
+            self.counters.start_clock(time.perf_counter())
 
     def _is_pause_over(self) -> bool:
         self.lifecycle.raise_failure()

@@ -54,7 +54,7 @@ class RunEnding:
         self._hand_over_model(reads_model)
         self._end_local_steps()
 
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         self._wait_communicator(begin_s + max(1.0, WARN_AFTER_IDLE_STEPS * self._counters.step_s))
         self._lifecycle.raise_failure()
         self._wait_final_weights()
@@ -132,7 +132,7 @@ class RunEnding:
             if not communicator.is_alive and not communicator.ended.is_set():
                 raise InternalError(f"{where}: the communicator's thread is gone")
             is_idle = self._workers.sync.loop_state.end is None and not self._counters.is_leaving
-            if is_idle and not self.has_warned_of_idling and time.monotonic() > warn_at_s:
+            if is_idle and not self.has_warned_of_idling and time.perf_counter() > warn_at_s:
                 self.has_warned_of_idling = True
                 warnings.warn(
                     f"{where}: its loop has ended at {self._run_state.progress:.1%} of the budget, "

@@ -365,7 +365,7 @@ class RunWatcher:
 
     def poll(self) -> None:
         """Reads the run folder and updates the display, at most once a second."""
-        if time.monotonic() - self._polled_s >= POLL_INTERVAL_S:
-            self._polled_s = time.monotonic()
+        if time.perf_counter() - self._polled_s >= POLL_INTERVAL_S:
+            self._polled_s = time.perf_counter()
             self._status = read_status(self._out, self._status)
             show_status(self._display, self._status, self._warnings)

@@ -176,7 +176,7 @@ class Launch:
         )
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
-        while not condition() and time.monotonic() < self._deadline_s:
+        while not condition() and time.perf_counter() < self._deadline_s:
             time.sleep(0.02)
 
     def _log(self, owner: str) -> str:
@@ -209,7 +209,7 @@ class Launch:
 def failures(framework: str, name: str, folder: Path) -> list[str]:
     """Runs a scenario, and returns a description of each difference from the reference."""
     each: Scenario = getattr(importlib.import_module(f"scenarios_{framework}"), name)
-    deadline_s = time.monotonic() + TIMEOUT_S
+    deadline_s = time.perf_counter() + TIMEOUT_S
     gc.freeze()  # or each fork copies the whole heap in its first collection
     for number in range(1 + each.is_interrupted):
         if problems := Launch(framework, name, folder, number, deadline_s).problems():

@@ -39,8 +39,8 @@ class Device:
             os.kill(os.getpid(), signal.SIGKILL)
         elif self._step_s and self._absence.exists():
             time.sleep(ABSENCE_STEP_S)
-        time.sleep(max(0.0, self._previous_s + self._step_s - time.monotonic()))
-        self._previous_s = time.monotonic()
+        time.sleep(max(0.0, self._previous_s + self._step_s - time.perf_counter()))
+        self._previous_s = time.perf_counter()
 
 
 def main() -> None:

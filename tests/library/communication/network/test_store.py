@@ -104,7 +104,7 @@ def test_a_value_that_never_comes_ends_in_a_timeout_and_is_forgotten(store, serv
     ):
         store.wait(["never"], timedelta(seconds=0.05))
     keys = server._dispatcher._services[0]
-    keys.tick(time.monotonic() + 1)
+    keys.tick(time.perf_counter() + 1)
     assert (keys._waiters, keys._waiters_by_key) == ({}, {})
 
 

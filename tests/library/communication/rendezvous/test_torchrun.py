@@ -142,7 +142,7 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
             for group in groups:
                 exchange = group.wait_exchange.__self__
                 exchange._store = StopsItsHost(exchange._store, operation, host.pid)
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             errors = wait_all(
                 [
                     lambda group=group, topic=operation: group.wait_exchange(topic, b"", 1.0)
@@ -150,7 +150,7 @@ def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
                 ]
             )
             # 1 s, and one more question: who is missing. The store itself would wait for LIMIT_S.
-            assert time.monotonic() - begin_s < LIMIT_S
+            assert time.perf_counter() - begin_s < LIMIT_S
             for rank, error in enumerate(errors):
                 assert isinstance(error, PeerError)
                 words = (

@@ -129,14 +129,14 @@ def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_t
     store = dist.HashStore()
     store.set("run/world_size", f"[{PROTOCOL_VERSION}, {first}, 0]")  # rank 0 is the first to come
     sizes = (first, other)
-    begin_s = time.monotonic()
+    begin_s = time.perf_counter()
     errors = wait_all(
         [
             lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, sizes[r], LIMIT_S)
             for r in range(2)
         ]
     )
-    assert time.monotonic() - begin_s < LIMIT_S / 2  # at once, not after the time-out
+    assert time.perf_counter() - begin_s < LIMIT_S / 2  # at once, not after the time-out
     words = f"ranks disagree on WORLD_SIZE: rank 0 has {first}, rank 1 has {other}"
     assert isinstance(errors[1], ConfigurationError) and words in str(errors[1])
     assert isinstance(errors[0], PeerError) and f"Rank 1 left: {words}" in str(errors[0])

@@ -38,9 +38,9 @@ held += [vars(ddp).pop(name, None) for name in ("process_group", "logger", "redu
 # A backward pass does this too: a collective keeps the thread's state.
 torch._C._stash_obj_in_tls("mine", object())
 held[0].allreduce([torch.ones(1000)])
-begin_s = time.monotonic()
+begin_s = time.perf_counter()
 release_process_group(held)
-assert time.monotonic() - begin_s < 3.9, "it waited for the collective"
+assert time.perf_counter() - begin_s < 3.9, "it waited for the collective"
 time.sleep(5)
 print("it goes on")
 """

@@ -66,9 +66,9 @@ def test_a_transfer_may_take_longer_than_its_timeout_while_data_moves(monkeypatc
         created[0]._peers[created[1].contact.name].stream.window.allows = allows.__get__(
             CongestionWindow()
         )
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         raise_any(wait_all([lambda t=t: t.wait_broadcast(tensors[t.rank], 0, 1.5) for t in pair]))
-        assert time.monotonic() - begin_s > 2.5 and tensors[1].all()
+        assert time.perf_counter() - begin_s > 2.5 and tensors[1].all()
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
@@ -169,7 +169,7 @@ def test_a_thin_link_is_no_cluster_although_a_burst_passes_at_once(
 ):
     burst_bytes = 16_000
     sent = []
-    clock = SimpleNamespace(monotonic=lambda: max(0, sum(sent) - burst_bytes) / bytes_per_s)
+    clock = SimpleNamespace(perf_counter=lambda: max(0, sum(sent) - burst_bytes) / bytes_per_s)
     monkeypatch.setattr(selection, "time", clock)
     exchange = SimpleNamespace(
         round_trip_s=0.0,
@@ -177,7 +177,7 @@ def test_a_thin_link_is_no_cluster_although_a_burst_passes_at_once(
         publish=lambda topic, value, timeout_s: sent.append(len(value)),
     )
     assert selection._is_near_store(exchange, "127.0.0.1", LIMIT_S) == is_cluster
-    assert clock.monotonic() < 2
+    assert clock.perf_counter() < 2
 
 
 def test_an_elastic_run_on_several_hosts_is_encrypted_however_close_they_are():

@@ -327,10 +327,10 @@ def test_a_rank_that_leaves_early_is_told_what_to_do_and_the_others_why():
         if r == 0:
             until_finished(r, averaging, model, optimizer)
 
-    begin_s = time.monotonic()
+    begin_s = time.perf_counter()
     stays, leaves = run_ranks(loop, timeout_s=50.0)
     # sooner than timeout_s, though DDP broadcasts in the second forward pass
-    assert time.monotonic() - begin_s < 40
+    assert time.perf_counter() - begin_s < 40
     assert isinstance(leaves, ConfigurationError)
     with pytest.raises(
         PeerError,

@@ -88,11 +88,11 @@ def train(
                 optimizer.step()
                 optimizer.zero_grad()
                 each_step(rank, averaging)
-                deadline_s = time.monotonic() + 0.05  # a checkpoint postpones rounds
+                deadline_s = time.perf_counter() + 0.05  # a checkpoint postpones rounds
                 while (
                     averaging.runtime.run_state.round == round_
                     and not averaging.finished
-                    and time.monotonic() < deadline_s
+                    and time.perf_counter() < deadline_s
                 ):
                     time.sleep(0.001)
         return averaging

@@ -103,8 +103,8 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
         while not averaging.finished:
             train_step(model, optimizer, rank)
             if rank == 1 and averaging.runtime.counters.local_steps == 20:
-                deadline_s = time.monotonic() + LIMIT_S / 2
-                while time.monotonic() < deadline_s:
+                deadline_s = time.perf_counter() + LIMIT_S / 2
+                while time.perf_counter() < deadline_s:
                     if (
                         stall_reports(0)
                         and names_this_file()

@@ -98,7 +98,7 @@ def test_a_new_field_reaches_the_progress_file_and_if_it_is_a_number_the_tracker
 
 def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
     now_s = 0.0
-    monkeypatch.setattr(module.time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(module.time, "perf_counter", lambda: now_s)
     peer_stats = RankStatusHistory(range(2), 0, print)
     for now_s in range(1, 101):  # rank 1 takes ten steps a second, and after a minute a single one
         steps = 10 * now_s if now_s <= 60 else 600 + now_s - 60

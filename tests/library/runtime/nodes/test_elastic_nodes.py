@@ -92,9 +92,9 @@ class Machine:
         return [value for [value] in self.values(name)]
 
     def wait_until(self, is_done: Callable[[], object]) -> None:
-        deadline_s = time.monotonic() + TIMEOUT_S
+        deadline_s = time.perf_counter() + TIMEOUT_S
         while not is_done():
-            assert time.monotonic() < deadline_s and self.ranks[0].wait(0.1) is None, (
+            assert time.perf_counter() < deadline_s and self.ranks[0].wait(0.1) is None, (
                 self._log.read_text()
             )
 

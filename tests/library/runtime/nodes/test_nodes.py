@@ -188,7 +188,7 @@ def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(
     monkeypatch, talk_s, steps
 ):
     now_s = 100.0
-    monkeypatch.setattr("time.monotonic", lambda: now_s)
+    monkeypatch.setattr("time.perf_counter", lambda: now_s)
     pauses = NodeSyncIntervalTuner()
     for _ in range(5):
         now_s += 0.05 * pauses.steps

@@ -73,13 +73,13 @@ class _HandshakeLimiter:
         descriptor = int(event["value"])
         self._pending.pop(descriptor, None)
         if event["event"] != zmq.EVENT_ACCEPTED:
-            self.disconnected_s = time.monotonic()
+            self.disconnected_s = time.perf_counter()
             return
         # The connection may be closed by now, and its descriptor may have been reused.
         with contextlib.suppress(OSError), listeners.borrow(descriptor) as connection:
             if connection.family in (socket.AF_INET, socket.AF_INET6):
                 source = connection.getpeername()[0]
-                self._pending[descriptor] = (source, time.monotonic())
+                self._pending[descriptor] = (source, time.perf_counter())
 
     def _remove_finished(self, authenticated_source: str | None) -> None:
         """Forgets the handshake that has just succeeded, and those that have timed out."""
@@ -89,7 +89,7 @@ class _HandshakeLimiter:
             if source == authenticated_source:
                 del self._pending[descriptor]
                 authenticated_source = None
-            elif time.monotonic() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
+            elif time.perf_counter() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
                 del self._pending[descriptor]
 
     def _sources_to_block(self) -> set[str | None]:
@@ -123,7 +123,7 @@ class CurveAuthenticator:
     @property
     def has_disconnected(self) -> bool:
         """Whether an accepted connection has been closed recently. Thread-safe."""
-        return time.monotonic() - self._limiter.disconnected_s < RECENT_DISCONNECT_S
+        return time.perf_counter() - self._limiter.disconnected_s < RECENT_DISCONNECT_S
 
     def bind(self, server: zmq.Socket, listener: socket.socket, max_frame_bytes: int) -> None:
         """Binds the ROUTER socket `server` with authentication required.

@@ -27,7 +27,7 @@ class ClientConnection:
             (zmq.CONNECT_TIMEOUT, 10_000),
         ):
             self.socket.setsockopt(option, value)
-        self.created_s = time.monotonic()
+        self.created_s = time.perf_counter()
         self._endpoint = f"tcp://{address}"
         self._retry_s = self.created_s + authentication.HANDSHAKE_TIMEOUT_S
         self.socket.connect(self._endpoint)
@@ -45,7 +45,7 @@ class ClientConnection:
         if is_writable:
             self._retry_s = 0.0  # if this connection breaks, the next call reconnects at once
             return True
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if now_s > self._retry_s:
             self._retry_s = now_s + authentication.HANDSHAKE_TIMEOUT_S
             self.socket.disconnect(self._endpoint)

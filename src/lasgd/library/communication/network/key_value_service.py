@@ -189,7 +189,7 @@ class KeyValueService:
             or self._waiter_bytes + memory_bytes > MAX_WAITER_BYTES
         ):
             raise RequestRejected(f"{len(self._waiters):,} requests are already waiting for keys")
-        deadline_s = time.monotonic() + min(_integer(timeout_ms) / 1000, MAX_WAIT_S)
+        deadline_s = time.perf_counter() + min(_integer(timeout_ms) / 1000, MAX_WAIT_S)
         self._last_waiter_id += 1
         self._waiters[self._last_waiter_id] = _KeyWaiter(missing, memory_bytes, deadline_s, reply)
         self._waiter_bytes += memory_bytes

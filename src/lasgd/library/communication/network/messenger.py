@@ -266,7 +266,7 @@ class Messenger:
             peer = self._peers.get(name)
             if peer is None:
                 return LinkStatus()
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             if peer.route not in peer.heard_by_route:
                 route = "none"
             elif peer.route == _RELAY:
@@ -304,7 +304,7 @@ class Messenger:
 
     def _peer(self, name: str) -> _Peer:
         if name not in self._peers:
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             waits_for_peer = self._relay is not None and self.contact.name > name
             dial_s = now_s if waits_for_peer else -math.inf
             self._peers[name] = _Peer(MessageStream(name), now_s, dial_s)
@@ -322,7 +322,7 @@ class Messenger:
         """Returns whether `peer` has data to acknowledge, and is still likely to do so."""
         limit_s = self._keepalive_s(peer) + STALE_S + 5 * peer.stream.window.round_trips.max
         is_open = bool(peer.heard_by_route) or not peer.has_answered
-        return is_open and not peer.stream.is_idle and time.monotonic() - peer.heard_s < limit_s
+        return is_open and not peer.stream.is_idle and time.perf_counter() - peer.heard_s < limit_s
 
     def _wake(self) -> None:
         # At most one byte is ever unread, so this cannot block while the lock is held.
@@ -364,7 +364,7 @@ class Messenger:
                         self._is_awake = False
                     for source in ready:
                         self._receive_packets(source)
-                    self._send_packets(time.monotonic())
+                    self._send_packets(time.perf_counter())
             except Exception:  # without this thread, the process would be cut off
                 if not has_logged:
                     logging.getLogger("lasgd").exception(
@@ -397,7 +397,7 @@ class Messenger:
     ) -> None:
         """Processes one packet, or drops it if it is malformed or not for this process."""
         packet = bytes(frames[0])
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         peer, kind, packet = self._open_envelope(source, route, packet)
         if peer is None:
             return  # a probe of the relay, a new connection, or a private address that exists twice

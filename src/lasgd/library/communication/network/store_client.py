@@ -129,7 +129,7 @@ class StoreClient:
         arguments: Sequence[bytes],
         timeout_s: float,
     ) -> list[bytes]:
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.perf_counter() + timeout_s
         # Every resend has the same ID, so that the server executes the request only once.
         request_id = self._name + os.urandom(8)
         resend_s = RESEND_INTERVAL_S
@@ -138,21 +138,21 @@ class StoreClient:
         if not self._waits_for_restart:
             probe_at_s = connection.created_s + HANDSHAKE_S
         while True:
-            remaining_s = deadline_s - time.monotonic()
+            remaining_s = deadline_s - time.perf_counter()
             if remaining_s <= 0 or self._is_closed:
                 break
             if not connection.wait_connected(_poll_timeout_ms(remaining_s)):
                 # Probe rarely, because even a healthy handshake takes several round trips.
-                if time.monotonic() > probe_at_s:
+                if time.perf_counter() > probe_at_s:
                     self._check_listening(operation)
-                    probe_at_s = time.monotonic() + RESEND_INTERVAL_S
+                    probe_at_s = time.perf_counter() + RESEND_INTERVAL_S
                 continue
             was_connected = True
             header = REQUEST_HEADER.pack(request_id, min(int(1000 * remaining_s), 2**32 - 1))
             frames = split_frames([header, operation.encode(), *arguments])
             with contextlib.suppress(zmq.Again):
                 connection.socket.send_multipart(frames, zmq.NOBLOCK)
-            resend_at_s = time.monotonic() + resend_s
+            resend_at_s = time.perf_counter() + resend_s
             resend_s = min(2 * resend_s, MAX_RESEND_INTERVAL_S)
             reply = self._wait_receive(connection, request_id, min(deadline_s, resend_at_s))
             if reply is not None:
@@ -166,7 +166,7 @@ class StoreClient:
     ) -> list[bytes] | None:
         """Returns the reply to a request, or None at the deadline or if the connection is lost."""
         while True:
-            remaining_s = deadline_s - time.monotonic()
+            remaining_s = deadline_s - time.perf_counter()
             if remaining_s <= 0 or self._is_closed:
                 return None
             if connection.socket.poll(_poll_timeout_ms(remaining_s)):

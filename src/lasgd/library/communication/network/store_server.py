@@ -112,7 +112,7 @@ class StoreService(Protocol):
     def tick(self, now_s: float) -> None:
         """Performs periodic work such as expiring requests.
 
-        Called at least every 50 ms with `time.monotonic()`.
+        Called at least every 50 ms with `time.perf_counter()`.
         """
         ...
 
@@ -151,13 +151,13 @@ class RequestDispatcher:
     def handle(self, route: bytes, *frames: bytes) -> None:
         """Processes the `frames` of one message, which has arrived over the connection `route`."""
         if _is_packet(frames[0]):
-            self._relay.forward(route, frames, time.monotonic())
+            self._relay.forward(route, frames, time.perf_counter())
             return
         fields = join_frames(frames)
         if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != REQUEST_HEADER.size:
             return  # malformed: there is no request ID to reply to
         request_id, timeout_ms = REQUEST_HEADER.unpack(fields[0])
-        self._relay.observe(route, request_id[:8], time.monotonic())
+        self._relay.observe(route, request_id[:8], time.perf_counter())
         if request_id in self._pending:
             self._pending[request_id].route = route  # resent, possibly over a new connection
             return
@@ -174,7 +174,7 @@ class RequestDispatcher:
                 [REJECTED, b"%d requests are already pending" % len(self._pending)],
             )
             return
-        self._pending[request_id] = _PendingRequest(route, time.monotonic() + timeout_ms / 1000)
+        self._pending[request_id] = _PendingRequest(route, time.perf_counter() + timeout_ms / 1000)
         self._execute(request_id, operation=fields[1], arguments=fields[2:])
 
     def _execute(self, request_id: bytes, operation: bytes, arguments: list[bytes]) -> None:
@@ -286,7 +286,7 @@ class StoreServer:
         poller = zmq.Poller()
         for source in (self._router, self._wakeup_reader):
             poller.register(source, zmq.POLLIN)
-        last_tick_s = time.monotonic()
+        last_tick_s = time.perf_counter()
         while True:
             ready = dict(poller.poll(self._tick_ms))
             if self._wakeup_reader.fileno() in ready:
@@ -295,7 +295,7 @@ class StoreServer:
                 self._call_guarded(
                     lambda: self._dispatcher.handle(*self._router.recv_multipart(zmq.NOBLOCK))
                 )
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             # Half an interval is enough, so that a poll that returns early does not skip a tick.
             if now_s - last_tick_s >= self._tick_ms / 2000:
                 last_tick_s = now_s

@@ -39,7 +39,7 @@ class RankGroup:
         self.rendezvous = rendezvous
         self.policy = policy
         self.progress_s = 0.0
-        """The `time.monotonic()` at which a transfer of weights or checkpoints has last advanced.
+        """The `time.perf_counter()` when a transfer of weights or checkpoints has last advanced.
         """
         self._transport: Transport | None = None
         self._failure: str | None = None  # why the current generation has ended
@@ -48,7 +48,7 @@ class RankGroup:
         self._topics: Counter[str] = Counter()  # how often each has been used in this generation
         rendezvous.call_on_peer_lost(self.abort)
         try:
-            self._transport = rendezvous.wait_initial(time.monotonic() + timeout_s)
+            self._transport = rendezvous.wait_initial(time.perf_counter() + timeout_s)
         except BaseException:
             self.leave()
             raise
@@ -156,7 +156,7 @@ class RankGroup:
         after the final average. If the other ranks have begun training in the meantime, this rank
         becomes a joining rank.
         """
-        self.progress_s = time.monotonic()
+        self.progress_s = time.perf_counter()
         while True:
             try:
                 return step()
@@ -165,7 +165,7 @@ class RankGroup:
                 deadline_s = self.progress_s + timeout_s
                 if self._has_left:
                     raise
-                if not self.rendezvous.has_model and time.monotonic() > deadline_s:
+                if not self.rendezvous.has_model and time.perf_counter() > deadline_s:
                     raise
             if self.rendezvous.has_model:
                 self.wait_next_generation()
@@ -209,7 +209,7 @@ class RankGroup:
     ) -> float:
         transport = self.transport
         arrived_s = 0.0
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.perf_counter() + timeout_s
         for outgoing, incoming, reduce, gathered in segments:
             transport.wait_all_to_all(header, outgoing, incoming, timeout_s)
             try:
@@ -217,7 +217,7 @@ class RankGroup:
             except PeerError as error:
                 transport.leave(str(error))  # the other members are waiting for this row
                 raise
-            remaining_s = max(MIN_TIMEOUT_S, deadline_s - time.monotonic())
+            remaining_s = max(MIN_TIMEOUT_S, deadline_s - time.perf_counter())
             arrived_s = transport.wait_all_gather(row, gathered, remaining_s)
             # The first segment has summed the header. The others send a minimal placeholder.
             header = header.new_zeros(self.world_size, 1)

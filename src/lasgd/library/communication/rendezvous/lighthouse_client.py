@@ -120,7 +120,7 @@ class LighthouseRendezvous(Rendezvous):
         self._stored_generations: deque[str] = deque(maxlen=MAX_TRACKED_GENERATIONS)
         self._is_ending = False
         self._lease = MembershipLease()
-        self._heartbeat_sent_s = self._answered_s = time.monotonic()
+        self._heartbeat_sent_s = self._answered_s = time.perf_counter()
         self._reported_state: object = None  # as of the latest heartbeat
         self._closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, name="lasgd-heartbeat", daemon=True).start()
@@ -145,7 +145,7 @@ class LighthouseRendezvous(Rendezvous):
             try:
                 return self._connect(reply)
             except PeerError:
-                if time.monotonic() > deadline_s:
+                if time.perf_counter() > deadline_s:
                     raise
 
     def wait_next(self, has_failed: bool) -> Transport:
@@ -158,7 +158,7 @@ class LighthouseRendezvous(Rendezvous):
         while True:
             # Reporting the failure makes the lighthouse interrupt the other members.
             failed = self._assigned if has_failed or failures else ""
-            reply = self._wait_assignment(time.monotonic() + MAX_OUTAGE_S, failed=failed)
+            reply = self._wait_assignment(time.perf_counter() + MAX_OUTAGE_S, failed=failed)
             try:
                 return self._connect(reply)
             except PeerError as error:
@@ -172,7 +172,7 @@ class LighthouseRendezvous(Rendezvous):
 
     def is_member(self, is_connected: bool) -> bool:
         """Returns False if the lighthouse may have evicted this rank. Thread-safe."""
-        return self._lease.is_valid(time.monotonic(), self._eviction.timeout_s(), is_connected)
+        return self._lease.is_valid(time.perf_counter(), self._eviction.timeout_s(), is_connected)
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later.
@@ -247,7 +247,7 @@ class LighthouseRendezvous(Rendezvous):
             except (TimeoutError, PeerError) as error:
                 # A timeout alone means little, because the lighthouse leaves the request open until
                 # all members have sent theirs. Only unanswered heartbeats show that it is down.
-                silent_s = time.monotonic() - self._answered_s
+                silent_s = time.perf_counter() - self._answered_s
                 is_down = silent_s > OUTAGE_S + self._eviction.extension_s
                 # A rank that was suspended has missed the end, and the lighthouse will not return.
                 if is_down and is_run_over():
@@ -255,7 +255,7 @@ class LighthouseRendezvous(Rendezvous):
                 if is_down and self.generation and not has_warned:
                     has_warned = True
                     self._warn_of_outage()
-                if time.monotonic() > deadline_s or (is_down and self._is_leaving()):
+                if time.perf_counter() > deadline_s or (is_down and self._is_leaving()):
                     self.is_cut_off = True
                     raise PeerError(
                         f"{error}. Is the run's lighthouse at {self.address} running?"
@@ -269,7 +269,7 @@ class LighthouseRendezvous(Rendezvous):
                 self.is_complete = True  # the next request confirms it
             elif reply.is_partitioned or reply.is_early:
                 # The lighthouse is alive and will admit this rank later, so the wait has no limit.
-                deadline_s = max(deadline_s, time.monotonic() + MAX_OUTAGE_S)
+                deadline_s = max(deadline_s, time.perf_counter() + MAX_OUTAGE_S)
                 self._closed.wait(PARTITION_POLL_INTERVAL_S)
             elif reply.is_lost:
                 raise PeerError(MODEL_LOST_MESSAGE)
@@ -320,7 +320,7 @@ class LighthouseRendezvous(Rendezvous):
         self.generation = generation
         self.is_change_requested = False
         self.contacts = contacts
-        self._lease.record_reply(time.monotonic(), is_member=True)
+        self._lease.record_reply(time.perf_counter(), is_member=True)
         if not self.has_model and not self.is_joining:
             # A rank was lost during startup. Others may have to repeat exchanges that this rank has
             # completed already, and would wait for its values.
@@ -364,7 +364,7 @@ class LighthouseRendezvous(Rendezvous):
         # After an outage, the heartbeats' connection may recover seconds later than the one that
         # carries this request. The timeout must cover that.
         is_unanswered = self._heartbeat_sent_s > self._answered_s
-        since_heartbeat_s = time.monotonic() - self._heartbeat_sent_s
+        since_heartbeat_s = time.perf_counter() - self._heartbeat_sent_s
         unanswered_s = since_heartbeat_s if is_unanswered else 0.0
         required = {
             "name": self._name,
@@ -399,7 +399,7 @@ class LighthouseRendezvous(Rendezvous):
 
     def _send_heartbeat_if_due(self) -> None:
         generation = self.generation
-        since_s = time.monotonic() - self._heartbeat_sent_s
+        since_s = time.perf_counter() - self._heartbeat_sent_s
         links = self._peer_links()
 
         # On thin links, heartbeats are sent less often. A change of state or a closed link ends
@@ -413,7 +413,7 @@ class LighthouseRendezvous(Rendezvous):
         self._eviction.set_pause((keepalive_s - KEEPALIVE_S) / 2)
         self._reported_state = state
 
-        self._heartbeat_sent_s = time.monotonic()
+        self._heartbeat_sent_s = time.perf_counter()
         self._lease.record_heartbeat(self._heartbeat_sent_s)
         heard = _ranks_heard_directly(links, within_s=min(keepalive_s, since_s))
         reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
@@ -432,7 +432,7 @@ class LighthouseRendezvous(Rendezvous):
         """Acts on the reply to a heartbeat that was sent during `generation`."""
         if reply.is_unknown:
             self._stored = None  # a restarted lighthouse has an empty store
-        self._answered_s = time.monotonic()
+        self._answered_s = time.perf_counter()
         self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
         # The group's thread may have connected to the next generation in the meantime. The failure
         # of the previous one must not abort it.

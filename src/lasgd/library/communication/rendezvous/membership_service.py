@@ -129,7 +129,7 @@ class MembershipService:
     def __init__(
         self,
         initial_size: int = 1,
-        now_s: Callable[[], float] = time.monotonic,
+        now_s: Callable[[], float] = time.perf_counter,
         is_new: bool = False,
         machines: int = 1,
         recovery_s: float = HEARTBEAT_TIMEOUT_S,

@@ -24,14 +24,14 @@ def allocate_rank(lighthouse: StoreClient, should_retry: Callable[[], bool] = bo
     After a timeout, retries while `should_retry()`, for up to ten minutes. Raises PeerError if that
     fails, and ConfigurationError if the lighthouse has another protocol version.
     """
-    deadline_s = time.monotonic() + MAX_OUTAGE_S
+    deadline_s = time.perf_counter() + MAX_OUTAGE_S
     while True:
         try:
             reply = lighthouse.request_json(
                 "allocate_rank", timeout_s=ALLOCATE_TIMEOUT_S, schema=RankAllocation
             )
         except TimeoutError as error:
-            if should_retry() and time.monotonic() < deadline_s:
+            if should_retry() and time.perf_counter() < deadline_s:
                 logger.warning(f"waiting for the lighthouse in order to start a rank: {error}")
                 continue
             raise PeerError(

@@ -220,10 +220,10 @@ class _StoreDiscovery:
 
         Polls, because `Store.wait` logs a timeout warning.
         """
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         context = f"rank {self.rank} of {self.world_size}: joining"
         try:
-            while (elapsed_s := time.monotonic() - begin_s) < self.timeout_s:
+            while (elapsed_s := time.perf_counter() - begin_s) < self.timeout_s:
                 # This reads in one round trip instead of three. A missing key yields the expected
                 # value.
                 payload = call_with_timeout(

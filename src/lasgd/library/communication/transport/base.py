@@ -4,7 +4,7 @@ A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` cr
 membership change. One thread uses it at a time. Its `wait_...` methods are collectives: all ranks
 call them in the same order, and they raise a PeerError that names the unresponsive ranks after
 `timeout_s`, which a transport may count from the latest progress. Returned times come from
-`time.monotonic()`.
+`time.perf_counter()`.
 """
 
 from __future__ import annotations

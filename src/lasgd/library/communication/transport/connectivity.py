@@ -52,7 +52,7 @@ def wait_unreachable_pairs(
 
 def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
     """Connects to all other ranks concurrently, and returns those that fail or time out."""
-    deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
+    deadline_s = time.perf_counter() + CONNECT_TIMEOUT_S
     unreachable = set(range(len(endpoints))) - {rank}
     with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
         for peer in unreachable:
@@ -65,7 +65,7 @@ def _probe_peers(endpoints: Sequence[str], rank: int) -> list[int]:
                 if status in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
                     selector.register(probe, selectors.EVENT_WRITE, (peer, probe))
         while selector.get_map():
-            ready = selector.select(max(0.0, deadline_s - time.monotonic()))
+            ready = selector.select(max(0.0, deadline_s - time.perf_counter()))
             if not ready:
                 break
             for key, _ in ready:

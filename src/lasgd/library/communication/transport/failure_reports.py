@@ -153,8 +153,8 @@ class FailureReports:
 
 
 def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
-    deadline_s = time.monotonic() + timeout_s
-    while not condition() and time.monotonic() < deadline_s:
+    deadline_s = time.perf_counter() + timeout_s
+    while not condition() and time.perf_counter() < deadline_s:
         time.sleep(0.05)
 
 
@@ -197,8 +197,8 @@ def wait_abandoned_calls(timeout_s: float) -> None:
 
     A thread that is inside a call of torch when the interpreter is finalized causes SIGABRT.
     """
-    deadline_s = time.monotonic() + timeout_s
+    deadline_s = time.perf_counter() + timeout_s
     with _abandoned_lock:
         threads = list(_abandoned_threads)
     for thread in threads:
-        thread.join(max(0.0, deadline_s - time.monotonic()))
+        thread.join(max(0.0, deadline_s - time.perf_counter()))

@@ -127,16 +127,18 @@ class GlooProcessGroup:
         """
         if self.gloo is None:
             raise PeerError(f"{operation}: this rank has left the group")
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         try:
             return collective(self.gloo)
         except RuntimeError as error:
-            raise self.failure(error, operation, time.monotonic() - begin_s, timeout_s) from error
+            raise self.failure(
+                error, operation, time.perf_counter() - begin_s, timeout_s
+            ) from error
 
     def wait_all(
         self, works: list[dist.Work], operation: str, begin_s: float, timeout_s: float
     ) -> list[float]:
-        """Waits for the collectives and returns the `time.monotonic()` at which each completed.
+        """Waits for the collectives and returns the `time.perf_counter()` at which each completed.
 
         Raises PeerError.
         """
@@ -144,9 +146,11 @@ class GlooProcessGroup:
         try:
             for work in works:
                 self.wait_done(work)
-                done_s.append(time.monotonic())
+                done_s.append(time.perf_counter())
         except RuntimeError as error:
-            raise self.failure(error, operation, time.monotonic() - begin_s, timeout_s) from error
+            raise self.failure(
+                error, operation, time.perf_counter() - begin_s, timeout_s
+            ) from error
         return done_s
 
     def failure(
@@ -312,7 +316,7 @@ class GlooDDPProcessGroup:
     ) -> PendingAllReduce:
         """Starts summing the tensor over all ranks, in place, and returns a handle."""
         options = with_timeout(dist.AllreduceOptions(), timeout_s)
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         work = self._connections.start(
             lambda gloo: gloo.allreduce([tensor], options),
             f"all-reduce of {megabytes(tensor)}",

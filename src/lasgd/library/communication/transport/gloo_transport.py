@@ -288,7 +288,7 @@ class GlooTransport:
         self, start: Callable[[Any], list[dist.Work]], name: str, timeout_s: float
     ) -> list[float]:
         """Starts collectives with `start(gloo)`, and returns the completion time of each."""
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         works = self._process_group.start(start, name, timeout_s)
         return self._process_group.wait_all(works, name, begin_s, timeout_s)
 

@@ -212,9 +212,9 @@ def _is_near_store(exchange: StoreExchange, address: str, timeout_s: float) -> b
 def _is_fast(request: Callable[[], object], limit_s: float) -> bool:
     # Load can delay a request but never speed it up, so a single fast one is enough.
     for _ in range(TIMED_REQUESTS):
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         request()
-        duration_s = time.monotonic() - begin_s
+        duration_s = time.perf_counter() - begin_s
         if duration_s < limit_s:
             return True
         if duration_s >= FAR_ROUND_TRIP_S:

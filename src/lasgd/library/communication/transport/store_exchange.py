@@ -71,16 +71,16 @@ class StoreExchange:
         already.
         """
         identity = f"process {os.getpid()} on {socket.gethostname()} {os.urandom(8).hex()}"
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
 
         def register() -> tuple[bytes, bytes]:
             # Only the first writer of a key succeeds, and all others read what it has written.
             holder = self._store.compare_set(f"joining/{self.rank}", "", identity)
-            sent_s = time.monotonic()
+            sent_s = time.perf_counter()
             first = self._store.compare_set(
                 "world_size", "", json.dumps([PROTOCOL_VERSION, self.world_size, self.rank])
             )
-            self.round_trip_s = time.monotonic() - sent_s
+            self.round_trip_s = time.perf_counter() - sent_s
             return holder, first
 
         try:
@@ -116,7 +116,7 @@ class StoreExchange:
         delays errors.
         """
         keys = [f"{topic}/{rank}" for rank in range(self.world_size)]
-        begin_s = responded_s = time.monotonic()
+        begin_s = responded_s = time.perf_counter()
         deadline_s = begin_s + timeout_s
         interval_s = MIN_POLL_INTERVAL_S
         self.publish(topic, value, timeout_s)
@@ -124,11 +124,11 @@ class StoreExchange:
             while True:
                 if blocks_s and self._wait_keys(keys, min(blocks_s, timeout_s)):
                     break
-                remaining_s = deadline_s - time.monotonic()
+                remaining_s = deadline_s - time.perf_counter()
                 is_complete = self.failure_reports.has_keys(*keys, timeout_s=remaining_s)
                 if is_complete:
                     break
-                now_s = time.monotonic()
+                now_s = time.perf_counter()
                 if is_complete is not None:
                     responded_s = now_s
                 # Looking for failures takes another request, which the first quick poll skips.
@@ -141,7 +141,9 @@ class StoreExchange:
                     raise self._exchange_error(topic, begin_s)
                 time.sleep(interval_s)
                 interval_s = min(POLL_INTERVAL_S / 2, 1.5 * interval_s)
-            return call_with_timeout(lambda: self._read_values(keys), deadline_s - time.monotonic())
+            return call_with_timeout(
+                lambda: self._read_values(keys), deadline_s - time.perf_counter()
+            )
         except STORE_ERRORS as error:
             raise self._exchange_error(topic, begin_s) from error
 
@@ -164,7 +166,7 @@ class StoreExchange:
 
         Raises PeerError.
         """
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         stored: Any = value or _EMPTY
         try:
             call_with_timeout(lambda: self._store.set(f"{topic}/{self.rank}", stored), timeout_s)
@@ -173,7 +175,7 @@ class StoreExchange:
 
     def _exchange_error(self, topic: str, begin_s: float) -> PeerError:
         context = f"{self._context}: {topic}"
-        after = f"after {time.monotonic() - begin_s:.3g} s"
+        after = f"after {time.perf_counter() - begin_s:.3g} s"
         store_host = "the host of the store, rank 0 or its launcher,"
         missing = self.failure_reports.missing_ranks(topic)
         if missing is None:

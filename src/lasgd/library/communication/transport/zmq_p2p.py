@@ -92,10 +92,10 @@ class ZmqP2PTransport:
 
     def wait_receive(self, channel: int, peer: int | None, timeout_s: float) -> P2PMessage | None:
         """Returns the next message on `channel` from `peer` (None: any), or None on timeout."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = time.perf_counter() + timeout_s
         source = None if peer is None else self._names[peer]
         while True:
-            remaining_s = deadline_s - time.monotonic()
+            remaining_s = deadline_s - time.perf_counter()
             message = self._messenger.wait_receive(self._channel, str(channel), remaining_s, source)
             if message is None:
                 return None

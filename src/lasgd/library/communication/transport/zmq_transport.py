@@ -99,7 +99,7 @@ class ZmqTransport:
         self._operation = ""
         self._timeout_s = 0.0
         self._header = np.zeros(0, np.uint8)  # the rows of the previous status header
-        self._created_s = time.monotonic()
+        self._created_s = time.perf_counter()
         self._is_aborted = self._has_failed = self._has_left = False
         for contact in options.contacts:
             self._messenger.add(contact)
@@ -228,11 +228,11 @@ class ZmqTransport:
         sentence = f"left: {reason}." if reason else ""
         self._announce_departure(sentence)
         # The relay exits with this process, and the other ranks may still need it.
-        deadline_s = time.monotonic() + LINGER_S
+        deadline_s = time.perf_counter() + LINGER_S
         while (
             self._options.hosts_store
             and len(self._departed) < len(self._peers)
-            and time.monotonic() < deadline_s
+            and time.perf_counter() < deadline_s
         ):
             self._read_departures(POLL_INTERVAL_S)
         self._messenger.close_channel(self._notice_channel(self.rank))
@@ -299,7 +299,7 @@ class ZmqTransport:
             difference = self._wait_header_row(peer, table.shape[1], incoming[peer])
             table[peer] = difference ^ previous[peer]
         self._header = table.copy()
-        header_s = time.monotonic()
+        header_s = time.perf_counter()
 
         if not has_rows:
             # The sum is in rank order, so that the rounding errors are equal on all ranks.
@@ -373,20 +373,20 @@ class ZmqTransport:
             self._wait(peer, is_copied.wait)
         if self._has_left:  # which cancels the sending
             raise PeerError(f"{self._operation}: this rank has left the group")
-        return time.monotonic()
+        return time.perf_counter()
 
     def _wait(self, peer: int, poll: Callable[[float], T | None]) -> T:
         """Returns the first true result of `poll(seconds)`, which depends on `peer`.
 
         Raises PeerError.
         """
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         while not (result := poll(POLL_INTERVAL_S)):
             if self._has_left:
                 raise PeerError(f"{self._operation}: this rank has left the group")
             self._read_departures(0.0)
             links = self.links()
-            elapsed_s = time.monotonic() - begin_s
+            elapsed_s = time.perf_counter() - begin_s
             link = links[peer]
             longest_round_trip_s = max(other.max_round_trip_s for other in links.values())
             extension_s = TIMEOUT_ROUND_TRIPS * longest_round_trip_s
@@ -414,7 +414,7 @@ class ZmqTransport:
         if not link.is_closed:
             return False
         # The messenger outlives transports, so silence from before this one does not count.
-        closed_s = min(link.silent_s, time.monotonic() - self._created_s)
+        closed_s = min(link.silent_s, time.perf_counter() - self._created_s)
         return closed_s > RECONNECT_S + extension_s
 
     def _diagnose(self, awaited: int, links: dict[int, LinkStatus], is_late: bool) -> str:

@@ -344,7 +344,7 @@ class BatchIterator:
         their last steps.
         """
         assert shared.cursor is not None
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         has_waited = False
         position = shared.cursor.next_position()
         while position is None and not self._is_over:
@@ -356,9 +356,9 @@ class BatchIterator:
             return math.inf
         if has_waited:
             if self._counters.local_steps:
-                self._counters.add_wait(time.monotonic() - begin_s)
+                self._counters.add_wait(time.perf_counter() - begin_s)
             # The wait must not count towards the duration of the next step.
-            self._counters.start_clock(time.monotonic())
+            self._counters.start_clock(time.perf_counter())
         return position
 
     # Mistakes in the training loop

@@ -71,7 +71,7 @@ class Averager:
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
     ) -> tuple[AllReduceResult, float]:
-        """Runs one all-reduce and returns the mean and its arrival time (time.monotonic()).
+        """Runs one all-reduce and returns the mean and its arrival time (time.perf_counter()).
 
         Raises PeerError.
         """

@@ -96,7 +96,7 @@ class BlockingRounds(RuntimeComponent):
             return self._results.get()
 
         lifecycle = self._lifecycle
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         is_training = self._run_state.end is None  # the final average does not count as waiting
         result = None
         while result is None:
@@ -110,7 +110,7 @@ class BlockingRounds(RuntimeComponent):
                     return FailedResponse(lifecycle.failure or ended)
 
         if is_training and lifecycle.failure is None:
-            self._context.step_timer.record_wait(begin_s, time.monotonic())
+            self._context.step_timer.record_wait(begin_s, time.perf_counter())
         return result
 
     def gradient_requested(self) -> None:

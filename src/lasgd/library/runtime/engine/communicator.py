@@ -73,7 +73,7 @@ class Communicator(BackgroundComponent):
         super().__init__("communicator", coroutine, context.lifecycle)
 
         self.end_agreed_s: float | None = None
-        """The `time.monotonic()` of the round in which the ranks agreed to finish."""
+        """The `time.perf_counter()` of the round in which the ranks agreed to finish."""
         self.has_loop_ended = threading.Event()
         """Set by the training thread when it will take no more local steps."""
         self.blocking_rounds = BlockingRounds(context, rounds, communicator_ended=self.ended)
@@ -141,7 +141,7 @@ class Communicator(BackgroundComponent):
             return StopResponse()
 
         due_at_s = self._rounds.schedule(pause_s)
-        self._closing.wait(max(0.0, due_at_s - time.monotonic()))
+        self._closing.wait(max(0.0, due_at_s - time.perf_counter()))
         self._wait_checkpoint_saved()
         if not self._is_active():
             return StopResponse()
@@ -168,9 +168,9 @@ class Communicator(BackgroundComponent):
 
         counters = self._context.replica.counters
         last_step = counters.local_steps + CHECKPOINT_STEPS
-        deadline_s = time.monotonic() + self._max_delay_s
+        deadline_s = time.perf_counter() + self._max_delay_s
         while counters.local_steps < last_step and not counters.has_left:
-            if time.monotonic() >= deadline_s:
+            if time.perf_counter() >= deadline_s:
                 return
             poll_s = min(MAX_STEP_POLL_S, max(MIN_STEP_POLL_S, counters.step_s / 4))
             if self._closing.wait(poll_s):
@@ -209,7 +209,7 @@ class Communicator(BackgroundComponent):
         """
         if self._run_state.end is None or self.end_agreed_s is not None:
             return
-        self.end_agreed_s = time.monotonic()
+        self.end_agreed_s = time.perf_counter()
         self._lifecycle.move("agree_end")
         self._raise_if_diverged()
 

@@ -127,13 +127,13 @@ class BucketWaiter(threading.Thread):
     def run(self) -> None:
         """Completes queued buckets until `finish` is called."""
         while (bucket := self._queue.get()) is not None:
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             if self._lifecycle.failure is None:
                 with self._storing_errors():
                     self._wait_reduced(bucket)
             bucket.complete()  # even after a failure, or the backward pass would never return
             with self._storing_errors():
-                self._record("round", begin_s, time.monotonic())
+                self._record("round", begin_s, time.perf_counter())
         self._ended.set()
         self._complete_queued()
 
@@ -285,7 +285,7 @@ class DDPGradientSync(RuntimeComponent):
         """Runs DDP's forward pass, and turns a failure of its buffer broadcast into a PeerError."""
         if self._is_closed:
             return self._model(*inputs, **kwargs)
-        begin_s = self._forward_begin_s = time.monotonic()
+        begin_s = self._forward_begin_s = time.perf_counter()
         try:
             return ddp_forward(*inputs, **kwargs)
         except RuntimeError as error:
@@ -294,7 +294,7 @@ class DDPGradientSync(RuntimeComponent):
                 raise  # an error in the model, not in the network
             if self._lifecycle.failure is not None:
                 raise self._lifecycle.failure from error
-            elapsed_s = time.monotonic() - begin_s
+            elapsed_s = time.perf_counter() - begin_s
             failure = self._gradient_group.failure(error, "DDP's broadcast", elapsed_s)
             raise PeerError(f"{self._lifecycle.where}: {failure}") from error
 
@@ -306,7 +306,7 @@ class DDPGradientSync(RuntimeComponent):
             return
         buffer_bytes = sum(buffer.nbytes for buffer in self._ddp.modules_buffers)
         self._gradient_group.wait_emulated_broadcast(buffer_bytes)
-        self._record_wait(begin_s, time.monotonic())
+        self._record_wait(begin_s, time.perf_counter())
 
     def _on_accumulate(self, _: Tensor) -> None:
         self._is_reduced = False
@@ -318,7 +318,7 @@ class DDPGradientSync(RuntimeComponent):
         tensor = bucket.buffer().div_(self._context.group.world_size)
         gpus = [tensor.device] if devices.has_streams(tensor.device) else []
         future = torch.futures.Future(devices=gpus)
-        ready_s = time.monotonic()
+        ready_s = time.perf_counter()
         try:
             handle = self._gradient_group.start_all_reduce(tensor, self._timeout_s)
         except PeerError as error:
@@ -331,7 +331,7 @@ class DDPGradientSync(RuntimeComponent):
         return future
 
     def _on_last_bucket(self, last: PendingBucket) -> None:
-        self._record_wait(last.ready_s, time.monotonic())
+        self._record_wait(last.ready_s, time.perf_counter())
 
     def _record_wait(self, begin_s: float, end_s: float) -> None:
         self._waits.append((begin_s, end_s))

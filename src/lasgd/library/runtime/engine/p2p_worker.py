@@ -74,7 +74,7 @@ class P2PWorker(BackgroundComponent):
         Raises PeerError if it has the wrong size, or if a specific peer times out. Receiving from
         any rank has no timeout, because the communicator's rounds detect lost ranks.
         """
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         timeout_s = self._context.timeout_s
         while True:
             # The end is checked before the poll, so a message that arrived before it is delivered.
@@ -88,7 +88,7 @@ class P2PWorker(BackgroundComponent):
                 return ReceivedMessage(message.source, message.values, message.weight, message.tag)
             if is_last_poll:
                 return StopResponse()
-            if request.peer is not None and time.monotonic() - begin_s > timeout_s:
+            if request.peer is not None and time.perf_counter() - begin_s > timeout_s:
                 raise PeerError(
                     f"{self._lifecycle.where}: no message from rank {request.peer} within "
                     f"{timeout_s:g} s, although it is alive. Raise timeout_s if it is that slow; "
@@ -111,7 +111,7 @@ class P2PWorker(BackgroundComponent):
         self._p2p.send(request.peer, request.to, request.values, request.weight, request.tag)
 
     def _wait_compute_message(self, request: Receive) -> ReceivedMessage | StopResponse:
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         is_training = self._run_state.end is None
         try:
             message = self.wait_receive(request)
@@ -120,7 +120,7 @@ class P2PWorker(BackgroundComponent):
             self._lifecycle.fail(error, "the training thread")
             raise
         if is_training and self._lifecycle.failure is None:
-            self._context.step_timer.record_wait(begin_s, time.monotonic())
+            self._context.step_timer.record_wait(begin_s, time.perf_counter())
         return message
 
     def _wait_ended(self, request: WaitGossipEnd) -> None:
@@ -143,10 +143,10 @@ class P2PWorker(BackgroundComponent):
         if isinstance(request, Send):
             return self._send(request)
         if isinstance(request, Receive):
-            begin_s = time.monotonic()
+            begin_s = time.perf_counter()
             message = self.wait_receive(request, MessageChannel.EXCHANGE)
             if isinstance(message, ReceivedMessage) and message.values is not None:
-                self._context.record_interval("exchange", begin_s, time.monotonic())
+                self._context.record_interval("exchange", begin_s, time.perf_counter())
             return message
         if isinstance(request, WaitNextGossip):
             return self._wait_due(request.not_before_s)
@@ -156,14 +156,14 @@ class P2PWorker(BackgroundComponent):
 
     def _wait_due(self, interval_s: float) -> StopResponse | None:
         """Waits until the next gossip exchange is due. Returns StopResponse if there is none."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if self._due_s is None:
             self._due_s = now_s
         else:
             # A late exchange shifts the schedule, so that no burst of exchanges follows it.
             self._due_s = max(now_s, self._due_s + interval_s)
         while self._run_state.end is None and self._is_active():
-            remaining_s = self._due_s - time.monotonic()
+            remaining_s = self._due_s - time.perf_counter()
             if remaining_s <= 0:
                 return None
             self._closing.wait(min(remaining_s, POLL_INTERVAL_S))

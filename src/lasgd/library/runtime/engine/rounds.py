@@ -42,7 +42,7 @@ class RoundExecutor:
         extension: HeaderExtension | None = None,
     ):
         self.arrived_s: float | None = None
-        """The `time.monotonic()` at which the latest mean arrived."""
+        """The `time.perf_counter()` at which the latest mean arrived."""
         self._context = context
         self._averager = averager
         self._membership = membership
@@ -56,10 +56,10 @@ class RoundExecutor:
         self._warnings = RoundWarnings(context.group.rank, context.run_state, context.lifecycle)
 
     def schedule(self, delay_s: float) -> float:
-        """Returns the `time.monotonic()` of the next round, `delay_s` after the previous one."""
+        """Returns the `time.perf_counter()` of the next round, `delay_s` after the previous one."""
         if self._extension is not None and self._extension.is_urgent:
             delay_s = 0.0
-        previous_end_s = self.arrived_s or time.monotonic()
+        previous_end_s = self.arrived_s or time.perf_counter()
         self._due_s = previous_end_s + delay_s
         return self._due_s
 
@@ -92,7 +92,7 @@ class RoundExecutor:
         sent = request.sent
         header = self._own_header(sent)
 
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         kind = self._kind_of(request)
         timeout_s = self._timeout_s(kind)
         context.peer_stats.begin_round(timeout_s)
@@ -128,7 +128,7 @@ class RoundExecutor:
             health = Health.NOT_FINITE
         sampler_report = ()
         if context.shared_data is not None:
-            sampler_report = context.shared_data.report(time.monotonic())
+            sampler_report = context.shared_data.report(time.perf_counter())
         report = RoundReport(
             checksum=self._averager.checksum,
             scalar=context.scalars.next_entry(),

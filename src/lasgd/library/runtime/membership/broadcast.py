@@ -237,7 +237,7 @@ def wait_copied(
                 for index, values in zip(indices, parts, strict=True):
                     pieces.write(index, values, digests[index])
             progress.advance(chunk.nbytes)
-            group.record_progress(time.monotonic())
+            group.record_progress(time.perf_counter())
 
 
 def _wait_listing(

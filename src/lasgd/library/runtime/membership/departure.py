@@ -44,7 +44,7 @@ class Departure:
         Only a snapshot that is taken afterwards has the last step.
         """
         if self._loop_ended_s is None and self._replica.counters.has_left:
-            self._loop_ended_s = time.monotonic()
+            self._loop_ended_s = time.perf_counter()
 
     def count_round(self, sent: AllReduceInput, mean: AllReduceResult) -> None:
         """Records a completed round, in which this rank has contributed `sent`."""
@@ -92,7 +92,7 @@ class Departure:
             return False
         # However late it is, every fragment gets one round.
         has_sent_a_cycle = self._rounds >= len(self._replica.fragments)
-        is_late = time.monotonic() - self._loop_ended_s > MAX_DEPARTURE_S
+        is_late = time.perf_counter() - self._loop_ended_s > MAX_DEPARTURE_S
         return self.is_complete or (has_sent_a_cycle and is_late)
 
     def warn_if_incomplete(self, reason: str) -> None:

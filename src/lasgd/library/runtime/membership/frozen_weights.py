@@ -95,10 +95,10 @@ def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> i
 
     Raises PeerError.
     """
-    deadline_s = time.monotonic() + MAX_EVICTION_S
+    deadline_s = time.perf_counter() + MAX_EVICTION_S
     for contact in contacts.values():
         messenger.add(contact)
-    while time.monotonic() < deadline_s:
+    while time.perf_counter() < deadline_s:
         responsive = []
         for rank, contact in contacts.items():
             if messenger.link(contact.name).route != "none":

@@ -237,7 +237,7 @@ class MeanTransfer:
     def _send_pieces(self, peer: int, missing: list[int], round_bytes: int) -> None:
         rendezvous = self._group.rendezvous
         views = self._pieces.views
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         assert rendezvous.messenger is not None
         bytes_per_s = rendezvous.messenger.link(rendezvous.contacts[peer].name).bytes_per_s
         capacity_bytes = bytes_per_s * (now_s - self._sent_s.get(peer, now_s))

@@ -45,9 +45,9 @@ class MinRanksGuard:
         """
         if not self._pauses or self._has_enough.is_set():
             return 0.0
-        begin_s = time.monotonic()
+        begin_s = time.perf_counter()
         # This polls, because `stop_pausing` runs in a signal handler and must not take a lock.
         while self._pauses:
             if self._has_enough.wait(POLL_INTERVAL_S) or is_over():
                 break
-        return time.monotonic() - begin_s
+        return time.perf_counter() - begin_s

@@ -203,7 +203,7 @@ class RankStatusHistory:
         new_row[RankStatusField.ELAPSED_S] = latest[:, RankStatusField.ELAPSED_S].max(initial=0.0)
         table = np.stack([self._last_rows.get(rank, new_row) for rank in members])
         self._window_starts.clear()
-        self._window_starts.append((time.monotonic(), table))
+        self._window_starts.append((time.perf_counter(), table))
         self.headers = StatusHeaders(members, table, table)
 
     @property
@@ -215,7 +215,7 @@ class RankStatusHistory:
         """Stores a copy of a round's status table, and checks it for stalls and corruption."""
         members = self.headers.members
         latest = header.numpy().copy()
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         window_start_s, _ = self._window_starts[-1]
         if now_s - window_start_s >= WINDOW_S:
             self._window_starts.append((now_s, latest))

@@ -63,11 +63,11 @@ class NodeSyncIntervalTuner:
 
     def begin(self) -> None:
         """Marks the start of a status exchange."""
-        self._began_s = time.monotonic()
+        self._began_s = time.perf_counter()
 
     def end(self, steps: int) -> None:
         """Marks the end of a status exchange. The next one follows after `steps` local steps."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if self._steps_before:
             step_s = (self._began_s - self._ended_s) / self._steps_before
             self._overheads.append((now_s - self._began_s) / max(step_s, 1e-6))
