@@ -9,7 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.core import boost_preconditioner as boost_module
-from lasgd.library.core.boost_preconditioner import DAMPING, ROWS, BoostPreconditioner, tile_stacks
+from lasgd.library.core.boost_preconditioner import (
+    DAMPING,
+    ROWS,
+    BatchLimits,
+    BoostPreconditioner,
+    find_blocks,
+)
 from lasgd.library.core.flat_layout import FlatLayout
 
 
@@ -71,17 +77,13 @@ def test_the_bits_depend_neither_on_the_order_of_sums_nor_on_how_many_tiles_are_
         noise(70, 2048) + 30 * noise(1, 2048) + noise(70, 2048, seed=seed) for seed in (1, 2, 3)
     ]
     usual, bmm, baddbmm = boost_after(*movements), torch.bmm, Tensor.baddbmm_
-    monkeypatch.setattr(torch, "bmm", lambda a, b, out: bmm(a.flip(2), b.flip(1), out=out))
+    monkeypatch.setattr(torch, "bmm", lambda a, b, **out: bmm(a.flip(2), b.flip(1), **out))
     monkeypatch.setattr(
         Tensor,
         "baddbmm_",
         lambda out, a, b, **factors: baddbmm(out, a.flip(2), b.flip(1), **factors),
     )
-    monkeypatch.setattr(
-        boost_module,
-        "tile_stacks",
-        lambda fragment, elements, *_: tile_stacks(fragment, elements, 1),
-    )
+    monkeypatch.setattr(boost_module, "CPU_LIMITS", BatchLimits(1, 1))
     assert usual.any() and torch.equal(boost_after(*movements), usual)
 
 
@@ -94,8 +96,8 @@ def test_tiles_cover_each_weight_matrix_once_and_nothing_else(fragments):
     layout = FlatLayout(model)
     covered = torch.zeros(layout.size)
     for fragment in layout.cut(fragments):
-        for stack in tile_stacks(fragment, 1 << 16, 4):
-            stack.view(covered[fragment.begin : fragment.end]).add_(1)
+        for block in find_blocks(fragment, 1 << 16):
+            block.view(covered[fragment.begin : fragment.end]).add_(1)
     for place in layout.slots:
         assert (
             covered[place.begin : place.end] == (place.name in ("0.weight", "2.weight"))
