@@ -54,21 +54,27 @@ class Ranks:
         weights, shares = weights or [1.0] * len(models), shares or RoundShares([0] * len(models))
         has_weight = torch.tensor(weights).sign()[:, None]
         values = models * has_weight
-        self.segments = [
-            each.encode(
-                self.codec, AllReduceInput(row, weight, begin, momenta=momenta), shares, segments
-            )
+        rounds = [
+            each.encode(self.codec, AllReduceInput(row, weight, begin, momenta=momenta), shares)
             for each, row, weight in zip(self.all_reduces, values, weights, strict=True)
         ]
-        for same_range in zip(*self.segments, strict=True):
-            for k, segment in enumerate(same_range):
-                for j, row in enumerate(segment.incoming):
-                    self.tamper("scatter", j, row.copy_(same_range[j].outgoing[k]))
-            reduced = [segment.reduce(weights) for segment in same_range]
-            for segment in same_range:
-                for k, row in enumerate(segment.gathered):
+        blocks = rounds[0].blocks
+        self.rows = [each.rows(blocks) for each in rounds]
+        length = -(-len(blocks) // segments)
+        for first in blocks[::length]:
+            segment = blocks[first : first + length]
+            rows = [each.rows(segment) for each in rounds]
+            for k, own in enumerate(rows):
+                for j, row in enumerate(own.incoming):
+                    self.tamper("scatter", j, row.copy_(rows[j].outgoing[k]))
+            for each in rounds:
+                each.reduce(weights, segment)
+            reduced = [own.gathered[k].clone() for k, own in enumerate(rows)]
+            for own in rows:
+                for k, row in enumerate(own.gathered):
                     self.tamper("gather", k, row.copy_(reduced[k]))
-                segment.check_gathered()
-            for segment in same_range:
-                segment.finish()
+        for each in rounds:
+            each.check_gathered()
+        for each in rounds:
+            each.finish()
         models += (self.latest[begin : begin + models.shape[1]] - values) * has_weight

@@ -211,9 +211,9 @@ class TrainSettings(BaseModel):
 
     device: Literal["auto", "cpu", "cuda", "mps", "xpu"] = "auto"
     """Training device. `auto` uses a GPU if there is one, and another one for each local rank."""
-    averages_on: Literal["device", "host"] = "device"
-    """Where to keep the parameter copies for averaging. `host` offloads them to CPU memory to save
-    GPU memory."""
+    averages_on: Literal["auto", "device", "host"] = "auto"
+    """Where to keep the parameter copies for averaging. `auto` uses the GPU only while it has
+    room, and otherwise the host's memory."""
     timeout_s: Timeout = 60.0
     """Timeout for an averaging round, in seconds. The error names the unresponsive ranks."""
     start_timeout_s: Timeout = 120.0

@@ -306,13 +306,13 @@ def test_the_generator_of_the_models_gpu_is_saved_and_restored(start, monkeypatc
     (rank,) = start(1)
     rank.averaging.start()
     old_gpu, new_gpu = torch.device("cuda", 1), torch.device("cuda", 0)
-    generators = {old_gpu: torch.tensor(7)}
+    generators = {old_gpu: torch.tensor(7), new_gpu: torch.tensor(0)}
     monkeypatch.setattr(torch.cuda, "get_rng_state", generators.get)
     monkeypatch.setattr(
         torch.cuda, "set_rng_state", lambda state, device: generators.update({device: state})
     )
     saved = RngState(old_gpu, rank.averaging.runtime).state_dict()
-    for device in (new_gpu, torch.device("cpu")):
+    for device in (new_gpu, torch.device("cpu"), torch.device("mps")):
         RngState(device, rank.averaging.runtime).load_state_dict(saved)
     assert generators == {old_gpu: 7, new_gpu: 7}
 

@@ -154,9 +154,7 @@ def test_the_gain_amplifies_each_run_of_parameters_as_its_outer_momentum_would()
 def test_the_bytes_that_a_rank_sends_do_not_grow_with_the_number_of_ranks(name):
     def sent_bytes(count: int) -> int:
         (ranks := Ranks(name, count, 122_880)).average(randn(count, 122_880))
-        return sum(
-            len(row) for row in (*ranks.segments[0][0].outgoing, *ranks.segments[0][0].gathered)
-        )
+        return sum(len(row) for row in (*ranks.rows[0].outgoing, *ranks.rows[0].gathered))
 
     assert sent_bytes(2) == sent_bytes(16)
 

@@ -95,7 +95,7 @@ def test_a_thin_rank_sends_a_fraction_of_the_bytes_and_no_buffers():
     models[3] = 4.0
     for turn in range(10):
         ranks.average(models, [1.0] * 4, RoundShares((0, 0, 0, 10), turn, size - 5))
-        assert [len(row) for row in ranks.segments[3][0].outgoing] == [BLOCK + 4] * 3 + [0]
+        assert [len(row) for row in ranks.rows[3].outgoing] == [BLOCK + 4] * 3 + [0]
     assert models[0].tolist() == pytest.approx([1.0] * (size - 5) + [0.0] * 5)
 
 

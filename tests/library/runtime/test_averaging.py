@@ -535,7 +535,7 @@ def test_momentum_of_quantized_averages_keeps_one_copy_of_the_mean_for_both():
     network = ScriptedNetwork(1, deliver_at_once=True)
     averaging, _ = attach(Point([1.0] * 300), network.group(0), wire="int8", **settings)
     with_mean(averaging.runtime.replica, torch.full((300,), 7.0))
-    averaging.runtime.workers.averager.load_state({"latest_mean": torch.full((300,), 9.0)})
+    averaging.runtime.workers.averager.reference.fill_(9.0)
     averaging.close("test over")
     assert averaging.runtime.replica.wait_state(1.0)["latest_mean"].tolist() == [9.0] * 300
 

@@ -121,20 +121,23 @@ class InMemoryAllReduce:
         if len(periods) != len(all_reduces):
             periods = [0] * len(all_reduces)
         shares = RoundShares(periods)
-        segments = []
+        rounds = []
         for all_reduce, sent in zip(all_reduces, inputs, strict=True):
-            segments.append(all_reduce.encode(codec, sent, shares)[0])
+            rounds.append(all_reduce.encode(codec, sent, shares))
+        rows = [each.rows(each.blocks) for each in rounds]
 
         # Reduce-scatter: member k receives chunk k from every member, and averages these chunks.
-        for k, segment in enumerate(segments):
-            torch._foreach_copy_(segment.incoming, [sender.outgoing[k] for sender in segments])
+        for k, own in enumerate(rows):
+            torch._foreach_copy_(own.incoming, [sender.outgoing[k] for sender in rows])
         weights = [sent.weight for sent in inputs]
-        reduced = [segment.reduce(weights) for segment in segments]
+        for each in rounds:
+            each.reduce(weights, each.blocks)
 
         # All-gather: every member receives all averaged chunks.
-        for segment in segments:
-            torch._foreach_copy_(segment.gathered, reduced)
-            segment.finish()
+        reduced = [own.gathered[k] for k, own in enumerate(rows)]
+        for each, own in zip(rounds, rows, strict=True):
+            torch._foreach_copy_(own.gathered, reduced)
+            each.finish()
 
 
 def _exact_mean(contributions: Sequence[AllReduceInput]) -> Tensor:

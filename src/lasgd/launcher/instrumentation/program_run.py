@@ -448,7 +448,7 @@ class ProgramRun:
             # The event is cleared before the caller checks, so that no change is missed.
             self.exchange.changed.clear()
             yield
-            runtime.context.lifecycle.raise_failure()
+            runtime.poll_workers()
             self.exchange.changed.wait(POLL_INTERVAL_S)
 
     # The end

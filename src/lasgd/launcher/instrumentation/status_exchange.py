@@ -156,7 +156,7 @@ class StatusExchange:
         """
         replica = self._context.replica
         assert replica.latest_mean is not None
-        vector = replica.latest_mean.values.to("cpu", copy=True)
+        vector = replica.store.wait_mean_on_host(replica.latest_mean.values)
         return Snapshot(position, replica.layout.of(vector), vector, self._context.run_state.round)
 
     def row(self) -> list[float]:

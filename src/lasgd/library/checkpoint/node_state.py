@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from lasgd.library.checkpoint.stateful import optimizers_in, plain_state
 from lasgd.library.checkpoint.storage import Shard
+from lasgd.library.common.devices import HostCopies
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
 from lasgd.library.runtime.data.local_loader import estimate_states
@@ -96,7 +97,10 @@ class _NodeExchange(StateExchange):
 
 class _LeaderExchange(_NodeExchange):
     def _keep(self, value: Any) -> Any:
-        return plain_state(value, copies=True)
+        copies = HostCopies()
+        state = plain_state(value, copies)
+        copies.wait()
+        return state
 
     def _wait_shard(self, read: Callable[[], Shard]) -> Shard:
         shard = read()
@@ -129,7 +133,7 @@ class _FollowerExchange(_NodeExchange):
         states = {}
         for name, stateful in objects.items():
             if name != "model" and not isinstance(stateful, Optimizer):
-                states[name] = plain_state(stateful.state_dict(), copies=False)
+                states[name] = plain_state(stateful.state_dict())
         return [states, self._runtime.loop.loader_states()]
 
     def _wait_shard(self, read: Callable[[], Shard]) -> Shard:

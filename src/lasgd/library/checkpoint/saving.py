@@ -2,7 +2,8 @@
 
 An old checkpoint is deleted only when a newer one is complete, without any collective:
  1. The ranks agree on the number of the checkpoint that is due, in the header of a round.
- 2. Each rank takes its state after its next step, and queues it for the writer thread.
+ 2. Each rank takes its state after its next step, and queues it for the writer thread. Copies from
+    a GPU are only enqueued, and that thread waits for them.
  3. That thread writes the shard, and remembers its number if it is free of NaN and Inf.
  4. Each rank sends that number in later rounds. The minimum is the `durable_checkpoint`.
  5. After its next write, each rank deletes its shards of older checkpoints than that.
@@ -18,8 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.library.checkpoint.node_state import StateExchange
-from lasgd.library.checkpoint.stateful import cpu_bytes, plain_state
+from lasgd.library.checkpoint.stateful import dense_tensors, plain_state
 from lasgd.library.checkpoint.storage import Shard, ShardStorage
+from lasgd.library.common.devices import HostCopies
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.run_folder.file_utils import BackgroundWriter
@@ -33,7 +35,8 @@ CLOSE_TIMEOUT_S = 600.0
 """How long `close` waits for queued checkpoints to reach the disk."""
 
 MAX_COPIED_BYTES = 128 * 2**20
-"""A larger state in CPU memory is written to the page cache instead of being copied first."""
+"""A larger state is saved without the averaging buffers. If it is in CPU memory, it is also written
+to the page cache instead of being copied first."""
 
 
 @dataclass
@@ -181,9 +184,13 @@ class CheckpointSaver:
         begin_s = time.perf_counter()
         states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
         states.update(collected)
-        copies = cpu_bytes(states) <= MAX_COPIED_BYTES
+        tensors = list(dense_tensors(states))
+        is_small = sum(tensor.nbytes for tensor in tensors) <= MAX_COPIED_BYTES
+        is_copied = sum(tensor.nbytes for tensor in tensors if tensor.is_cpu) <= MAX_COPIED_BYTES
         durable = runtime.loop_state.milestones.durable_checkpoint
-        shard = self._build_shard(states, number, copies, is_final)
+        # The buffers are copies of the model's size, for which a large state leaves no room.
+        has_buffers = is_small and not is_final
+        wait_shard = self._start_shard(states, number, is_copied, has_buffers, is_final)
 
         def record_saved(is_usable: bool) -> None:
             # Without this number, all ranks keep their older checkpoints.
@@ -192,14 +199,16 @@ class CheckpointSaver:
             storage.prune(keep=range(durable, sys.maxsize))
 
         def write_copy() -> None:
+            shard = wait_shard()
             storage.save(number, shard)
             record_saved(is_healthy(shard, self._averaged))
 
-        if copies:
+        if is_copied:
             return write_copy
 
         # The shard refers to the live tensors, so they must be written and checked before the next
         # step. Only the wait for the disk is left to the writer thread.
+        shard = wait_shard()
         complete_file = storage.start_save(number, shard)
         was_healthy = is_healthy(shard, self._averaged)
         runtime.counters.add_wait(time.perf_counter() - begin_s)
@@ -210,27 +219,39 @@ class CheckpointSaver:
 
         return complete_write
 
-    def _build_shard(
-        self, states: Mapping[str, Any], number: int, copies: bool, is_final: bool
-    ) -> Shard:
+    def _start_shard(
+        self,
+        states: Mapping[str, Any],
+        number: int,
+        is_copied: bool,
+        has_buffers: bool,
+        is_final: bool,
+    ) -> Callable[[], Shard]:
+        """Takes the state. Any thread may call the result, which waits for a GPU's copies."""
         runtime = self._runtime
-        shard = plain_state(states, copies)
+        copies = HostCopies()
+        shard = plain_state(states, copies if is_copied else None)
         shard["attempt"] = self._origin.attempt
         shard["writer"] = runtime.rank
         shard["initial_lrs"] = self._origin.initial_lrs
         shard["run_budget"] = run_budget(runtime)
+        wait_averaging = runtime.start_state_dict(has_buffers)
+        is_only_shard = not self._group.policy.shards_checkpoints
 
-        # The buffers are copies of the model's size, for which a large state leaves no room.
-        averaging = runtime.state_dict(buffers=copies and not is_final)
-        averaging["checkpoint"] = number
-        if not self._group.policy.shards_checkpoints:
-            # The only shard is saved as that of a run with one rank, which has the samples of all.
-            # Loading it is then ordinary resharding.
-            averaging["rank"] = 0
-            averaging["world_size"] = 1
-            averaging["samples"] = averaging["agreed_samples"]
-        if is_final:
-            # The model is the newest mean. Its distance from an older one would count as an update.
-            averaging.pop("latest_mean", None)
-        shard["averaging"] = averaging
-        return shard
+        def wait_shard() -> Shard:
+            copies.wait()
+            averaging = wait_averaging()
+            averaging["checkpoint"] = number
+            if is_only_shard:
+                # It is saved as that of a run with one rank, which has the samples of all. Loading
+                # it is then ordinary resharding.
+                averaging["rank"] = 0
+                averaging["world_size"] = 1
+                averaging["samples"] = averaging["agreed_samples"]
+            if is_final:
+                # The model is the newest mean. Its distance from an older one would count as an
+                # update.
+                averaging.pop("latest_mean", None)
+            return {**shard, "averaging": averaging}
+
+        return wait_shard

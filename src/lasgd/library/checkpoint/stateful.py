@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections import Counter
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, MutableMapping
 from typing import Any
 
 import numpy as np
@@ -13,7 +13,9 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.flat_layout import memory_key
 from lasgd.library.runtime.data.random_state import get_random_state, set_random_state
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
@@ -31,8 +33,8 @@ class RngState:
             # After the end of the run, all ranks share one seed again.
             return {}
         state: dict[str, Any] = {"cpu": get_random_state()}
-        if self._device.type == "cuda":
-            state["cuda"] = torch.cuda.get_rng_state(self._device)
+        if self._device.type != "cpu":
+            state[self._device.type] = devices.get_rng_state(self._device)
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -42,8 +44,8 @@ class RngState:
         """
         if "cpu" in state:
             set_random_state(state["cpu"])
-        if "cuda" in state and self._device.type == "cuda":
-            torch.cuda.set_rng_state(state["cuda"], self._device)
+        if self._device.type != "cpu" and self._device.type in state:
+            devices.set_rng_state(self._device, state[self._device.type])
 
     def reshard_state_dict(self, states: list[dict[str, Any]], index: int) -> dict[str, Any]:
         """Returns the saved generator states of rank `index`.
@@ -103,34 +105,48 @@ def replay_scheduler(scheduler: Any, state: Mapping[str, Any]) -> None:
             scheduler.step()
 
 
-def cpu_bytes(state: Any) -> int:
-    """Returns the size of the dense CPU tensors in a nested state dict."""
-    if isinstance(state, torch.Tensor) and state.device.type == "cpu" and not state.is_sparse:
-        return state.nbytes
-    if isinstance(state, Mapping):
-        return sum(map(cpu_bytes, state.values()))
-    if isinstance(state, list | tuple):
-        return sum(map(cpu_bytes, state))
-    return 0
+def dense_tensors(state: Any) -> Iterator[torch.Tensor]:
+    """Yields the dense tensors in a nested state dict."""
+    if isinstance(state, torch.Tensor) and not state.is_sparse:
+        yield state
+    elif isinstance(state, Mapping):
+        yield from dense_tensors(list(state.values()))
+    elif isinstance(state, list | tuple):
+        for value in state:
+            yield from dense_tensors(value)
 
 
-def plain_state(state: Any, copies: bool) -> Any:
+def plain_state(state: Any, copies: devices.HostCopies | None = None) -> Any:
     """Returns a nested state dict in containers that `torch.load(weights_only=True)` accepts.
 
-    With `copies`, it shares no memory with `state` and is on the CPU.
+    With `copies`, it shares no memory with `state`, is on the CPU, and is valid once those are.
     """
+    copied: dict[Hashable, torch.Tensor] = {}  # so that tied tensors are copied once
+
+    def convert(tensor: torch.Tensor) -> torch.Tensor:
+        if copies is None:
+            return tensor.detach()
+        if tensor.layout is not torch.strided:
+            return copies.add(tensor)
+        key = (tensor.device, memory_key(tensor))
+        if key not in copied:
+            copied[key] = copies.add(tensor)
+        return copied[key]
+
+    return _map_tensors(state, convert)
+
+
+def _map_tensors(state: Any, convert: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     if isinstance(state, torch.Tensor):
-        if copies:
-            return state.detach().to("cpu", copy=True)
-        return state.detach()
+        return convert(state)
     if isinstance(state, Counter):  # MultiStepLR keeps its milestones in one
         return state.copy()
     if isinstance(state, Mapping):
-        return {key: plain_state(value, copies) for key, value in state.items()}
+        return {key: _map_tensors(value, convert) for key, value in state.items()}
     if isinstance(state, list):
-        return [plain_state(value, copies) for value in state]
+        return [_map_tensors(value, convert) for value in state]
     if isinstance(state, tuple):
-        return tuple(plain_state(value, copies) for value in state)
+        return tuple(_map_tensors(value, convert) for value in state)
     if isinstance(state, np.generic):  # weights_only rejects NumPy types
         return state.item()
     return copy.deepcopy(state)

@@ -7,7 +7,7 @@
     mps    Apple GPUs            no        no           one at a time (pytorch#167541)
 
 Copies between MPS and the host always block here, because asynchronous ones are not reliable
-(pytorch#139550). No other module of the library compares a device's type with these names.
+(pytorch#139550). Other modules distinguish only the CPU from a GPU.
 """
 
 from __future__ import annotations
@@ -128,10 +128,17 @@ def is_single_threaded(device: torch.device) -> bool:
 
 
 def can_average_on(device: torch.device) -> bool:
-    """Returns whether a background thread can compute means on this GPU, which needs float64."""
-    if device.type == "xpu":
-        return bool(torch.xpu.get_device_properties(device).has_fp64)
-    return has_streams(device)
+    """Returns whether a background thread can compute means on this GPU. Synchronizes.
+
+    That needs streams and float64. The means must also have the same bits as on other ranks, so the
+    GPU must not flush denormal numbers to zero.
+    """
+    if not has_streams(device):
+        return False
+    if device.type == "xpu" and not torch.xpu.get_device_properties(device).has_fp64:
+        return False
+    denormal = torch.ones(1, dtype=torch.int32, device=device).view(torch.float32)
+    return denormal.mul(2).add_(denormal).view(torch.int32).item() == 3
 
 
 def device_name(device: torch.device) -> str:

@@ -40,9 +40,9 @@ class AveragingConfig:
     steps_per_round: float = 1.0
     """The minimum number of local steps of the median rank between two rounds. Rounds are at most
     30 s apart."""
-    averages_on: Literal["device", "host"] = "device"
-    """Where to store the averaging buffers, one to two copies of the parameters. "host" saves GPU
-    memory."""
+    averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
+    """Where a GPU model's averaging buffers are, about three copies of the parameters: "device" or
+    "host". The default is LASGD_AVERAGES_ON, or else "auto": on the GPU only while it has room."""
     ddp: bool = False
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""
@@ -91,7 +91,8 @@ class AveragingConfig:
         expected = f"'auto' or an integer from 1 to {FRAGMENT_LIMIT:,}"
         self._check("fragments", is_count or self.fragments == "auto", expected)
 
-        self._check("averages_on", self.averages_on in ("device", "host"), "'device' or 'host'")
+        is_place = self.averages_on in ("auto", "device", "host")
+        self._check("averages_on", is_place, "'auto', 'device' or 'host'")
 
         is_known = callable(self.transport) or self.transport in TRANSPORTS
         expected = "'auto', 'gloo', 'zeromq' or a function that creates a transport"

@@ -12,7 +12,8 @@ The other modules serve those, and can be read by topic:
                          replica_checkpoint, flat_gradients
     run state parts      run_budget, run_membership, round_pace, round_format, survey_plan,
                          milestones, end_plan, run_state_schema
-    the flat vector      flat_layout, fragment_views, fragment_state, stream_fences
+    the flat vector      flat_layout, fragment_views, fragment_state
+    GPUs                 stream_fences, offloaded_views, model_reader
     a round's status     rank_counters, status_header, status_table, timeouts
     the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector
     compression          codecs, codec_implementations, compressed_all_reduce,

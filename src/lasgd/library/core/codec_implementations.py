@@ -19,8 +19,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from lasgd.library.common import devices
+
 CPU_TILE_SIZE = 1 << 18
-GPU_TILE_SIZE = 1 << 22
+GPU_TILE_SIZE = 1 << 25
 """The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save
 kernels."""
 MAX_BFLOAT16 = torch.finfo(torch.bfloat16).max
@@ -40,7 +42,7 @@ class BFloat16Codec:
         values.copy_(rounded)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        for blocks, rows in _tiles(total, codes, self.block, _tile_size(total) // self.block):
+        for blocks, rows in _tiles(total, codes, self.block, tile_size(total) // self.block):
             decoded = rows.view(torch.bfloat16)[..., : blocks.shape[1]]
             for addend, factor in zip(decoded, factors, strict=True):
                 blocks.add_(addend, alpha=factor)
@@ -76,7 +78,7 @@ class Int8Codec:
             blocks.mul_(divisors)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        max_blocks = _tile_size(total) // (len(codes) * self.block)
+        max_blocks = tile_size(total) // (len(codes) * self.block)
         for blocks, rows in _tiles(total, codes, self.block, max_blocks):
             decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
             # A fused multiply-add would round differently on different machines.
@@ -121,7 +123,7 @@ class SparseCodec:
     @torch.inference_mode()
     def encode(self, values: Tensor, codes: Tensor) -> None:
         tables = _sparse_tables(self._entry_bits, values.device)
-        for blocks, rows in _tiles(values, codes, self.block, _tile_size(values) // self.block):
+        for blocks, rows in _tiles(values, codes, self.block, tile_size(values) // self.block):
             matrices = self._as_matrices(blocks)  # (blocks, s, columns)
 
             # The bits of a magnitude order like an integer. With the row in the lowest of them, a
@@ -149,17 +151,24 @@ class SparseCodec:
     @torch.inference_mode()
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         tables = _sparse_tables(self._entry_bits, total.device)
-        weights = total.new_tensor(factors).view(-1, 1, 1)
+        weights = torch.tensor(factors, dtype=total.dtype, device=devices.CPU).view(-1, 1, 1)
+        weights = devices.to_device(weights, total.device)
         # Only the entries are processed, and each of them takes several int64.
-        max_blocks = _tile_size(total) // (4 * len(factors) * self.COLUMNS)
+        max_blocks = tile_size(total) // (4 * len(factors) * self.COLUMNS)
         for blocks, rows in _tiles(total, codes, self.block, max_blocks):
             matrices = self._as_matrices(blocks)
             columns = matrices.shape[2]
             entries = self._unpack(rows, tables)[..., :columns]  # (tensors, blocks, columns)
             scales = rows[..., :2].view(torch.bfloat16) * weights
-            values = tables.signs.take(entries) * scales
-            row_indices = tables.rows.take(entries)
-            matrices.scatter_add_(1, row_indices.transpose(0, 1), values.transpose(0, 1))
+            values = (tables.signs.take(entries) * scales).transpose(0, 1)
+            row_indices = tables.rows.take(entries).transpose(0, 1)
+            if len(factors) > 1:
+                matrices.scatter_add_(1, row_indices, values)
+            else:
+                # This must give the same bits everywhere, but the atomic addition in CUDA's
+                # `scatter_add_` flushes denormal numbers to zero.
+                sums = matrices.gather(1, row_indices).add_(values)
+                matrices.scatter_(1, row_indices, sums)
             self._write_back(matrices, blocks)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
@@ -279,7 +288,8 @@ def ceil_div(dividend: int, divisor: int) -> int:
     return -(-dividend // divisor)
 
 
-def _tile_size(values: Tensor) -> int:
+def tile_size(values: Tensor) -> int:
+    """Returns how many elements of `values` to process at a time."""
     return CPU_TILE_SIZE if values.device.type == "cpu" else GPU_TILE_SIZE
 
 

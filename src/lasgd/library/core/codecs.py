@@ -54,7 +54,8 @@ class Codec(Protocol):
     """Compresses flat tensors to uint8 `codes` of shape (blocks, block_bytes).
 
     Each block of elements becomes one row of bytes, and the last block may be short. A row of zero
-    bytes must stand for a block of zeros, and decoding must give the same bits on every machine.
+    bytes must stand for a block of zeros, and decoding a single tensor with the factor 1 must give
+    the same bits on every machine and device.
     """
 
     name: str  # its key in WIRE_FORMATS

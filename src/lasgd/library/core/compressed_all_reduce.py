@@ -36,20 +36,29 @@ outer momentum.
 
 Parameters whose updates are far smaller or larger than those of their neighbours are multiplied by
 a power of two before Q, and divided by it afterwards (update_scales.py).
+
+Only m must be equal on all ranks. `add_update` computes it with single additions and
+multiplications, whose results IEEE 754 prescribes. Everything else is computed by one rank only, so
+its device may divide, fuse and sum as it likes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
 from lasgd.library.core.algorithm_requests import AllReduceInput
-from lasgd.library.core.codec_implementations import ceil_div
+from lasgd.library.core.codec_implementations import ceil_div, tile_size
 from lasgd.library.core.codecs import Codec
+from lasgd.library.core.stream_fences import StreamFences
 from lasgd.library.core.upload_shares import RoundShares
+
+Scales = Sequence[tuple[int, int, float]]
+"""The first offset, the end offset and the factor of each range that is rescaled."""
 
 
 def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
@@ -57,20 +66,16 @@ def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
     return ceil_div(elements, owners * codec.block)
 
 
-def scales_within(
-    scales: Sequence[tuple[int, int, float]], begin: int, elements: int
-) -> list[tuple[slice, float]]:
-    """Returns the `AllReduceInput.scales` within a range, as its slices and their factors."""
+def scales_within(scales: Scales, begin: int, elements: int) -> Scales:
+    """Returns the `scales` within a range, with offsets that are relative to it."""
     return [
-        (slice(max(0, first - begin), last - begin), factor)
+        (max(0, first - begin), last - begin, factor)
         for first, last, factor in scales
         if first < begin + elements and begin < last
     ]
 
 
-def add_update(
-    codec: Codec, codes: Tensor, mean: Tensor, scales: Sequence[tuple[slice, float]]
-) -> None:
+def add_update(codec: Codec, codes: Tensor, mean: Tensor, scales: Scales) -> None:
     """Adds an encoded update to `mean` in place, and undoes its `scales`.
 
     `codes` has the shape (1, blocks, bytes per block).
@@ -78,31 +83,47 @@ def add_update(
     if not scales:
         codec.add_decoded(codes, mean)
         return
-    # Other threads read the mean, so it cannot be rescaled in place. Only a negative zero leaves
-    # the bits of every number unchanged, which makes the result independent of how a round is split
-    # into segments.
-    update = torch.full_like(mean, -0.0)
-    codec.add_decoded(codes, update)
-    for part, factor in scales:
-        update[part].div_(factor)
-    mean.add_(update)
+    # Other threads read the mean, so it cannot be rescaled in place. Tiles limit the memory of the
+    # decoded update.
+    tile_blocks = ceil_div(tile_size(mean), codec.block)
+    for index, tile in enumerate(mean.split(tile_blocks * codec.block)):
+        first_block = index * tile_blocks
+        # Only a negative zero leaves the bits of every number unchanged.
+        update = torch.full_like(tile, -0.0)
+        codec.add_decoded(codes[:, first_block : first_block + tile_blocks], update)
+        _undo_scales(update, scales_within(scales, first_block * codec.block, tile.numel()))
+        tile.add_(update)
+
+
+def _apply_scales(values: Tensor, scales: Scales) -> None:
+    if scales:
+        parts = [values[begin:end] for begin, end, _ in scales]
+        torch._foreach_mul_(parts, [factor for _, _, factor in scales])
+
+
+def _undo_scales(values: Tensor, scales: Scales) -> None:
+    # The factors are powers of two, so their reciprocals are exact.
+    _apply_scales(values, [(begin, end, 1 / factor) for begin, end, factor in scales])
 
 
 class CompressedAllReduce:
     """One rank's latest mean and buffers.
 
-    Memory: D elements and two encoded copies of a fragment.
+    Memory: D elements and two encoded copies of a fragment. On a GPU, the host has those two too.
     """
 
-    def __init__(self, rank: int, members: Sequence[int], latest: Tensor):
+    def __init__(
+        self, rank: int, members: Sequence[int], latest: Tensor, fences: StreamFences | None = None
+    ):
         """Takes ownership of `latest`, which must be equal on all ranks.
 
-        Buffers are allocated on its device.
+        If it is on a GPU, all methods must run on the side stream of `fences`.
         """
         self.rank = rank
         self.latest = latest
         """The flat mean against which differences are encoded. Callers may set its values before
         the first round."""
+        self.fences = fences or StreamFences()
         self.set_members(members)
 
     def set_members(self, members: Sequence[int]) -> None:
@@ -113,52 +134,43 @@ class CompressedAllReduce:
 
     def free_buffers(self) -> None:
         """Frees the buffers until the next compressed round."""
-        self.codes = self.latest.new_empty(0)
+        self._codes = self._host_codes = torch.empty(0, dtype=torch.uint8)
 
     def encode(
-        self,
-        codec: Codec,
-        sent: AllReduceInput,
-        shares: RoundShares,
-        segments: int = 1,
-        capacity: int = 0,
-    ) -> list[CompressedSegment]:
+        self, codec: Codec, sent: AllReduceInput, shares: RoundShares, capacity: int = 0
+    ) -> CompressedRound:
         """Begins a round by compressing `sent.values`, which it overwrites.
 
-        It returns up to `segments` independent segments, which are valid until the next call.
-        Buffers are reserved for fragments of `capacity` elements, because growing them step by step
-        fragments the heap.
+        The values must not be empty, and the result is valid until the next call. Buffers are
+        reserved for fragments of `capacity` elements, because growing them step by step fragments
+        the heap.
         """
         values = sent.values
-        owners = shares.periods.count(0)
-        if not values.numel():
-            return []
-
         # The values become w_j (s_j - c). At weight 0 they are zero already.
         if sent.weight:
             values.sub_(self.latest[sent.begin : sent.begin + values.numel()])
             if sent.weight != 1.0:
                 values.mul_(sent.weight)
-            for begin, end, factor in sent.scales:
-                values[begin:end].mul_(factor)
+            _apply_scales(values, sent.scales)
 
-        # A segment has one row of codes for each chunk that it sends, and one for each member from
-        # which it receives.
+        # There is one row of codes for each chunk that this rank sends, and one for each member
+        # from which it receives.
+        owners = shares.periods.count(0)
         rows = owners + len(self.members)
-        blocks = chunk_blocks(codec, values.numel(), owners * segments)
-        max_blocks = max(blocks, chunk_blocks(codec, capacity, owners * segments))
-        reserved_bytes = segments * rows * max_blocks * codec.block_bytes
-        if self.codes.numel() < reserved_bytes:
-            self.codes = self.latest.new_zeros(reserved_bytes, dtype=torch.uint8)
-        used_bytes = segments * rows * blocks * codec.block_bytes
-        codes = self.codes[:used_bytes].view(segments, rows, blocks, -1)
+        blocks = chunk_blocks(codec, values.numel(), owners)
+        max_blocks = max(blocks, chunk_blocks(codec, capacity, owners))
+        self._reserve(rows * max_blocks * codec.block_bytes)
+        used_bytes = rows * blocks * codec.block_bytes
+        codes = self._codes[:used_bytes].view(rows, blocks, -1)
+        host_codes = self._host_codes[:used_bytes].view(rows, blocks, -1)
+        return CompressedRound(self, codec, sent, shares, codes, host_codes)
 
-        # Rounding up to whole blocks may leave the last segments without values.
-        offsets = range(0, values.numel(), owners * blocks * codec.block)
-        return [
-            CompressedSegment(self, codec, sent, shares, offset, segment_codes)
-            for offset, segment_codes in zip(offsets, codes, strict=False)
-        ]
+    def _reserve(self, n_bytes: int) -> None:
+        if self._codes.numel() >= n_bytes:
+            return
+        self._codes = self._host_codes = self.latest.new_zeros(n_bytes, dtype=torch.uint8)
+        if not self.fences.is_on_host:
+            self._host_codes = self.fences.host_buffer(n_bytes, torch.uint8).zero_()
 
     def replace_mean(self, latest: Tensor) -> None:
         """Makes the following rounds encode against `latest`, and update it in place."""
@@ -169,15 +181,25 @@ class CompressedAllReduce:
         return self.latest[begin : begin + mean.numel()].copy_(mean)
 
 
-class CompressedSegment:
-    """A range of one round's values, which is reduced independently of the others.
+class MessageRows(NamedTuple):
+    """The bytes that travel for some blocks of every chunk, on the host, as one row per member."""
 
-    The caller moves its rows of bytes, of which there is one for each member:
+    outgoing: list[Tensor]
+    incoming: list[Tensor]
+    gathered: list[Tensor]
+
+
+class CompressedRound:
+    """One rank's part in a round.
+
+    The caller moves the `rows`, at once or for one range of blocks after the other:
 
     1. An all-to-all sends `outgoing` and fills `incoming`.
-    2. `reduce` returns this rank's chunk of the mean's update.
-    3. An all-gather sends that and fills `gathered`.
-    4. `check_gathered` validates the update, and `finish` applies it.
+    2. `reduce` computes this rank's row of `gathered`, which is its chunk of the mean's update.
+    3. An all-gather fills the other rows of `gathered`.
+
+    Then `check_gathered` validates the whole update, and `finish` applies it. On a GPU, the
+    constructor and each `reduce` synchronize once.
 
     Members are numbered by their position in `CompressedAllReduce.members`.
     """
@@ -188,16 +210,22 @@ class CompressedSegment:
         codec: Codec,
         sent: AllReduceInput,
         shares: RoundShares,
-        offset: int,
         codes: Tensor,
+        host_codes: Tensor,
     ):
-        """`codes` has the shape (owners + members, blocks per chunk, bytes per block)."""
+        """Encodes the outgoing rows.
+
+        `codes` has the shape (owners + members, blocks per chunk, bytes per block). `host_codes`
+        is the same memory, unless that is on a GPU.
+        """
+        self.blocks = range(codes.shape[1])
+        """The numbers of the blocks in each chunk."""
         self._all_reduce = all_reduce
+        self._fences = all_reduce.fences
         self._codec = codec
         self._sent = sent
+        self._values = sent.values
         self._shares = shares
-        self._blocks = codes.shape[1]
-        self._offset = offset
         self._position = all_reduce.members.index(all_reduce.rank)
 
         # The index of each member's chunk, or None if it owns none.
@@ -210,83 +238,99 @@ class CompressedSegment:
                 self._chunks.append(owners)
                 owners += 1
 
-        self._values = sent.values[offset : offset + owners * self._blocks * codec.block]
-        self._own_codes = codes[:owners]
+        self._encoded = codes[:owners]
         self._received = codes[owners:]
+        self._host_encoded = host_codes[:owners]
+        self._host_received = host_codes[owners:]
+        # The incoming rows are no longer needed after `reduce`, so the gathered ones reuse their
+        # memory.
+        self._update = self._received[:owners].view(1, -1, codec.block_bytes)
+        self.gathered = self._host_received[:owners].view(1, -1, codec.block_bytes)
+        """The gathered rows as one tensor on the host."""
+
         if shares.periods[self._position] > 1:
             self._zero_unsent_parts()
         self._encode_other_chunks()
+        self._wait_on_host(self._encoded, self._host_encoded)
 
-        self.outgoing: list[Tensor] = []
-        self.incoming: list[Tensor] = []
-        self.gathered: list[Tensor] = []
+    def rows(self, blocks: range) -> MessageRows:
+        """Returns the rows of a range of `blocks`. Those of disjoint ranges share no memory."""
+        rows = MessageRows([], [], [])
         own = self._position
         for member, chunk in enumerate(self._chunks):
             # The parts of a member without a chunk are empty, so any row serves for it.
             row = chunk or 0
-            self.outgoing.append(self._own_codes[row, self._part(own, member)].view(-1))
-            self.incoming.append(self._received[member, self._part(member, own)].view(-1))
-            # The incoming rows are no longer needed after `reduce`, so these reuse their memory.
-            self.gathered.append(self._received[row, self._part(member, member)].view(-1))
-        # The gathered rows as one tensor.
-        self._update = self._received[:owners].view(1, -1, codec.block_bytes)
+            outgoing = self._host_encoded[row, self._part(own, member, blocks)]
+            incoming = self._host_received[member, self._part(member, own, blocks)]
+            gathered = self._host_received[row, self._part(member, member, blocks)]
+            rows.outgoing.append(outgoing.view(-1))
+            rows.incoming.append(incoming.view(-1))
+            rows.gathered.append(gathered.view(-1))
+        return rows
 
     def _zero_unsent_parts(self) -> None:
         """Zeroes the values that a thin rank leaves out of this round, including all buffers."""
-        self._values[max(0, self._shares.parameters - self._offset) :].zero_()
+        self._values[self._shares.parameters :].zero_()
         for owner in range(len(self._chunks)):
-            chunk = self._chunk(self._values, owner)
-            part = self._part(self._position, owner)
-            chunk[: part.start * self._codec.block] = 0.0
-            chunk[part.stop * self._codec.block :] = 0.0
+            chunk = self._chunk(owner, self.blocks)
+            part = self._part(self._position, owner, self.blocks)
+            chunk[: part.start * self._codec.block].zero_()
+            chunk[part.stop * self._codec.block :].zero_()
 
     def _encode_other_chunks(self) -> None:
         """Encodes all chunks except this rank's own, which it adds to the sum in full precision."""
         block = self._codec.block
-        rows = self._own_codes.flatten(0, 1)
+        rows = self._encoded.flatten(0, 1)
         rows[self._values.numel() // block :].zero_()  # instead of stale padding
 
-        owners = len(self._own_codes)
+        owners = len(self._encoded)
         own_chunk = self._chunks[self._position]
         chunk_ranges = [(0, owners)]
         if own_chunk is not None:
             chunk_ranges = [(0, own_chunk), (own_chunk + 1, owners)]
         for first, last in chunk_ranges:
-            begin = first * self._blocks
-            end = last * self._blocks
+            begin = first * len(self.blocks)
+            end = last * len(self.blocks)
             self._codec.encode(self._values[begin * block : end * block], rows[begin:end])
 
-    def reduce(self, weights: Sequence[float]) -> Tensor:
-        """Averages the incoming rows, and returns the encoded update of the mean.
+    def reduce(self, weights: Sequence[float], blocks: range) -> None:
+        """Averages the incoming rows of `blocks`, and encodes the update of the mean.
 
         This rank's chunk of the values serves as the accumulator, and holds its effective
         contribution afterwards. Raises PeerError if a row is invalid.
         """
         own_chunk = self._chunks[self._position]
         if own_chunk is None:
-            return self.incoming[self._position]  # which is empty
-        total = self._chunk(self._values, self._position)
+            return
+        part = slice(blocks.start, blocks.stop)
+        total = self._chunk(self._position, blocks)
         weight, factors = self._reduction_weights(weights)
 
-        self._zero_unreceived_parts()
-        if self._codec.find_defect(self._received, total.numel()):
-            self._raise_defect([(row, total.numel()) for row in self._received])
-        self._codec.add_decoded(self._received, total, factors)
+        self._zero_unreceived_parts(blocks)
+        host_received = self._host_received[:, part]
+        if self._codec.find_defect(host_received, total.numel()):
+            self._raise_defect([(row, total.numel()) for row in host_received])
+        received = self._to_device(host_received, self._received[:, part])
+        self._codec.add_decoded(received, total, factors)
         total.div_(weight)
 
         # This leaves Q(g a) / g in `total`.
-        gains = self._gains(total, self._offset + own_chunk * self._blocks * self._codec.block)
+        first_block = own_chunk * len(self.blocks) + blocks.start
+        gains = self._gains(total, first_block * self._codec.block)
+        encoded = self._encoded[own_chunk, part]
         for run, gain in gains:
             run.mul_(gain)
-        self._codec.encode(total, self._own_codes[own_chunk])
+        self._codec.encode(total, encoded)
         for run, gain in gains:
             run.div_(gain)
 
         # The owner's effective contribution is what remains of the compressed sum without those of
         # the others. Decoding the incoming rows a second time saves a buffer.
         total.mul_(weight)
-        self._codec.add_decoded(self._received, total, [-factor for factor in factors])
-        return self._own_codes[own_chunk].view(-1)
+        self._codec.add_decoded(received, total, [-factor for factor in factors])
+        host_received[own_chunk].copy_(encoded, non_blocking=True)
+        if not self._fences.is_on_host:
+            self._fences.wait_side_stream()
 
     def _reduction_weights(self, weights: Sequence[float]) -> tuple[float, list[float]]:
         """Returns the divisor V of the sum, and the factor of each member's row in it."""
@@ -302,23 +346,24 @@ class CompressedSegment:
                 factors[member] = divisor / total_weight  # 1 / W after the division
         return divisor, factors
 
-    def _zero_unreceived_parts(self) -> None:
+    def _zero_unreceived_parts(self, blocks: range) -> None:
         """Clears the stale bytes where no member has sent any. Zero bytes decode to zeros."""
-        self._received[self._position].zero_()  # its own contribution is in the accumulator
+        # This rank's own contribution is in the accumulator.
+        self._host_received[self._position, blocks.start : blocks.stop] = 0
         for member, period in enumerate(self._shares.periods):
             if period > 1:
-                part = self._part(member, self._position)
-                self._received[member, : part.start] = 0
-                self._received[member, part.stop :] = 0
+                part = self._part(member, self._position, blocks)
+                self._host_received[member, blocks.start : part.start] = 0
+                self._host_received[member, part.stop : blocks.stop] = 0
 
     def check_gathered(self) -> None:
         """Raises PeerError if a gathered row is invalid."""
-        if not self._codec.find_defect(self._update, self._values.numel()):
+        if not self._codec.find_defect(self.gathered, self._values.numel()):
             return
         rows = []
         for member, chunk in enumerate(self._chunks):
-            elements = self._chunk(self._values, member).numel()
-            rows.append((self._received[chunk or 0], elements))
+            elements = self._chunk(member, self.blocks).numel()
+            rows.append((self._host_received[chunk or 0], elements))
         self._raise_defect(rows)
 
     def finish(self) -> None:
@@ -327,18 +372,27 @@ class CompressedSegment:
         Leaves what this rank has effectively sent in its values.
         """
         values = self._values
-        weight = self._sent.weight
-        begin = self._sent.begin + self._offset
-        latest = self._all_reduce.latest[begin : begin + values.numel()]
-        scales = scales_within(self._sent.scales, self._offset, values.numel())
+        sent = self._sent
+        latest = self._all_reduce.latest[sent.begin : sent.begin + values.numel()]
         # The values become c + q_j / w_j, so this must precede the update of the latest mean c.
-        if weight:
-            if weight != 1.0:
-                values.div_(weight)
-            for part, factor in scales:
-                values[part].div_(factor)
+        if sent.weight:
+            if sent.weight != 1.0:
+                values.div_(sent.weight)
+            _undo_scales(values, sent.scales)
             values.add_(latest)
-        add_update(self._codec, self._update, latest, scales)
+        update = self._to_device(self.gathered, self._update)
+        add_update(self._codec, update, latest, sent.scales)
+
+    def _wait_on_host(self, codes: Tensor, host_codes: Tensor) -> None:
+        if not self._fences.is_on_host:
+            host_codes.copy_(codes, non_blocking=True)
+            self._fences.wait_side_stream()
+
+    def _to_device(self, host_codes: Tensor, codes: Tensor) -> Tensor:
+        """Copies without waiting. Each later write to `host_codes` follows a wait for the GPU."""
+        if self._fences.is_on_host:
+            return host_codes
+        return codes.copy_(host_codes, non_blocking=True)
 
     def _raise_defect(self, rows: Sequence[tuple[Tensor, int]]) -> None:
         """Names the sender of the first invalid row.
@@ -365,18 +419,22 @@ class CompressedSegment:
             begin = end
         return gains
 
-    def _chunk(self, values: Tensor, owner: int) -> Tensor:
-        """Returns the view of `values` that the member `owner` reduces, which may be empty."""
+    def _chunk(self, owner: int, blocks: range) -> Tensor:
+        """Returns the values in `blocks` of the chunk of the member `owner`, which may be none."""
         index = self._chunks[owner]
         if index is None:
-            return values[:0]
-        size = self._blocks * self._codec.block
-        return values[index * size : (index + 1) * size]
+            return self._values[:0]
+        first = index * len(self.blocks) + blocks.start
+        return self._values[first * self._codec.block : (first + len(blocks)) * self._codec.block]
 
-    def _part(self, source: int, owner: int) -> slice:
-        """Returns which blocks of the chunk of `owner` the member `source` sends."""
+    def _part(self, source: int, owner: int, blocks: range) -> slice:
+        """Returns which of the `blocks` of the chunk of `owner` the member `source` sends."""
         if self._chunks[owner] is None:
-            return slice(0, 0)
+            return slice(blocks.start, blocks.start)
         period = max(1, self._shares.periods[source])
         turn = self._shares.turn % period
-        return slice(self._blocks * turn // period, self._blocks * (turn + 1) // period)
+        first = len(self.blocks) * turn // period
+        end = len(self.blocks) * (turn + 1) // period
+        first = min(max(first, blocks.start), blocks.stop)
+        end = min(max(end, blocks.start), blocks.stop)
+        return slice(first, end)

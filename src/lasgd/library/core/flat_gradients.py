@@ -46,6 +46,7 @@ def write_gradients(store: FragmentStore, mean: Tensor) -> None:
     (entry,) = store.states
     views = entry.views
     with store.fences.side_stream():
+        store.fences.before_communicator_access()
         views.residual.copy_(mean)  # the host waits for this copy, so no fence is needed
     for group in views.parameter_groups:
         for gradient, rows in zip(group.residual, group.rows, strict=True):

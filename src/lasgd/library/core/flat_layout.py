@@ -16,6 +16,7 @@ import copy
 import hashlib
 import itertools
 import json
+import math
 from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
@@ -26,6 +27,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.precision import common_dtype_name
 from lasgd.library.core.float64_buffers import keep_if_rounded
@@ -206,6 +208,12 @@ class ModelFragment:
         """The number of elements in the fragment."""
         return self.end - self.begin
 
+    @property
+    def buffer_size(self) -> int:
+        """The number of its elements that belong to buffers, which come last."""
+        buffers = [rows for rows in self.rows if rows.slot.section is Section.BUFFER]
+        return sum(rows.end - rows.begin for rows in buffers)
+
     def overlaps(self, other: ModelFragment) -> bool:
         """Returns whether this fragment shares elements with one of another partition."""
         return self.begin < other.end and other.begin < self.end
@@ -255,10 +263,7 @@ class FlatLayout:
         _check_parameters(parameters)
         _check_no_overlap(parameters + self._buffers)
         self.device = _common_device(parameters + self._buffers)
-        if self.device.type not in ("cpu", "cuda"):
-            raise ConfigurationError(
-                f"the model is on device {self.device}; lasgd averages models on cpu or cuda"
-            )
+        devices.check_supported(self.device)
 
         self.frozen = {p.name: p.tensor for p in self._parameters if p.name not in names}
         """The parameters that are not averaged, by name."""
@@ -326,30 +331,41 @@ class FlatLayout:
 
     @torch.no_grad()
     def convert(
-        self, vector: Tensor, source: FlatLayout, out: Tensor, from_model: bool = True
+        self,
+        vector: Tensor,
+        source: FlatLayout,
+        out: Tensor,
+        added: Mapping[str, Tensor] | None = None,
     ) -> Tensor:
         """Copies `vector` of the layout `source` into `out` of this one.
 
-        Tensors that it lacks come `from_model`.
+        Tensors that it lacks come from `added`. Without that, their part of `out` is unchanged.
         """
         places = {slot.name: slot for slot in source.slots}
         for slot in self.slots:
             if (old := places.get(slot.name)) is not None:
                 out[slot.begin : slot.end].copy_(vector[old.begin : old.end])
-            elif from_model:
-                out[slot.begin : slot.end].view(slot.shape).copy_(slot.values())
+            elif added is not None:
+                out[slot.begin : slot.end].view(slot.shape).copy_(real_view(added[slot.name]))
         return out
 
     def cut(self, fragments: int) -> list[ModelFragment]:
         """Partitions the vector into `fragments` ranges of similar size, or fewer for long rows."""
         if fragments < 1:
             raise ConfigurationError(f"fragments must be at least 1, got {fragments}")
-        boundaries = [0]
-        for k in range(1, fragments):
-            offset = self._nearest_row(round(k * self.size / fragments))
-            if boundaries[-1] < offset < self.size:
+        return self._cut_range(0, self.size, fragments)
+
+    def split(self, fragment: ModelFragment, size: int) -> list[ModelFragment]:
+        """Partitions a `fragment` into ranges that exceed `size` by at most one row."""
+        return self._cut_range(fragment.begin, fragment.end, math.ceil(fragment.size / size))
+
+    def _cut_range(self, first: int, last: int, count: int) -> list[ModelFragment]:
+        boundaries = [first]
+        for k in range(1, count):
+            offset = self._nearest_row(first + round(k * (last - first) / count))
+            if boundaries[-1] < offset < last:
                 boundaries.append(offset)
-        boundaries.append(self.size)
+        boundaries.append(last)
         return [
             ModelFragment(index, begin, end, rows=tuple(self.rows_within(begin, end)))
             for index, (begin, end) in enumerate(itertools.pairwise(boundaries))

@@ -5,17 +5,26 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import torch
+from torch import Tensor
 
 from lasgd.library.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.library.core.fragment_store import FragmentStore
+from lasgd.library.core.model_reader import ModelReader
 from lasgd.library.core.replica_recovery import Recovery
+
+READ_TIMEOUT_S = 3600.0
+"""How long an extension waits for the new parameters on MPS. The script may be evaluating, and an
+elastic run continues without this rank meanwhile."""
 
 
 class FragmentCycle:
     """Chooses the fragment of each round, and repartitions the store between two rounds."""
 
-    def __init__(self, store: FragmentStore, recovery: Recovery, fragments: int):
+    def __init__(
+        self, store: FragmentStore, recovery: Recovery, reader: ModelReader, fragments: int
+    ):
         self._store = store
+        self._reader = reader
         self._recovery = recovery
         self._requested_fragments = fragments  # a small model may yield fewer
         self._index = len(store.fragments) - 1  # so that the first round takes fragment 0
@@ -46,15 +55,25 @@ class FragmentCycle:
 
     def extend(self, added: Mapping[str, bool]) -> None:
         """Switches to a layout with the `added` parameters, and begins a new cycle."""
-        self._repartition(self._requested_fragments, self._store.layout.with_added(added))
+        old_names = set(self._store.layout.slot_names)
+        layout = self._store.layout.with_added(added)
+        tensors = {slot.name: slot.tensor() for slot in layout.slots if slot.name not in old_names}
+        on_host = self._reader.wait_on_host(list(tensors.values()), READ_TIMEOUT_S)
+        values = dict(zip(tensors, on_host, strict=True))
+        self._repartition(self._requested_fragments, layout, values)
         self._index = len(self._store.fragments) - 1
 
     @torch.no_grad()
-    def _repartition(self, fragments: int, new_layout: FlatLayout | None = None) -> None:
+    def _repartition(
+        self,
+        fragments: int,
+        new_layout: FlatLayout | None = None,
+        added: Mapping[str, Tensor] | None = None,
+    ) -> None:
         store = self._store
         recovery = self._recovery
         with store.fences.side_stream():
-            partition = store.allocate_partition(fragments, new_layout)
+            partition = store.allocate_partition(fragments, new_layout, added or {})
             with store.lock:
                 store.fences.before_communicator_access()
                 # A recovery that is in progress restarts, and lasts one full cycle.

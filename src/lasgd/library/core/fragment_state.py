@@ -122,6 +122,11 @@ class FragmentState:
         self.copies = copies
         self.discard_copy()
 
+    def move_to(self, views: FragmentViews, copies: Mapping[str, Tensor] | None) -> None:
+        """Continues in other memory, which holds the same values."""
+        self.views = views
+        self.copies = copies
+
     def await_mean(self, is_needed: bool) -> None:
         """Sets whether the rank needs the next mean of this fragment to recover."""
         self.awaits_mean = is_needed
@@ -133,9 +138,7 @@ class FragmentState:
         is_occupied = self.copies is None and self.state is not ResidualState.EMPTY
         if is_occupied or self.state is ResidualState.REPLACEMENT:
             return
-        for group in self.views.groups:
-            targets = group.residual if self.copies is None else group.views_in(self.copies)
-            torch._foreach_copy_(targets, group.tensors(), non_blocking=True)
+        self.views.copy_model(self.copies)
         self.copied_step = step
 
     def read_model(self, step: int) -> None:

@@ -8,6 +8,7 @@ With D elements in the model and F in its largest fragment, the store holds:
     send buffer       F   the snapshot of the current round
     staging buffers   F   only for uncompressed copies between a GPU and the host
 
+For a GPU model, all of these are either on the GPU or offloaded to the host (offloaded_views.py).
 replica.py says which thread may write each of them.
 """
 
@@ -15,17 +16,31 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from lasgd.library.common import devices
 from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, Section
 from lasgd.library.core.fragment_state import FragmentState, ResidualState
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
+from lasgd.library.core.offloaded_views import DeviceStaging, OffloadedViews
 from lasgd.library.core.stream_fences import StagingBuffer, StreamFences
+
+TEMPORARY_FRAGMENTS = 5
+"""On a GPU, a round needs up to this many further buffers of F elements for a while."""
+
+
+def estimate_device_bytes(layout: FlatLayout, fragments: int) -> int:
+    """Returns the most GPU memory that averaging takes unless it is offloaded."""
+    has_low_precision = any(slot.section is Section.LOW_PRECISION for slot in layout.slots)
+    vectors = 3 if has_low_precision or fragments == 1 else 2
+    # The send buffer and the previous mean come in addition.
+    vectors += (2 + TEMPORARY_FRAGMENTS) / fragments
+    return math.ceil(vectors * layout.size * layout.dtype.itemsize)
 
 
 class Partition(NamedTuple):
@@ -36,6 +51,8 @@ class Partition(NamedTuple):
     copies: dict[str, Tensor] | None
     new_layout: FlatLayout | None
     """None if the averaged tensors stay the same."""
+    added: Mapping[str, Tensor]
+    """The values of the parameters that only the new layout has."""
 
 
 class FragmentStore:
@@ -62,15 +79,15 @@ class FragmentStore:
         self.residual = self.allocate(layout.size, layout.dtype).zero_()
         buffers = [slot for slot in layout.slots if slot.section is Section.BUFFER]
         buffer_size = sum(slot.end - slot.begin for slot in buffers)
-        self._floors = torch.zeros(buffer_size, dtype=layout.dtype, device=layout.device)
+        self._floors = self.allocate(buffer_size, layout.dtype).zero_()
         self.latest_mean: LatestMean | None = None
         if keeps_mean:
-            weights = self.read_model(self.allocate(layout.size, layout.dtype))
-            self.latest_mean = LatestMean(weights, fences.is_on_host)
+            weights = self.read_model(self.allocate(layout.size, layout.dtype, is_shared=False))
+            self.latest_mean = LatestMean(weights)
 
-        self._extremes = (self.residual.new_zeros(()), self.residual.new_zeros(()))
         self._outgoing = StagingBuffer(fences.host_buffer)
         self._incoming = StagingBuffer(self.allocate)
+        self._staging: DeviceStaging | None = None
         self._set_states(self._create_states(fragments, layout, self.residual))
 
     @property
@@ -80,11 +97,22 @@ class FragmentStore:
 
     # Flat vectors
 
-    def allocate(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Returns an uninitialized flat tensor on the residual's device."""
-        if self.fences.is_on_host:
+    def allocate(
+        self, size: int, dtype: torch.dtype, is_shared: bool = True, on_host: bool | None = None
+    ) -> Tensor:
+        """Returns an uninitialized flat tensor on the host or the GPU, by default as the residual.
+
+        On the host, only a tensor that `is_shared` with the training stream is pinned.
+        """
+        if on_host is None:
+            on_host = self.fences.is_on_host
+        if not on_host:
+            # When it is freed, the memory returns to the stream that has used it last.
+            with self.fences.side_stream():
+                return torch.empty(size, dtype=dtype, device=self.layout.device)
+        if is_shared:
             return self.fences.host_buffer(size, dtype)
-        return torch.empty(size, dtype=dtype, device=self.layout.device)
+        return torch.empty(size, dtype=dtype, device=devices.CPU)
 
     @torch.no_grad()
     def read_model(self, flat: Tensor) -> Tensor:
@@ -105,8 +133,19 @@ class FragmentStore:
         a fragment only between its snapshot and its correction.
         """
         if self.latest_mean is None:
-            return self.allocate(self.layout.size, self.layout.dtype)
-        return self.latest_mean.share(self.max_fragment_size)
+            return self.allocate(self.layout.size, self.layout.dtype, is_shared=False)
+        with self.fences.side_stream():
+            return self.latest_mean.share(self.max_fragment_size)
+
+    def copy_mean(self, mean: Tensor, copies: devices.HostCopies) -> Tensor:
+        """Adds a copy of a vector that the communicator writes to `copies`. Thread-safe."""
+        with self.fences.side_stream():
+            return copies.add(mean)
+
+    def wait_mean_on_host(self, mean: Tensor) -> Tensor:
+        """Returns a CPU copy of a vector that the communicator writes. Thread-safe."""
+        with self.fences.side_stream():
+            return mean.to(devices.CPU, copy=True)
 
     def to_host(self, values: Tensor) -> Tensor:
         """Returns a fragment's `values` in CPU memory, which the next call may overwrite.
@@ -132,10 +171,9 @@ class FragmentStore:
 
     def is_finite(self, values: Tensor) -> bool:
         """Returns whether `values`, which are on the residual's device, are free of NaN and Inf."""
-        # Both extremes are NaN if any value is. This is far quicker than a norm, and allocates
-        # nothing.
-        torch.aminmax(values, out=self._extremes)
-        return all(math.isfinite(extreme.item()) for extreme in self._extremes)
+        # Both extremes are NaN if any value is. This is far quicker than a norm.
+        extremes = torch.stack(torch.aminmax(values)).tolist()
+        return all(map(math.isfinite, extremes))
 
     # Changes of state, under the lock
 
@@ -181,15 +219,62 @@ class FragmentStore:
         )
         return self.uses_copies and not fits_in_residual
 
-    def _allocate_copies(self, layout: FlatLayout) -> dict[str, Tensor]:
-        return {
-            slot.name: self.allocate(slot.end - slot.begin, slot.dtype).view(slot.shape)
-            for slot in layout.slots
-        }
+    def _allocate_copies(
+        self, layout: FlatLayout, on_host: bool | None = None
+    ) -> dict[str, Tensor]:
+        copies = {}
+        for slot in layout.slots:
+            memory = self.allocate(slot.end - slot.begin, slot.dtype, on_host=on_host)
+            copies[slot.name] = memory.view(slot.shape)
+        return copies
+
+    # Moving between the GPU and the host
+
+    @torch.no_grad()
+    def move(self, to_host: bool) -> None:
+        """Moves all vectors to the host or to the model's GPU, unless the store is frozen.
+
+        The communicator calls it between two rounds. It takes the lock. If the GPU runs out of
+        memory, it raises that error and changes nothing.
+        """
+        layout = self.layout
+        with self.fences.side_stream():
+            residual = self.allocate(layout.size, layout.dtype, on_host=to_host)
+            floors = self.allocate(len(self._floors), layout.dtype, on_host=to_host)
+            copies = None
+            if self.copies is not None:
+                copies = self._allocate_copies(layout, to_host)
+            staging = DeviceStaging(layout) if to_host else None
+            all_views = self._create_views(self.fragments, residual, floors, to_host, staging)
+            mean = None
+            if self.latest_mean is not None:
+                mean = self.allocate(layout.size, layout.dtype, is_shared=False, on_host=to_host)
+
+            with self.lock:
+                if self.is_frozen:
+                    return
+                self.fences.before_communicator_access()
+                if self.latest_mean is not None and mean is not None:
+                    self.latest_mean.move_to(mean.copy_(self.latest_mean.values))
+                # These copies block, so both threads may use their results at once.
+                self.residual = residual.copy_(self.residual)
+                self._floors = floors.copy_(self._floors)
+                if copies is not None and self.copies is not None:
+                    for name, copy in copies.items():
+                        copy.copy_(self.copies[name])
+                self.copies = copies
+                self._staging = staging
+                for entry, views in zip(self.states, all_views, strict=True):
+                    entry.move_to(views, copies)
+                self.fences.set_offloaded(to_host)
+        self._outgoing.release()
+        self._incoming.release()
 
     # Repartitioning, on the side stream
 
-    def allocate_partition(self, fragments: int, new_layout: FlatLayout | None) -> Partition:
+    def allocate_partition(
+        self, fragments: int, new_layout: FlatLayout | None, added: Mapping[str, Tensor]
+    ) -> Partition:
         """Allocates what `switch_to` needs. Call it outside the lock, because pinning is slow."""
         if new_layout is None:
             layout = self.layout
@@ -204,7 +289,7 @@ class FragmentStore:
             copies = None
         elif copies is None:
             copies = self._allocate_copies(layout)
-        return Partition(states, residual, copies, new_layout)
+        return Partition(states, residual, copies, new_layout, added)
 
     def switch_to(self, partition: Partition, awaits_mean: bool) -> None:
         """Replaces the fragments, and preserves pending corrections. Call it under the lock.
@@ -213,7 +298,7 @@ class FragmentStore:
         """
         old_states = self.states
         if partition.new_layout is not None:
-            self._move_to(partition.new_layout, partition.residual)
+            self._convert_to(partition.new_layout, partition.residual, partition.added)
         self.copies = partition.copies
         self._set_states(partition.states)
 
@@ -226,19 +311,22 @@ class FragmentStore:
                 entry.continue_from(old_states, is_extended=True)
             entry.await_mean(awaits_mean)
 
-    def _move_to(self, layout: FlatLayout, residual: Tensor) -> None:
+    def _convert_to(
+        self, layout: FlatLayout, residual: Tensor, added: Mapping[str, Tensor]
+    ) -> None:
         """Copies the residual and the latest mean into vectors of another layout."""
         for entry in self.states:
             if entry.state is ResidualState.REPLACEMENT and not self.is_released:
                 entry.move("discard")  # it lacks the new parameters
             entry.clear_unused(entry.views.fragment)
             entry.discard_copy()
-        layout.convert(self.residual, self.layout, residual, from_model=self.is_released)
+        # Once the store is released, the residual holds the weights themselves.
+        layout.convert(self.residual, self.layout, residual, added if self.is_released else None)
         if self.latest_mean is not None:
+            mean = self.allocate(layout.size, layout.dtype, is_shared=False)
             self.latest_mean.relocate(
-                lambda old: layout.convert(old, self.layout, self.allocate(layout.size, old.dtype))
+                layout.convert(self.latest_mean.values, self.layout, mean, added)
             )
-        self.fences.wait_side_stream()  # before the old vectors are freed
         self.layout = layout
         self.residual = residual
 
@@ -246,18 +334,35 @@ class FragmentStore:
         self, count: int, layout: FlatLayout, residual: Tensor
     ) -> list[FragmentState]:
         """Returns `count` fragments without pending corrections, and allocates their buffers."""
-        fragments = layout.cut(count)
-        largest = max(fragment.size for fragment in fragments)
+        is_outdated = self._staging is None or self._staging.layout is not layout
+        if self.fences.is_offloaded and is_outdated:
+            self._staging = DeviceStaging(layout)
+        all_views = self._create_views(
+            layout.cut(count), residual, self._floors, self.fences.is_on_host, self._staging
+        )
+        return [FragmentState(views) for views in all_views]
+
+    def _create_views(
+        self,
+        fragments: list[ModelFragment],
+        residual: Tensor,
+        floors: Tensor,
+        on_host: bool,
+        staging: DeviceStaging | None,
+    ) -> list[FragmentViews]:
+        """Allocates a send buffer, and divides the vectors. Offloaded ones need a `staging`."""
         # A round averages one fragment, so all of them share one send buffer.
-        send_buffer = self.allocate(largest, self.layout.dtype)
-        device_buffer = None
-        if self.fences.is_offloaded:
-            device_buffer = torch.empty(largest, dtype=self.layout.dtype, device=self.layout.device)
-        states = []
-        for fragment in fragments:
-            views = FragmentViews(fragment, residual, self._floors, send_buffer, device_buffer)
-            states.append(FragmentState(views))
-        return states
+        largest = max(fragment.size for fragment in fragments)
+        send_buffer = self.allocate(largest, residual.dtype, is_shared=False, on_host=on_host)
+        residuals = residual.split([fragment.size for fragment in fragments])
+        all_floors = floors.split([fragment.buffer_size for fragment in fragments])
+        all_views = []
+        for parts in zip(fragments, residuals, all_floors, strict=True):
+            if staging is None:
+                all_views.append(FragmentViews(*parts, send_buffer))
+            else:
+                all_views.append(OffloadedViews(*parts, send_buffer, staging))
+        return all_views
 
     def _set_states(self, states: list[FragmentState]) -> None:
         self.states = states

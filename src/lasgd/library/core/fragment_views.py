@@ -28,8 +28,6 @@ class ForeachGroup(NamedTuple):
     rows: list[TensorRowRange]
     sent: list[Tensor]
     residual: list[Tensor]
-    # the same memory as `residual`, unless that is offloaded to the host
-    device_residual: list[Tensor]
     floors: list[Tensor]  # for `add_to_buffers`; empty for parameters
 
     @property
@@ -53,40 +51,25 @@ class FragmentViews:
     """Views of one fragment in the model, the residual and the send buffer."""
 
     def __init__(
-        self,
-        fragment: ModelFragment,
-        residual: Tensor,
-        floors: Tensor,
-        send_buffer: Tensor,
-        device_buffer: Tensor | None = None,
+        self, fragment: ModelFragment, residual: Tensor, floors: Tensor, send_buffer: Tensor
     ):
-        """Builds the views.
+        """Builds the views from the fragment's own part of the `residual` and the `floors`.
 
-        A `residual` on the host is applied through `device_buffer`. `floors` has one element for
-        each element of the model's buffers, which come last in the flat vector.
+        The floors have one element for each element of its buffers.
         """
         self.fragment = fragment
-        self.residual = residual[fragment.begin : fragment.end]
+        self.residual = residual
+        self.floors = floors
         self.sent = send_buffer[: fragment.size]
-        self._device_residual = self.residual
-        if device_buffer is not None:
-            self._device_residual = device_buffer[: fragment.size]
 
         # A fragment holds parameters and then buffers.
-        sizes = dict.fromkeys(Section, 0)
-        for rows in fragment.rows:
-            sizes[rows.slot.section] += rows.end - rows.begin
-        buffer_size = sizes[Section.BUFFER]
-        self.parameter_end = fragment.size - buffer_size
-        self.has_low_precision = sizes[Section.LOW_PRECISION] > 0
+        self.parameter_end = fragment.size - fragment.buffer_size
+        sections = {rows.slot.section for rows in fragment.rows}
+        self.has_low_precision = Section.LOW_PRECISION in sections
         self.residual_parameters = self.residual[: self.parameter_end]
         self.residual_buffers = self.residual[self.parameter_end :]
         self.sent_parameters = self.sent[: self.parameter_end]
         self.sent_buffers = self.sent[self.parameter_end :]
-
-        model_buffers_begin = residual.numel() - floors.numel()
-        first_floor = max(0, fragment.begin - model_buffers_begin)
-        self.floors = floors[first_floor : first_floor + buffer_size]
 
         # On CUDA, `_foreach_copy_` mishandled mixed destination dtypes (pytorch#173531), and one
         # channels_last tensor makes a whole foreach call fall back to one kernel per tensor.
@@ -107,14 +90,10 @@ class FragmentViews:
             ]
 
         section = ranges[0].slot.section
-        residual = views(self.residual)
-        on_device = residual
-        if self._device_residual is not self.residual:
-            on_device = views(self._device_residual)
         floors = []
         if section is Section.BUFFER:
             floors = views(self.floors, self.fragment.begin + self.parameter_end)
-        return ForeachGroup(section, ranges, views(self.sent), residual, on_device, floors)
+        return ForeachGroup(section, ranges, views(self.sent), views(self.residual), floors)
 
     @cached_property
     def scratch_floors(self) -> Tensor:
@@ -135,6 +114,12 @@ class FragmentViews:
         for group in groups:
             torch._foreach_copy_(group.sent, group.tensors())
 
+    def copy_model(self, copies: Mapping[str, Tensor] | None) -> None:
+        """Copies the model's tensors into `copies`, or else into the residual. Training thread."""
+        for group in self.groups:
+            targets = group.residual if copies is None else group.views_in(copies)
+            torch._foreach_copy_(targets, group.tensors())
+
     def cancel_rounding_errors(self, mean: Tensor) -> None:
         """Makes m - s zero in float64 buffers wherever it is a rounding error of the `mean`."""
         begin = self.fragment.begin
@@ -147,17 +132,12 @@ class FragmentViews:
 
     def set_floors(self, mean: Tensor) -> None:
         """Derives the floors for `add_to_buffers` from the `mean` of the fragment's buffers."""
-        is_offloaded = self.floors.device != mean.device
-        floors = mean / 2 if is_offloaded else torch.mul(mean, 0.5, out=self.floors)
+        torch.mul(mean, 0.5, out=self.floors)
         # An element with a negative mean is not a variance, so it gets no floor.
-        torch.threshold_(floors, -torch.finfo(floors.dtype).tiny, -math.inf)
-        if is_offloaded:
-            self.floors.copy_(floors)
+        torch.threshold_(self.floors, -torch.finfo(self.floors.dtype).tiny, -math.inf)
 
     def replace_buffers(self) -> None:
         """Overwrites only the model's buffers with their part of the residual."""
-        if self._device_residual is not self.residual:
-            self._device_residual[self.parameter_end :].copy_(self.residual_buffers)
         for group in self.buffer_groups:
             _write_group(group, replace=True, skipped=None)
 
@@ -170,10 +150,15 @@ class FragmentViews:
         skipped = None
         if skips is not None:
             skipped = {rows.slot for rows in self.fragment.rows if skips(rows.slot.tensor())}
-        is_offloaded = self._device_residual is not self.residual
-        if is_offloaded:
-            self._device_residual.copy_(self.residual, non_blocking=True)
+        has_rounding_error = self.has_low_precision and not replace
+        keeps_remainder = bool(skipped) or has_rounding_error
+        self.apply_residual(replace, skipped, keeps_remainder)
+        return keeps_remainder
 
+    def apply_residual(
+        self, replace: bool, skipped: set[TensorSlot] | None, keeps_remainder: bool
+    ) -> None:
+        """Implements `write_model`."""
         for group in self.groups:
             _write_group(group, replace, skipped)
         if self.buffer_groups:
@@ -181,24 +166,20 @@ class FragmentViews:
             # not renew them.
             self.floors.fill_(-math.inf)
 
-        has_rounding_error = self.has_low_precision and not replace
-        if not skipped and not has_rounding_error:
-            return False
+        if not keeps_remainder:
+            return
         # The residual stays in use, so the parts that have been applied must be zero.
-        self._device_residual[self.parameter_end :].zero_()
+        self.residual_buffers.zero_()
         if not skipped:
             for group in self.parameter_groups:
                 if group.section is Section.EXACT:
-                    torch._foreach_zero_(group.device_residual)
-        if is_offloaded:
-            self.residual.copy_(self._device_residual, non_blocking=True)
-        return True
+                    torch._foreach_zero_(group.residual)
 
 
 def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | None) -> None:
     """Applies the residual to one group's tensors, except the `skipped` ones."""
     tensors = group.tensors()
-    residuals = group.device_residual
+    residuals = group.residual
     floors = group.floors
     if group.section is Section.BUFFER:
         skipped = _write_masks(group, replace, skipped or set())
@@ -232,7 +213,7 @@ def _write_masks(group: ForeachGroup, replace: bool, skipped: set[TensorSlot]) -
     """Applies the residual to a group's masks. Returns them together with the `skipped` tensors."""
     write = replace_mask if replace else correct_mask
     masks = set()
-    for rows, residual, floors in zip(group.rows, group.device_residual, group.floors, strict=True):
+    for rows, residual, floors in zip(group.rows, group.residual, group.floors, strict=True):
         if rows.slot.is_mask and rows.slot not in skipped:
             write(rows.live(), residual, scratch=floors)
             masks.add(rows.slot)

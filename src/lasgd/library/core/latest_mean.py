@@ -7,7 +7,7 @@ boost and divergence detection are inactive while m' is unknown.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ from lasgd.library.core.flat_layout import ModelFragment
 from lasgd.library.core.fragment_views import FragmentViews
 
 CPU_CHUNK_SIZE = 1 << 16
-GPU_CHUNK_SIZE = 1 << 22
+GPU_CHUNK_SIZE = 1 << 25
 """Elements per chunk when computing drift: small enough for a CPU's cache, large enough to save GPU
 kernel launches."""
 
@@ -26,17 +26,16 @@ kernel launches."""
 class LatestMean:
     """A flat vector that holds the most recent all-rank mean of each parameter and buffer.
 
-    The communicator owns it; other threads only read it, for evaluation and checkpoints. A read
+    The communicator owns it; other threads only copy it, for evaluation and checkpoints. A copy
     during a round mixes two consecutive means, as any mean that is assembled from fragments does.
     """
 
-    def __init__(self, values: Tensor, is_on_host: bool):
+    def __init__(self, values: Tensor):
         """Takes ownership of the flat tensor `values` as storage.
 
         It holds the initial weights until means arrive.
         """
         self._values = values
-        self._chunk_size = CPU_CHUNK_SIZE if is_on_host else GPU_CHUNK_SIZE
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[ModelFragment] = ()
@@ -63,19 +62,32 @@ class LatestMean:
         self._known = set(range(known_fragments))
         if self._previous is not None:
             self._previous = self._values.new_empty(largest)
-        self._scratch = self._values.new_empty(min(largest, self._chunk_size))
 
-    def relocate(self, convert: Callable[[Tensor], Tensor]) -> None:
-        """Replaces the storage by `convert(storage)`, for a new layout without a previous mean."""
-        self._values = convert(self._values)
+    def relocate(self, values: Tensor) -> None:
+        """Replaces the storage by `values`, for a new layout without a previous mean."""
+        self._values = values
         self._known = set()
+
+    def move_to(self, values: Tensor) -> None:
+        """Continues with `values`, a copy of the storage on another device, between two rounds.
+
+        If the device has too little memory, it raises and changes nothing.
+        """
+        previous = None
+        if self._previous is not None:
+            previous = values.new_empty(len(self._previous))
+        if self._boost is not None:
+            self._boost = self._boost.copy_to(values.device)
+        self._values = values
+        self._previous = previous
 
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean into it.
 
         Such a mean has at most `largest` elements.
         """
-        self._previous = self._values.new_empty(largest)
+        if self._previous is None:
+            self._previous = self._values.new_empty(largest)
         return self._values
 
     def save_previous(self, views: FragmentViews) -> None:
@@ -171,13 +183,15 @@ class LatestMean:
         if not self.is_known(views):
             return math.nan
         latest = self._slice(views)
-        length = self._scratch.numel()
+        length = CPU_CHUNK_SIZE if latest.is_cpu else GPU_CHUNK_SIZE
+        scratch = latest.new_empty(min(length, views.parameter_end))
         # Chunks keep the scratch memory small. The sum stays a tensor, so a GPU synchronizes once.
         squares = 0.0
         for begin in range(0, views.parameter_end, length):
             end = min(begin + length, views.parameter_end)
-            scratch = self._scratch[: end - begin]
-            difference = torch.sub(views.sent[begin:end], latest[begin:end], out=scratch)
+            difference = torch.sub(
+                views.sent[begin:end], latest[begin:end], out=scratch[: end - begin]
+            )
             squares = squares + torch.dot(difference, difference)
         return math.sqrt(squares)
 
@@ -191,14 +205,8 @@ class LatestMean:
             return None
         return self._values
 
-    def copy(self) -> Tensor:
-        """Returns a flat CPU copy, which is filled with NaN until every fragment has a mean."""
-        if not self._is_complete():
-            return torch.full(self._values.shape, math.nan)
-        return self._values.to("cpu", copy=True)
-
     def load(self, latest: Tensor) -> None:
-        """Restores the latest mean from a checkpointed `copy` that is not NaN.
+        """Restores the latest mean from a checkpoint.
 
         Call it before the first round.
         """

@@ -50,10 +50,9 @@ class _FragmentAssembler:
         self._next_begin = end % size
         return self.filled >= size
 
-    def convert(self, layout: FlatLayout) -> None:
-        """Converts the vector to a changed `layout`, and starts to count its elements anew."""
-        converted = torch.empty(layout.size, dtype=self.vector.dtype)
-        self.vector = layout.convert(self.vector, layout.of(self.vector), converted)
+    def restart(self, size: int) -> None:
+        """Begins again with an empty vector of another `size`."""
+        self.vector = torch.empty(size, dtype=self.vector.dtype)
         self.filled = 0
 
 
@@ -83,15 +82,13 @@ class MeanCollector:
                 self._latest = _FragmentAssembler(self._size, self._dtype)
 
     def set_layout(self, layout: FlatLayout) -> None:
-        """Converts the vectors to a changed `layout`.
-
-        New parameters have this rank's values until their next mean.
-        """
+        """Makes the vectors that are being collected start again, in a changed `layout`."""
         with self._lock:
             self._size = layout.size
             for assembler in (self._latest, self._collecting):
                 if assembler is not None:
-                    assembler.convert(layout)
+                    assembler.restart(layout.size)
+            self._is_complete.clear()
 
     def deliver_evaluations(self, callback: Callable[[MeanSnapshot], None]) -> None:
         """Registers a callback that gets the averaged model whenever an evaluation is due.

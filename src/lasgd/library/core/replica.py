@@ -36,12 +36,10 @@ thread leaves the merge and the hand-over to the next boundary. It waits for the
 one case: when the ranks of a multi-GPU node finish a recovery, which they must do at the same step.
 
 On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
-they do nothing. They enclose the accesses to shared tensors during training:
+they do nothing. They enclose the accesses to shared tensors:
 
-    communicator      before_communicator_access                ...   after_communicator_access
-    training thread   before_training_access or before_saving   ...   after_training_access
-
-`after_training` marks the end of other work on the training stream, such as an optimizer step.
+    communicator      before_communicator_access                       ... after_communicator_access
+    training thread   before_training_access or before_direct_access   ... after_training_access
 """
 
 from __future__ import annotations
@@ -54,6 +52,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lasgd.library.common import devices
 from lasgd.library.core import replica_checkpoint
 from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
@@ -64,6 +63,7 @@ from lasgd.library.core.fragment_state import FragmentState, ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
+from lasgd.library.core.model_reader import ModelReader
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health, NodeHealth
 from lasgd.library.core.replica_hooks import NO_HOOKS, ReplicaHooks
@@ -120,7 +120,8 @@ class Replica:
         self.fences = create_fences(layout.device, averages_on_host)
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
         self.recovery = Recovery(self.store, counters, hooks)
-        self._cycle = FragmentCycle(self.store, self.recovery, fragments)
+        self.reader = ModelReader(self.fences)
+        self._cycle = FragmentCycle(self.store, self.recovery, self.reader, fragments)
         self._copy_schedule = CopySchedule()
         self.write_rounds = WriteRounds(self.store, self.recovery, self._copy_schedule, counters)
         self.fences.after_training()  # orders the communicator's first read after all of this
@@ -183,6 +184,8 @@ class Replica:
         """
         self.write_rounds.restart_return_if_written()
         entry = self.store.states[fragment.index]
+        if not self.is_released:
+            self.fences.after_training()  # orders the read of x after the latest step
         with self.fences.side_stream():
             with self.store.lock:
                 self.fences.before_communicator_access()
@@ -293,7 +296,8 @@ class Replica:
                     own = self._own_momenta(momenta, sent, outcome, updating_share)
                     latest.add_momentum(views, mean, own)  # r <- r + beta (m - m') ;  m' <- m
                 self.fences.after_communicator_access()
-            self.fences.wait_side_stream()  # the next round overwrites `outcome.values`
+            if received is not outcome.values:
+                self.fences.wait_side_stream()  # the next round overwrites the source of that copy
 
     def _to_residual_device(self, mean: Tensor) -> Tensor:
         if self.sends_from_device:
@@ -330,7 +334,7 @@ class Replica:
             )
         # The boost's float64 kernels are slow. They must finish before the correction is published,
         # or the next merge would make the training stream wait for them.
-        if boost:
+        if boost and not self.fences.is_on_host:
             self.fences.wait_side_stream()
         return mean
 
@@ -517,7 +521,7 @@ class Replica:
         with self.store.lock:
             if self.is_released:
                 return
-            self.fences.before_saving()
+            self.fences.before_direct_access()
             self.write_rounds.drop_outdated_corrections()
             for entry in self.store.states:
                 entry.absorb_model(constrained=repeated)
@@ -551,12 +555,11 @@ class Replica:
         if isinstance(outcome, FailedResponse) or outcome.values is None:
             return
         entry = self.store.states[fragment.index]
-        with self.fences.side_stream():
-            with self.store.lock:
-                self.fences.before_communicator_access()
-                entry.replace(outcome.values)
-                entry.await_mean(False)
-            self.fences.wait_side_stream()  # after sparse rounds, this is a copy within the device
+        with self.fences.side_stream(), self.store.lock:
+            self.fences.before_communicator_access()
+            entry.replace(outcome.values)
+            entry.await_mean(False)
+            self.fences.after_communicator_access()
 
     @torch.no_grad()
     def adopted_mean(self, fragment: ModelFragment) -> AllReduceInput:
@@ -582,6 +585,8 @@ class Replica:
                 if entry.state is ResidualState.REPLACEMENT:
                     entry.apply()
             self.fences.after_training_access()
+            if self.is_frozen:
+                self.fences.wait_training_access()  # because the residual is about to be freed
             was_unhealthy = not self.recovery.is_healthy
             self.recovery.finish()
         if was_unhealthy:
@@ -621,9 +626,20 @@ class Replica:
         for fragment in self.fragments:
             self.hooks.on_apply(fragment)
 
-    def wait_state(self, timeout_s: float) -> dict[str, Any]:
-        """Returns the state for a checkpoint (replica_checkpoint.py), at a step boundary."""
-        return replica_checkpoint.wait_state(self.store, self.recovery, self.counters, timeout_s)
+    def wait_state(
+        self, timeout_s: float, copies: devices.HostCopies | None = None, has_mean: bool = True
+    ) -> dict[str, Any]:
+        """Returns the state for a checkpoint (replica_checkpoint.py), at a step boundary.
+
+        With `copies`, it does not wait for a GPU, and its tensors are valid once those are.
+        """
+        own_copies = copies or devices.HostCopies()
+        state = replica_checkpoint.wait_state(
+            self.store, self.recovery, self.counters, timeout_s, own_copies, has_mean
+        )
+        if copies is None:
+            own_copies.wait()
+        return state
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Restores `wait_state` before the first round. All ranks need the same latest mean."""

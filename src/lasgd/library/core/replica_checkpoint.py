@@ -7,12 +7,14 @@ is_recovering   whether the rank was collecting the other ranks' mean
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from lasgd.library.common.devices import HostCopies
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
@@ -22,9 +24,16 @@ from lasgd.library.core.replica_recovery import Recovery
 
 @torch.no_grad()
 def wait_state(
-    store: FragmentStore, recovery: Recovery, counters: RankCounters, timeout_s: float
+    store: FragmentStore,
+    recovery: Recovery,
+    counters: RankCounters,
+    timeout_s: float,
+    copies: HostCopies,
+    has_mean: bool,
 ) -> dict[str, Any]:
-    """Returns a copy of the state. Call it at a step boundary.
+    """Returns a copy of the state, which is valid once the `copies` are.
+
+    Call it at a step boundary. Without `has_mean`, it leaves out the latest mean.
 
     Raises PeerError if the communicator does not release the lock within `timeout_s`.
     """
@@ -36,26 +45,39 @@ def wait_state(
         )
     counters.add_wait(time.perf_counter() - begin_s)
     try:
-        store.fences.before_saving()
-        state = {"residual": _copy_corrections(store), "is_recovering": recovery.is_recovering}
-        if store.latest_mean is not None:
-            state["latest_mean"] = store.latest_mean.copy()
+        residual = _copy_corrections(store, copies)
+        state = {"residual": residual, "is_recovering": recovery.is_recovering}
+        if store.latest_mean is not None and has_mean:
+            mean = store.latest_mean.view()
+            if mean is None:
+                state["latest_mean"] = torch.full(residual.shape, math.nan)
+            else:
+                state["latest_mean"] = store.copy_mean(mean, copies)
         return state
     finally:
         store.lock.release()
 
 
-def _copy_corrections(store: FragmentStore) -> Tensor:
+def _copy_corrections(store: FragmentStore, copies: HostCopies) -> Tensor:
     """Returns a CPU copy of the residual, with zeros wherever it holds no correction."""
-    residual = store.residual.to("cpu", copy=True)
+    fences = store.fences
+    # Of what is read here, the training stream writes only remainders.
+    if any(entry.state is ResidualState.REMAINDER for entry in store.states):
+        fences.before_direct_access()
+    else:
+        fences.before_training_access()
+
+    residual = fences.host_buffer(store.layout.size, store.layout.dtype)
     for entry in store.states:
-        fragment = entry.views.fragment
-        if entry.state in (ResidualState.EMPTY, ResidualState.REPLACEMENT):
-            # This memory holds weights or outdated values, which must not be added to the model.
-            residual[fragment.begin : fragment.end].zero_()
-        else:
+        views = entry.views
+        target = residual[views.fragment.begin : views.fragment.end]
+        # Otherwise the memory holds weights or outdated values, which must not be added to x.
+        if entry.state in (ResidualState.CORRECTION, ResidualState.REMAINDER):
+            copies.add(views.residual_parameters, out=target[: views.parameter_end])
             # The residual is loaded as a remainder, which covers parameters but not buffers.
-            residual[fragment.begin + entry.views.parameter_end : fragment.end].zero_()
+            target = target[views.parameter_end :]
+        target.zero_()
+    fences.after_training_access()
     return residual
 
 
@@ -73,6 +95,7 @@ def load_state(store: FragmentStore, state: dict[str, Any]) -> None:
         )
     latest = store.latest_mean
     with store.lock:
+        store.fences.before_direct_access()
         store.residual.copy_(state["residual"])
         for entry in store.states:
             entry.move("load")

@@ -1,12 +1,12 @@
-"""Orders the CUDA streams of the training and communicator threads, and stages host copies.
+"""Orders the GPU streams of the training thread and the communicator.
 
 On a CPU, program order and the replica's lock are sufficient, so every fence (synchronization
-point) is a no-op. On a GPU both threads only enqueue work. The communicator uses a side stream, and
-events order the two streams without a device-wide synchronize.
+point) does nothing. The same holds on MPS, whose copies to and from the host block. On other GPUs,
+both threads only enqueue work. The communicator uses a side stream, and events order the two
+streams without synchronizing the whole device.
 
-If the residual (corrections not yet applied) and the latest mean are offloaded to host memory, the
-communicator's arithmetic is synchronous, but the training thread's copies to and from that memory
-are still asynchronous.
+The residual and the latest mean of a GPU model are either on the GPU or offloaded to the host. The
+communicator then computes on the CPU, and the training thread's copies are still asynchronous.
 """
 
 from __future__ import annotations
@@ -17,140 +17,128 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
+from lasgd.library.common import devices
+
 
 class StreamFences:
     """Synchronization points between the training stream and the communicator's stream.
 
-    No-ops for a CPU model.
+    They do nothing in this class, which serves devices without streams.
     """
 
-    is_on_host = True
-    """True if the residual and the latest mean are in CPU memory."""
-    is_offloaded = False
-    """True if the residual and the latest mean are in CPU memory while the model is on a GPU."""
+    def __init__(self, device: torch.device = devices.CPU, is_offloaded: bool = False):
+        self.device = device
+        """The device of the model."""
+        self.is_offloaded = is_offloaded
+        """True if the residual and the latest mean are in CPU memory while the model is on a GPU.
+        It changes only under the lock, between two rounds."""
+
+    @property
+    def is_on_host(self) -> bool:
+        """True if the residual and the latest mean are in CPU memory."""
+        return True
+
+    def set_offloaded(self, is_offloaded: bool) -> None:
+        """Records that the residual and the latest mean have moved."""
+        self.is_offloaded = is_offloaded
+
+    def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Returns an uninitialized flat CPU tensor that suits copies from and to the model."""
+        return devices.host_buffer(size, dtype, self.device)
 
     def side_stream(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context manager that runs tensor operations on the communicator's stream."""
         return contextlib.nullcontext()
 
-    def after_communicator_access(self) -> None:
-        """Records a CUDA event after the communicator has accessed the pending corrections.
-
-        Call it under the lock.
-        """
-
-    def before_training_access(self) -> None:
-        """Makes the training stream wait for the last access to the pending corrections.
-
-        Call it under the lock.
-        """
+    def training_stream(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context manager that runs tensor operations on the training stream."""
+        return contextlib.nullcontext()
 
     def after_training(self) -> None:
-        """Records an event on the training stream after a backward pass or an optimizer step."""
+        """Makes later uses of `side_stream` follow what the training stream has done so far.
+
+        Ordinary steps do not need this, because the communicator never reads the model.
+        """
+
+    # These enclose the accesses to the tensors that both threads share. Call them under the lock.
+
+    def before_training_access(self) -> None:
+        """Makes the training stream wait for the communicator's latest access."""
 
     def after_training_access(self) -> None:
-        """Records an event after the training stream has accessed the pending corrections.
-
-        Call it under the lock.
-        """
-
-    def before_saving(self) -> None:
-        """Orders a checkpoint's read of the pending corrections after all enqueued writes.
-
-        Call it under the lock.
-        """
+        """Records an event after the training stream has accessed the shared tensors."""
 
     def before_communicator_access(self) -> None:
-        """Makes the communicator's stream wait for the last event of the training stream."""
+        """Blocks until the training stream's latest access is complete, also on the host."""
 
-    def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Returns an uninitialized flat CPU tensor, in pinned memory if the model is on a GPU."""
-        return torch.empty(size, dtype=dtype)
+    def after_communicator_access(self) -> None:
+        """Records an event after the communicator's stream has accessed the shared tensors."""
+
+    def before_direct_access(self) -> None:
+        """Like `before_training_access`, for an access that the CPU makes if they are offloaded."""
+
+    # These block, but never depend on other ranks.
 
     def wait_side_stream(self) -> None:
-        """Blocks until all work on the communicator's stream is complete.
+        """Blocks until all work on the communicator's stream is complete."""
 
-        That work never depends on other ranks.
-        """
+    def wait_training_access(self) -> None:
+        """Blocks until the work before the latest `after_training_access` is complete."""
 
 
-class _CudaFences(StreamFences):
-    """Orders the two streams with CUDA events, if all averaging state is on the GPU."""
+class _EventFences(StreamFences):
+    """Orders the two streams of a GPU with events."""
 
-    is_on_host = False
+    def __init__(self, device: torch.device, is_offloaded: bool = False):
+        super().__init__(device, is_offloaded)
+        self._training_stream = devices.current_stream(device)
+        self._side_stream = devices.create_stream(device)
+        self._training_event = devices.create_event(device)
+        self._training_access_event = devices.create_event(device)
+        self._communicator_access_event = devices.create_event(device)
+        self._side_event = devices.create_event(device)
 
-    def __init__(self, device: torch.device):
-        self.device = device
-        self._stream = torch.cuda.Stream(device)
-        self._residual_event = torch.cuda.Event()
-        self._training_event = torch.cuda.Event()
-        # sleeps instead of spinning on a CPU core
-        self._side_event = torch.cuda.Event(blocking=True)
-        self._stream.wait_stream(torch.cuda.current_stream(device))
+    @property
+    def is_on_host(self) -> bool:
+        return self.is_offloaded
 
     @contextlib.contextmanager
     def side_stream(self) -> Iterator[None]:
-        with torch.cuda.device(self.device), torch.cuda.stream(self._stream):
+        self._side_stream.wait_event(self._training_event)
+        with devices.use_stream(self.device, self._side_stream):
             yield
 
-    def after_communicator_access(self) -> None:
-        self._residual_event.record(self._stream)
-
-    def before_training_access(self) -> None:
-        torch.cuda.current_stream(self.device).wait_event(self._residual_event)
+    def training_stream(self) -> contextlib.AbstractContextManager[None]:
+        return devices.use_stream(self.device, self._training_stream)
 
     def after_training(self) -> None:
-        self._training_event.record(torch.cuda.current_stream(self.device))
-
-    def after_training_access(self) -> None:
-        self._training_event.record(torch.cuda.current_stream(self.device))
-
-    def before_saving(self) -> None:
-        torch.cuda.current_stream(self.device).wait_event(self._residual_event)
-
-    def before_communicator_access(self) -> None:
-        self._stream.wait_event(self._training_event)
-
-    def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
-        return torch.empty(size, dtype=dtype, pin_memory=True)
-
-    def wait_side_stream(self) -> None:
-        self._side_event.record(self._stream)
-        self._side_event.synchronize()
-
-
-class _OffloadFences(_CudaFences):
-    """The fences of a GPU model whose residual and latest mean are in host memory."""
-
-    is_on_host = is_offloaded = True
-
-    def __init__(self, device: torch.device):
-        super().__init__(device)
-        self._merge_event = torch.cuda.Event(blocking=True)
-
-    @contextlib.contextmanager
-    def side_stream(self) -> Iterator[None]:
-        with super().side_stream():
-            # wait before taking the lock, so that the lock is held only briefly
-            self._merge_event.synchronize()
-            yield
-
-    def after_communicator_access(self) -> None:
-        """Records no event, because the communicator accesses host memory synchronously."""
+        self._training_event.record(devices.current_stream(self.device))
 
     def before_training_access(self) -> None:
-        """Waits for no event, because the communicator's writes to host memory are complete."""
+        devices.current_stream(self.device).wait_event(self._communicator_access_event)
 
     def after_training_access(self) -> None:
-        super().after_training_access()
-        self._merge_event.record(torch.cuda.current_stream(self.device))
-
-    def before_saving(self) -> None:
-        self._merge_event.synchronize()
+        self._training_access_event.record(devices.current_stream(self.device))
 
     def before_communicator_access(self) -> None:
-        super().before_communicator_access()
-        self._merge_event.synchronize()
+        # The host must wait in any case, for the counts of external writes.
+        devices.wait_event(self._training_access_event)
+
+    def after_communicator_access(self) -> None:
+        self._communicator_access_event.record(self._side_stream)
+
+    def before_direct_access(self) -> None:
+        if self.is_offloaded:
+            devices.wait_event(self._training_access_event)
+        else:
+            devices.current_stream(self.device).wait_event(self._communicator_access_event)
+
+    def wait_side_stream(self) -> None:
+        self._side_event.record(self._side_stream)
+        devices.wait_event(self._side_event)
+
+    def wait_training_access(self) -> None:
+        devices.wait_event(self._training_access_event)
 
 
 class StagingBuffer:
@@ -180,12 +168,7 @@ class StagingBuffer:
 
 
 def create_fences(device: torch.device, averages_on_host: bool = False) -> StreamFences:
-    """Returns the stream synchronization for a model on `device`.
-
-    `averages_on_host` means averaging on the CPU.
-    """
-    if device.type != "cuda":
-        return StreamFences()
-    if averages_on_host:
-        return _OffloadFences(device)
-    return _CudaFences(device)
+    """Returns the fences for a model on `device`, whose averages may be offloaded to the host."""
+    if devices.has_streams(device):
+        return _EventFences(device, averages_on_host)
+    return StreamFences(device, is_offloaded=device.type != "cpu")

@@ -51,12 +51,14 @@ class UpdateScales:
         if not ranges:
             return False
         parts = [_sample(rows.begin - begin, rows.end - begin) for rows in ranges]
-        distances = torch.stack(
-            [torch.dist(views.sent[part], mean[part]) for part in parts]
-        ).tolist()
-        for rows, part, distance in zip(ranges, parts, distances, strict=True):
+        lengths = [len(range(part.start, part.stop, part.step)) for part in parts]
+        # These few operations on all samples save a GPU several kernels for each tensor.
+        differences = torch.cat([views.sent[part] for part in parts])
+        differences.sub_(torch.cat([mean[part] for part in parts]))
+        distances = torch.stack(torch._foreach_norm(differences.split(lengths))).tolist()
+        for rows, length, distance in zip(ranges, lengths, distances, strict=True):
             if 0 < distance < math.inf:
-                rms = distance / math.sqrt(len(range(part.start, part.stop, part.step)))
+                rms = distance / math.sqrt(length)
                 self._sizes[rows.slot.name] = rms, rows.slot.end - rows.slot.begin
         return True
 

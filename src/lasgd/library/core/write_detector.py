@@ -3,18 +3,19 @@
 Loading weights, masking, clamping and rolling back are such writes. The detector takes a
 fingerprint of every tensor at the end of each optimizer step, and compares it at the start of the
 next (model_fingerprint.py). Weights that were swapped out and restored in between do not count.
-All of this stays on the model's device, so the training thread does not synchronize with it. The
-communicator reads the result.
+All of this stays on the model's device, so the training thread does not synchronize with it. Only
+the counts of the writes are copied to the host, where the communicator reads them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from itertools import compress
 
 import torch
 from torch import Tensor
 
+from lasgd.library.common import devices
 from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
 from lasgd.library.core.masks import is_binary, is_mask
 from lasgd.library.core.model_fingerprint import Fingerprinter
@@ -34,12 +35,15 @@ CALIBRATION_STEPS = 2
 """Buffers that keep changing during this many first steps are running statistics or counters, and
 never reported."""
 
+NamesGetter = Callable[[], list[str]]
+"""Waits for the device, and returns names of tensors. Any thread may call it."""
+
 
 class WriteDetector:
     """Counts the external writes to each tensor of a layout.
 
-    The training thread calls `check`, `accept` and `publish`. `publish` and all access to
-    `reported` need the replica's lock.
+    The training thread calls `check`, `accept` and `publish`. `publish` and the communicator's
+    methods need the replica's lock.
     """
 
     @torch.inference_mode(False)
@@ -53,9 +57,16 @@ class WriteDetector:
         has_double = any(slot.dtype == torch.float64 for slot in self.slots)
         dtype = torch.float64 if has_double else torch.float32
         zeros = torch.zeros(len(self.slots), dtype=dtype, device=layout.device)
-        self.reported = zeros.clone()
-        """The number of writes to each tensor that are in the handed-over copies and not yet in the
-        mean, (T,)."""
+        # These counts never fall, so that each has a single writer. The training thread counts the
+        # writes that it has published, and how many of the first of those are void.
+        self._counts = torch.stack([zeros, zeros])
+        self._published, self._void = self._counts
+        self._host_counts = self._counts
+        if layout.device.type != "cpu":
+            memory = devices.host_buffer(self._counts.numel(), dtype, layout.device)
+            self._host_counts = memory.zero_().view_as(self._counts)
+        # The communicator counts how many of the first writes are in the mean.
+        self._averaged = torch.zeros(len(self.slots), dtype=dtype, device=devices.CPU)
         self.repeated: frozenset[str] = frozenset()
         """The tensors that are treated as written repeatedly. The communicator replaces it by
         larger sets."""
@@ -107,7 +118,8 @@ class WriteDetector:
         Call it before the communicator knows this detector. Synchronizes.
         """
         # The copies that have been handed over may contain these writes already.
-        self.reported.add_(self._select(previous.wait_pending()))
+        self._published.add_(self._select(previous.wait_pending()))
+        self._host_counts.copy_(self._counts)
         self.repeated = previous.repeated
         running = {slot.name for slot in previous._running}
         self._set_running({slot for slot in self.slots if slot.name in running})
@@ -185,15 +197,22 @@ class WriteDetector:
         """
         if self._is_on_cpu and not self._may_have_unreported and not self._running:
             return  # as after most steps
-        self.reported.add_(self._unreported)
-        self.reported.masked_fill_(self._is_running, 0.0)
+        self._published.add_(self._unreported)
+        torch.where(self._is_running, self._published, self._void, out=self._void)
+        self._send_counts()
         self._unreported.zero_()
         self._may_have_unreported = False
 
     def discard(self) -> None:
         """Forgets all writes, because the model has been overwritten with the mean."""
         self._unreported.zero_()
-        self.reported.zero_()
+        self._void.copy_(self._published)
+        self._send_counts()
+
+    def _send_counts(self) -> None:
+        if not self._is_on_cpu:
+            is_asynchronous = devices.has_streams(self.layout.device)
+            self._host_counts.copy_(self._counts, non_blocking=is_asynchronous)
 
     def mark(self, names: Collection[str], count: int = 1) -> None:
         """Counts `count` writes for each of the named tensors."""
@@ -205,19 +224,42 @@ class WriteDetector:
         # The set is replaced instead of modified, because the training thread reads it.
         self.repeated = self.repeated.union(names)
 
-    def count_reset(self, counts: Tensor) -> None:
-        """Records that a reset has averaged these `counts` of the reported writes, (T,)."""
-        self.reported.sub_(counts).clamp_min_(0)
+    def read_reported(self) -> list[float]:
+        """Returns how many writes to each tensor are in the copies, and not yet in the mean.
+
+        The communicator calls it after `before_communicator_access`, like `read_published`.
+        """
+        return _count_pending(self._host_counts, self._averaged)
+
+    def read_published(self) -> Tensor:
+        """Returns how many writes to each tensor have been published during the run, (T,)."""
+        return self._host_counts[0].clone()
+
+    def count_reset(self, published: Tensor) -> None:
+        """Records that a reset has averaged the writes in an earlier result of `read_published`."""
+        self._averaged = published
         self._resets += 1
 
-    def wait_changed(self) -> list[TensorSlot]:
-        """Returns the tensors that have changed since the latest `accept`, without counting that.
-
-        Synchronizes.
-        """
+    def start_changed(self) -> NamesGetter:
+        """Finds the tensors that have changed since the latest `accept`, without counting that."""
         self._fingerprinter.take(self._current)
-        has_changed = self._compare()[1].tolist()
-        return [slot for slot, changed in zip(self.slots, has_changed, strict=True) if changed]
+        has_changed = devices.HostCopy(self._compare()[1])
+        names = [slot.name for slot in self.slots]
+        return lambda: list(compress(names, has_changed.wait().tolist()))
+
+    def start_pending(self) -> NamesGetter:
+        """Finds the tensors with writes that are not in the mean yet."""
+        total = self._published + self._unreported
+        void = torch.where(self._is_running, total, self._void)
+        counts = devices.HostCopy(torch.stack([total, void]))
+        averaged = self._averaged
+        names = [slot.name for slot in self.slots]
+        return lambda: list(compress(names, _count_pending(counts.wait(), averaged)))
+
+    def wait_changed(self) -> list[TensorSlot]:
+        """Returns the tensors that `start_changed` finds. Synchronizes."""
+        names = set(self.start_changed()())
+        return [slot for slot in self.slots if slot.name in names]
 
     def wait_unreported(self) -> list[str]:
         """Returns the names of the tensors with writes that the next `publish` reports.
@@ -229,12 +271,8 @@ class WriteDetector:
         return [slot.name for slot in compress(self.slots, self._unreported.tolist())]
 
     def wait_pending(self) -> list[str]:
-        """Returns the names of the tensors with writes that are not in the mean yet.
-
-        Synchronizes.
-        """
-        counts = ((self.reported + self._unreported) * ~self._is_running).tolist()
-        return [slot.name for slot, count in zip(self.slots, counts, strict=True) if count > 0]
+        """Returns the names that `start_pending` finds. Synchronizes."""
+        return self.start_pending()()
 
     def _compare(self) -> tuple[Tensor, Tensor]:
         """Returns each tensor's change beyond rounding errors, and whether it has one, (T,)."""
@@ -288,7 +326,15 @@ class WriteDetector:
         torch.index_select(self._is_running, 0, self._owners, out=self._is_ignored)
 
     def _select(self, names: Collection[str]) -> Tensor:
-        return torch.tensor([slot.name in names for slot in self.slots], device=self.layout.device)
+        is_named = torch.tensor([slot.name in names for slot in self.slots], device=devices.CPU)
+        return devices.to_device(is_named, self.layout.device)
+
+
+def _count_pending(counts: Tensor, averaged: Tensor) -> list[float]:
+    """Returns each tensor's number of published writes that are neither void nor averaged."""
+    # NumPy holds the GIL, which PyTorch would release in every operation.
+    published, void = counts.numpy()
+    return (published - void.clip(min=averaged.numpy())).clip(min=0).tolist()
 
 
 def _has_agreed_kind(buffer: TensorSlot) -> bool:

@@ -62,7 +62,7 @@ class WriteReporter:
         """Reads the writes that the training thread has reported."""
         self._frequent = []
         first_seen = {}
-        for slot, count in zip(detector.slots, detector.reported.tolist(), strict=True):
+        for slot, count in zip(detector.slots, detector.read_reported(), strict=True):
             if count > 0:
                 first_seen[slot.name] = self.first_seen.get(slot.name, step)
             if count >= REPEAT_COUNT:
@@ -76,7 +76,7 @@ class WriteReporter:
 
     def begin_survey(self, detector: WriteDetector) -> TensorReport:
         """Returns the report of the pending writes. They stay pending until `finish_survey`."""
-        self._in_survey = detector, detector.reported.clone()
+        self._in_survey = detector, detector.read_published()
         repeated = []
         periodic = []
         for name, step in self.first_seen.items():

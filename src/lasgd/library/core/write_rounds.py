@@ -78,7 +78,6 @@ class WriteRounds:
         detector = WriteDetector(self._store.layout)
         if self.detector is not None:
             detector.continue_from(self.detector)
-        self._fences.after_training()
         self.detector = detector
 
     @torch.no_grad()
@@ -95,6 +94,7 @@ class WriteRounds:
             for slot in slots:
                 latest.overwrite(slot.begin, slot.values().reshape(-1))
             self._reporter.add_initialized(slots, latest.values)
+            self._fences.after_training()
 
     def drop_outdated_corrections(self) -> None:
         """Zeroes the residual of the parameters that the script has just written, under the lock.
@@ -105,6 +105,7 @@ class WriteRounds:
         names = set() if self.detector is None else set(self.detector.wait_unreported())
         if not names:
             return
+        self._fences.before_direct_access()
         for entry in self._store.states:
             if entry.state in (ResidualState.CORRECTION, ResidualState.REMAINDER):
                 for part in entry.views.parameter_parts(names):
@@ -117,7 +118,6 @@ class WriteRounds:
         """
         if self.detector is None or self._recovery.reason is not Health.RETURNING:
             return False
-        self._fences.before_training_access()
         return bool(self.detector.wait_pending())
 
     # Communicator thread, in ordinary rounds
@@ -316,7 +316,6 @@ class WriteRounds:
                 if sent.weight:
                     entry.add_correction(mean)
                 self._fences.after_communicator_access()
-            self._fences.wait_side_stream()
         if not sent.weight:
             # The means that this rank has collected so far lack the write, so it starts over.
             self._recovery.start(self._recovery.reason)

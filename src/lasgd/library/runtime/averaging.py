@@ -173,7 +173,7 @@ class Averaging:
         """Publishes this rank's `value`, and returns the mean or sum of all ranks' latest values.
 
         Unlike `torch.distributed.all_reduce`, it neither blocks nor synchronizes the GPU, and ranks
-        may call it any number of times. The other ranks' values are a few rounds old, and a CUDA
+        may call it any number of times. The other ranks' values are a few rounds old, and a GPU
         tensor counts once it has been computed. Without any value yet, the mean is NaN. The sum
         includes the last values of ranks that have left.
 

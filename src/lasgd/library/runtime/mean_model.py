@@ -132,6 +132,7 @@ class MeanModelProvider:
             )
 
         def is_over() -> bool:
+            context.replica.reader.serve()
             # After external writes, rounds wait for this thread to take a step.
             return communicator.ended.is_set() or context.run_state.surveys.awaits_writes
 
@@ -140,8 +141,10 @@ class MeanModelProvider:
         begin_s = time.perf_counter()
         vector = context.means.wait_vector(timeout_s, is_over)
         context.replica.counters.add_wait(time.perf_counter() - begin_s)
-        if vector is not None:
+        if vector is not None and vector.is_cpu:
             return vector
+        if vector is not None:  # which only the communicator's stream may read
+            return context.replica.store.wait_mean_on_host(vector)
 
         # The run may have failed or finished during the wait.
         context.lifecycle.raise_failure()

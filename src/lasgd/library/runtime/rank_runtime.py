@@ -231,6 +231,14 @@ class RankRuntime:
         if self.lifecycle.phase is LifecyclePhase.READY:
             self.start()
 
+    def poll_workers(self) -> None:
+        """Raises a background thread's failure, and copies the weights that one is waiting for.
+
+        Every loop in which the training thread waits for the run must call it.
+        """
+        self.lifecycle.raise_failure()
+        self.replica.reader.serve()
+
     def check_open(self) -> None:
         """Raises ConfigurationError after `close`."""
         if self.is_closed:
@@ -257,7 +265,7 @@ class RankRuntime:
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
         while not self.replica.is_healthy:
             has_ended = self.workers.communicator.ended.wait(JOIN_POLL_INTERVAL_S)
-            self.lifecycle.raise_failure()
+            self.poll_workers()
             # Only a merge makes the replica healthy. It is deferred while the communicator holds
             # the replica's lock, so it may take several attempts.
             self.replica.merge()
@@ -303,7 +311,7 @@ class RankRuntime:
     def _on_batch(self, batch: Any) -> None:
         self.check_open()
         # Otherwise a loop that catches the errors of optimizer.step() would never end.
-        self.lifecycle.raise_failure()
+        self.poll_workers()
         self.duplicate_check.observe(batch)
         if batch is not None:
             self._optimizer_check.count_batch()
@@ -373,7 +381,7 @@ class RankRuntime:
             self.counters.start_clock(time.perf_counter())
 
     def _is_pause_over(self) -> bool:
-        self.lifecycle.raise_failure()
+        self.poll_workers()
         self.workers.sync.wait_synchronized()
         return self.finished
 
@@ -397,11 +405,22 @@ class RankRuntime:
 
     def state_dict(self, buffers: bool) -> dict[str, Any]:
         """Implements `Averaging.state_dict`."""
-        state = self._state.state_dict(buffers)
-        if not self.ending.has_finished:
-            # The saved model also has the writes that only the next step would detect.
-            state["written"] += [slot.name for slot in self.workers.write_monitor.changed_tensors()]
-        return state
+        return self.start_state_dict(buffers)()
+
+    def start_state_dict(self, buffers: bool) -> Callable[[], dict[str, Any]]:
+        """Takes the state without waiting for a GPU. Any thread may call the result to get it."""
+        get_state = self._state.start_state_dict(buffers)
+        if self.ending.has_finished:
+            return get_state
+        # The saved model also has the writes that only the next step would detect.
+        get_changed = self.workers.write_monitor.start_changed()
+
+        def wait_state() -> dict[str, Any]:
+            state = get_state()
+            state["written"] += get_changed()
+            return state
+
+        return wait_state
 
     def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         """Implements `Averaging.reshard_checkpoint`."""

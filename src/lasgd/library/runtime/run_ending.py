@@ -127,7 +127,8 @@ class RunEnding:
     def _wait_communicator(self, warn_at_s: float) -> None:
         """Waits until the communicator has ended. Each of its rounds has a timeout."""
         communicator = self._communicator
-        while not communicator.ended.wait(1.0):
+        while not communicator.ended.wait(POLL_INTERVAL_S):
+            self._replica.reader.serve()
             where = self._lifecycle.where
             if not communicator.is_alive and not communicator.ended.is_set():
                 raise InternalError(f"{where}: the communicator's thread is gone")

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from lasgd.library.common import devices
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -119,7 +120,7 @@ class ShardDetector(RuntimeComponent):
         rows = tensor.detach()[:MAX_ROWS].reshape(min(len(tensor), MAX_ROWS), -1)
         stride = math.ceil(rows.shape[1] / MAX_ELEMENTS)
         rows = rows[:, ::stride, None].float().nan_to_num(0.0, 0.0, 0.0)  # (rows, elements, 1)
-        self._basis = self._basis.to(rows.device, non_blocking=True)
+        self._basis = devices.to_device(self._basis, rows.device)
         if tensor.is_floating_point():  # random projections
             values = rows * self._basis[: rows.shape[1]]
         else:  # random Fourier features, because labels and tokens have no meaningful magnitude

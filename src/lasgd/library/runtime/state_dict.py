@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NotRequired, TypedDict
 
+import torch
 from torch import Tensor
 
+from lasgd.library.common.devices import HostCopies
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import Count, Label, PositiveCount, Seconds, require
 from lasgd.library.communication.rendezvous.group import RankGroup
@@ -97,19 +99,40 @@ class AveragingStateSaver:
         self._loop = loop
         self._averager = averager
 
-    def state_dict(self, buffers: bool) -> dict[str, Any]:
-        """Returns this rank's counters, the run's progress, and copies of the averaging tensors.
+    def start_state_dict(self, buffers: bool) -> Callable[[], dict[str, Any]]:
+        """Takes this rank's counters, the run's progress, and copies of the averaging tensors.
 
         These `buffers` are the residual, which has the corrections that are not applied yet, and
-        the latest mean of all ranks.
+        the latest mean of all ranks. The result waits for the copies from a GPU, and returns the
+        state. Any thread may call it.
         """
+        copies = HostCopies()
+        tensors = self._copy_buffers(copies) if buffers else self._sparse_reference(copies)
+        initial_layout = self._replica.initial_layout
+        layout = self._replica.layout
+        state = self._progress_state()
+        # These are the script's writes to the weights that no round has handled yet.
+        writes = self._replica.writes
+        get_written = list if writes is None else writes.start_pending()
+
+        def wait_state() -> dict[str, Any]:
+            copies.wait()
+            # The layout grows when parameters are unfrozen, but a resumed run has the initial one.
+            for name, value in tensors.items():
+                if isinstance(value, Tensor) and value.numel() != initial_layout.size:
+                    converted = value.new_empty(initial_layout.size)
+                    tensors[name] = initial_layout.convert(value, layout.of(value), converted)
+            return {**state, "written": get_written(), **tensors}
+
+        return wait_state
+
+    def _progress_state(self) -> dict[str, Any]:
         counters = self._replica.counters
         run_state = self._run_state
         rank = self._context.group.rank
         members = run_state.members
         # Ranks have gaps after membership changes, so the index is saved in place of the rank.
         index = members.index(rank) if rank in members else rank
-        tensors = self._tensor_state() if buffers else self._averager.state(copies=False)
         samples = counters.samples
         if index == 0:  # the samples of all shards must add up to those of the run
             samples += run_state.membership.departed_samples
@@ -129,28 +152,28 @@ class AveragingStateSaver:
             "added": self._replica.layout.added,
             "loader_ranks": len(members),
             "is_recovering": not self._replica.is_healthy,
-            "written": self._wait_pending_writes(),
-            **tensors,
         }
 
-    def _wait_pending_writes(self) -> list[str]:
-        """Returns the script's writes to the weights that no round has handled yet."""
-        if self._replica.writes is None:
-            return []
-        return self._replica.writes.wait_pending()
-
-    def _tensor_state(self) -> dict[str, Any]:
+    def _copy_buffers(self, copies: HostCopies) -> dict[str, Any]:
         """Returns copies of the averaging tensors."""
-        state = self._replica.wait_state(self._context.timeout_s) | self._averager.state()
-        # The layout grows when parameters are unfrozen, but a resumed run has the initial one.
-        initial = self._replica.initial_layout
-        layout = self._replica.layout
-        for name, value in state.items():
-            if isinstance(value, Tensor) and value.numel() != initial.size:
-                state[name] = initial.convert(
-                    value, layout.of(value), value.new_empty(initial.size)
-                )
+        # Unlike the replica's view of the latest mean, the reference exists from the start.
+        reference = self._averager.reference
+        timeout_s = self._context.timeout_s
+        state = self._replica.wait_state(timeout_s, copies, has_mean=reference is None)
+        if reference is not None:
+            state["latest_mean"] = self._replica.store.copy_mean(reference, copies)
         return state
+
+    def _sparse_reference(self, copies: HostCopies) -> dict[str, Any]:
+        """Returns the latest mean if rounds are sparse, because sending it again would be slow."""
+        replica = self._replica
+        reference = self._averager.reference
+        has_initial_layout = replica.layout is replica.initial_layout
+        if reference is None or self._run_state.wire != "sparse" or not has_initial_layout:
+            return {}
+        if replica.layout.device.type == "cpu":  # a large state is written without any copy
+            return {"latest_mean": reference}
+        return {"latest_mean": replica.store.copy_mean(reference, copies)}
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
         """Restores this rank's state, and agrees on the run's progress. Collective."""
@@ -161,7 +184,6 @@ class AveragingStateSaver:
             agreed[key] = max(scalars[key] for scalars in all_scalars)
 
         state = self._wait_common_mean(state)
-        self._averager.load_state(state)
         self._replica.load_state(state)
         writes = self._replica.writes
         if writes is not None:
@@ -183,28 +205,26 @@ class AveragingStateSaver:
 
         The latest mean must be identical on all ranks, but they have saved it in different rounds.
         """
-        if "residual" not in state:  # it was saved without buffers
-            if "latest_mean" in state:
-                latest_mean = state["latest_mean"].to("cpu", copy=True)
-            else:  # the first rank's weights stand in for it
-                latest_mean = self._replica.parameters()
-            self._wait_broadcast(latest_mean)
-            residual = latest_mean.new_zeros(()).expand(self._replica.initial_layout.size)
-            return state | {"residual": residual, "latest_mean": latest_mean}
-
-        if "latest_mean" in state:
-            latest_mean = state["latest_mean"].clone()  # the caller's state must not change
-            self._wait_broadcast(latest_mean)
-            state = state | {"latest_mean": latest_mean}
-            if is_outlier(self._replica.parameters(), latest_mean, self._replica.layout):
-                state["is_recovering"] = True  # the rank adopts the mean of the others
+        replica = self._replica
+        is_complete = "residual" in state
+        if not is_complete:  # it was saved without buffers
+            residual = torch.zeros((), dtype=replica.layout.dtype)
+            state = state | {"residual": residual.expand(replica.initial_layout.size)}
+        # Ranks may have saved different parts, so only the run decides on the collective.
+        if replica.latest_mean is None:
             return state
 
-        # A run that was saved in fp32 may have no mean, but needs one to resume with compression.
-        averager_state = self._averager.state()
-        if averager_state:
-            self._wait_broadcast(self._replica.parameters(averager_state["latest_mean"]))
-            self._averager.load_state(averager_state)
+        saved_mean = state.get("latest_mean")
+        has_mean = saved_mean is not None and not bool(saved_mean.isnan().all())
+        if saved_mean is not None and has_mean:
+            latest_mean = saved_mean.to("cpu", copy=True)  # the caller's state must not change
+        else:  # the first rank's weights stand in for it
+            latest_mean = replica.parameters()
+        self._wait_broadcast(latest_mean)
+        state = state | {"latest_mean": latest_mean}
+        can_compare = is_complete and has_mean
+        if can_compare and is_outlier(replica.parameters(), latest_mean, replica.layout):
+            state["is_recovering"] = True  # the rank adopts the mean of the others
         return state
 
     def _wait_broadcast(self, vector: Tensor) -> None:

@@ -24,6 +24,7 @@ from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
 from lasgd.library.runtime.engine.ddp import DDPGradientSync, GradientSyncedReplica
+from lasgd.library.runtime.engine.offloading import Offloading, starts_on_host
 from lasgd.library.runtime.engine.p2p_worker import P2PWorker
 from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor
@@ -179,7 +180,8 @@ class RankWorkers:
         if plan.program is not None:
             self._extension = plan.program.create_extension(context)
         self.rounds = RoundExecutor(context, self.averager, membership, self._extension)
-        self.communicator = Communicator(context, self.rounds, membership)
+        offloading = Offloading(replica, self.averager, _may_move_averages(plan))
+        self.communicator = Communicator(context, self.rounds, membership, offloading)
 
     def _create_step_components(self) -> None:
         """Creates the components that are called at every optimizer step."""
@@ -217,6 +219,7 @@ class RankWorkers:
             plan.group,
             plan.role.averaged,
             frozen,
+            self.context.replica.reader,
             self.context.lifecycle,
             self.context.peer_stats,
             transfer_timeout_s=plan.config.start_timeout_s,
@@ -375,7 +378,7 @@ class RankWorkers:
             self.override.set_members(members)
 
     def _set_layout(self, layout: FlatLayout) -> None:
-        self.averager.set_layout(layout)
+        self.averager.follow_replica()
         self.context.means.set_layout(layout)
 
     def _add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
@@ -418,19 +421,26 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
     )
 
 
+def _may_move_averages(plan: RunPlan) -> bool:
+    # Baselines use their replica on several threads, and have no moment between two rounds.
+    return plan.config.averages_on == "auto" and plan.algorithm.supports_fragments
+
+
 def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
     """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
     algorithm = plan.algorithm
     fragments = algorithm.fragments(plan.config.fragments)
     if fragments == "auto":
         fragments = fewest_fragments(algorithm.min_fragments, plan.layout.size)
+    may_move = _may_move_averages(plan)
+    on_host = starts_on_host(plan.layout, plan.config.averages_on, fragments, may_move)
     replica_class = GradientSyncedReplica if plan.config.ddp else Replica
     return replica_class(
         plan.layout,
         RankCounters(plan.batch_size, plan.group.rank),
         fragments,
         keeps_mean=algorithm.supports_fragments or plan.group.policy.survives_lost_rank,
-        averages_on_host=plan.config.averages_on == "host",
+        averages_on_host=on_host,
         sends_from_device=sends_from_device,
         hooks=hooks,
     )

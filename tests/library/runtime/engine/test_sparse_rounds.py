@@ -16,7 +16,7 @@ from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import PeerError
 from lasgd.library.core import end_plan, run_state
 from lasgd.library.core.communication_controller import CommunicationController
-from lasgd.library.core.compressed_all_reduce import CompressedSegment
+from lasgd.library.core.compressed_all_reduce import CompressedRound
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from scripted_network import ScriptedNetwork, ScriptedTransport
 
@@ -167,14 +167,14 @@ def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
 
 
 def test_an_invalid_payload_stops_all_ranks_and_its_receiver_names_the_sender(monkeypatch):
-    encode = CompressedSegment.__init__
+    encode = CompressedRound.__init__
 
     def damaging(self, all_reduce, *arguments):
         encode(self, all_reduce, *arguments)
         if all_reduce.rank == 2:
-            self.outgoing[0][:2] = 255
+            self.rows(self.blocks).outgoing[0][:2] = 255
 
-    monkeypatch.setattr(CompressedSegment, "__init__", damaging)
+    monkeypatch.setattr(CompressedRound, "__init__", damaging)
     errors = train([create_model() for _ in range(RANKS)])
     assert all(isinstance(error, PeerError) for error in errors)
     # the others may fail before they hear of it

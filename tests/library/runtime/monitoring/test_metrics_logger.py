@@ -11,6 +11,7 @@ import torch
 from helpers import LIMIT_S, alone, small_model, train_step
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.runtime.monitoring import metrics_logger as module
+from simulated_devices import on_devices
 
 
 class ListSink:
@@ -142,13 +143,11 @@ def test_without_sinks_and_logged_numbers_there_is_no_thread(rank):
     assert rank[-1].runtime.metrics_logger._thread is None
 
 
-def test_a_device_tensor_is_logged_with_the_value_that_it_had_at_the_call(rank):
-    class DeviceTensor(torch.Tensor):
-        device = torch.device("cuda")
-
+@on_devices("cuda", "mps")
+def test_a_device_tensor_is_logged_with_the_value_that_it_had_at_the_call(rank, device):
     *_, averaging = rank
     averaging.runtime.metrics_logger.add_sink(sink := ListSink())
-    running_loss = torch.tensor(3.0).as_subclass(DeviceTensor)
+    running_loss = torch.tensor(3.0, device=device)
     averaging.log(loss=running_loss)
     running_loss.zero_()
     averaging.close()

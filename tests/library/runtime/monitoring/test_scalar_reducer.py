@@ -15,6 +15,8 @@ from helpers import alone, raise_any, run_attached, small_model, train_step
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
+from shared import simulated_device
+from simulated_devices import on_devices
 
 
 def reducers(n: int) -> list[ScalarReducer]:
@@ -74,17 +76,13 @@ def test_a_sum_keeps_the_value_of_a_departed_rank_and_a_mean_does_not():
     )
 
 
-def test_a_cuda_tensor_counts_once_its_copy_has_finished(monkeypatch):
-    class OnCuda(torch.Tensor):
-        is_cuda = True
-
-    event = SimpleNamespace(is_done=False, query=lambda: event.is_done, synchronize=lambda: None)
-    monkeypatch.setattr(
-        torch.cuda, "current_stream", lambda _: SimpleNamespace(record_event=lambda: event)
-    )
+@on_devices("cuda")
+def test_a_gpu_tensor_counts_once_its_copy_has_finished(device):
+    simulated_device.settings.latency_s = math.inf
     [rank] = reducers(1)
-    assert rank.reduce("loss", torch.tensor(2.0).as_subclass(OnCuda), "sum") == 0
-    event.is_done = True
+    assert rank.reduce("loss", torch.full((), 2.0, device=device), "sum") == 0
+    assert not simulated_device.costs_by_thread["MainThread"]["synchronizations"]
+    torch.accelerator.synchronize()
     assert rank.reduce("loss", None, "sum") == 2
 
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+import math
 
 import torch
 
 from lasgd.library.runtime.optimizer.optimizer_hooks import SkippedStepCounter
+from shared import simulated_device
+from simulated_devices import on_devices
 
 
-def test_the_event_is_recorded_on_the_device_of_the_flag_not_on_the_current_device(monkeypatch):
-    event = Mock()
-    monkeypatch.setattr(torch, "empty", Mock())  # pinning needs a GPU
-    monkeypatch.setattr(torch.cuda, "Event", lambda: event)
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda device="cuda:0": f"stream of {device}")
-    SkippedStepCounter().add([Mock(is_cuda=True, device="cuda:1")])
-    event.record.assert_called_once_with("stream of cuda:1")
+@on_devices("cuda", "xpu")
+def test_a_skipped_step_is_counted_once_its_flag_has_arrived(device):
+    simulated_device.settings.latency_s = math.inf
+    counter = SkippedStepCounter()
+    counter.add([torch.ones((), device=device)])
+    assert counter.pop() == 0
+    assert not simulated_device.costs_by_thread["MainThread"]["synchronizations"]
+    torch.accelerator.synchronize()
+    assert counter.pop() == 1

@@ -198,8 +198,8 @@ class RankGroup:
     ) -> float:
         """Sums the status header, and scatters, reduces and gathers one or more segments.
 
-        A transport with a method of this name overlaps the segments. On any other they run one
-        after the other. Returns the completion time.
+        A transport with a method of this name overlaps the segments. Any other scatters all of them
+        first. Returns the completion time.
         """
         collective = getattr(self.transport, "wait_scatter_gather", self._wait_segments)
         return self._run(collective, header, segments, timeout_s)
@@ -210,17 +210,19 @@ class RankGroup:
         transport = self.transport
         arrived_s = 0.0
         deadline_s = time.perf_counter() + timeout_s
-        for outgoing, incoming, reduce, gathered in segments:
-            transport.wait_all_to_all(header, outgoing, incoming, timeout_s)
+        for segment in segments:
+            transport.wait_all_to_all(header, segment.outgoing, segment.incoming, timeout_s)
+            # The first segment has summed the header. The others send a minimal placeholder.
+            header = header.new_zeros(self.world_size, 1)
+        for segment in segments:
             try:
-                row = check_row(transport.rank, reduce(), gathered[transport.rank])
+                own = segment.gathered[transport.rank]
+                row = check_row(transport.rank, segment.reduce(), own)
             except PeerError as error:
                 transport.leave(str(error))  # the other members are waiting for this row
                 raise
             remaining_s = max(MIN_TIMEOUT_S, deadline_s - time.perf_counter())
-            arrived_s = transport.wait_all_gather(row, gathered, remaining_s)
-            # The first segment has summed the header. The others send a minimal placeholder.
-            header = header.new_zeros(self.world_size, 1)
+            arrived_s = transport.wait_all_gather(row, segment.gathered, remaining_s)
         return arrived_s
 
     def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:

@@ -42,6 +42,8 @@ class Segment(NamedTuple):
     gathered: Rows
     """Row j is filled with the reduced row of member j. It is not accessed before `reduce` has
     returned."""
+    needs_all_segments: bool = False
+    """Whether `reduce` must not be called until `incoming` has been filled in every segment."""
 
 
 def check_row(sender: int, row: Tensor, target: Tensor) -> Tensor:

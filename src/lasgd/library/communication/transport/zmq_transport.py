@@ -267,10 +267,13 @@ class ZmqTransport:
         # All segments are queued at once, so that the link stays busy while one is reduced.
         outgoing = [segment.outgoing for segment in segments]
         header_s = self._wait_header(header, outgoing, segments[0].incoming)
+        num_received = 1  # the first segment has arrived with the header
         for index, segment in enumerate(segments):
-            if index > 0:  # the first segment has arrived with the header
-                self._wait_rows(_SCATTER, segment.incoming)
-                segment.incoming[self.rank].copy_(segment.outgoing[self.rank])
+            num_needed = len(segments) if segment.needs_all_segments else index + 1
+            for following in segments[num_received:num_needed]:
+                self._wait_rows(_SCATTER, following.incoming)
+                following.incoming[self.rank].copy_(following.outgoing[self.rank])
+                num_received += 1
             self._send_reduced(segment.reduce, segment.gathered)
         for segment in segments:
             self._wait_rows(_GATHER, segment.gathered)

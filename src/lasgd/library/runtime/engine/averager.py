@@ -5,17 +5,19 @@ core/compressed_all_reduce.py has the arithmetic of compressed rounds. This modu
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.base import Segment
@@ -26,8 +28,7 @@ from lasgd.library.core.algorithm_requests import (
     RoundPurpose,
 )
 from lasgd.library.core.codecs import Codec
-from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, CompressedSegment
-from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, CompressedRound
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField
@@ -101,15 +102,18 @@ class Averager:
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         return math.fsum(_weights(header)), arrived_s
 
-    def state(self, copies: bool = True) -> dict[str, Any]:
-        """Returns the averager's checkpoint state, which is empty without compression."""
-        return {}
+    @property
+    def reference(self) -> Tensor | None:
+        """The flat mean against which differences are encoded, or None without compression."""
+        return None
 
-    def load_state(self, state: dict[str, Any]) -> None:
-        """Restores a checkpoint state, which must be equal on all ranks, before the first round."""
+    @property
+    def is_transferring(self) -> bool:
+        """Whether the latest mean is being sent or received, and so must stay where it is."""
+        return self.mean_transfer is not None and self.mean_transfer.is_active
 
-    def set_layout(self, layout: FlatLayout) -> None:
-        """Adapts to a change of the averaged parameters."""
+    def follow_replica(self) -> None:
+        """Continues with the replica's latest mean, which has a new layout or a new device."""
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the checksum and the communication buffers after a membership change."""
@@ -133,10 +137,9 @@ class CompressingAverager(Averager):
         self._run_state = run_state
         # Values are compressed where the residual is, so only the codes pass through the host.
         assert replica.sends_from_device
-        self._host_codes = StagingBuffer(replica.fences.host_buffer)
         latest = replica.parameters(replica.store.share_mean())
         replica.fences.after_training()  # orders the communicator's first access after that copy
-        self._all_reduce = CompressedAllReduce(group.rank, group.members, latest)
+        self._all_reduce = CompressedAllReduce(group.rank, group.members, latest, replica.fences)
         self._transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
         self.mean_transfer = self._transfer
 
@@ -238,11 +241,15 @@ class CompressingAverager(Averager):
         cycle = run_state.round // len(self._replica.fragments)
         shares = RoundShares(run_state.periods, cycle, parameters)
 
-        segments = self._encode(codec, sent, shares)
-        arrived_s = self._wait_segments(segments, header, timeout_s)
+        encoded = self._encode(codec, sent, shares)
+        if encoded is None:
+            _, arrived_s = group.wait_all_reduce(header, torch.empty(0), timeout_s)
+            gathered = torch.empty(0, dtype=torch.uint8)
+        else:
+            arrived_s = self._wait_exchanged(codec, encoded, header, timeout_s)
+            gathered = encoded.gathered
         if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
-        gathered = [row for segment in segments for row in segment.gathered]
 
         buffers = None
         if is_sparse:
@@ -258,8 +265,8 @@ class CompressingAverager(Averager):
         # The latest mean changes only after the last communication that can fail, so that a failed
         # round leaves it as it was.
         def update() -> Tensor:
-            for segment in segments:
-                segment.finish()
+            if encoded is not None:
+                encoded.finish()
             mean = self._all_reduce.latest[sent.begin : end]
             if buffers is not None:
                 buffers.write(mean[parameters:])
@@ -267,8 +274,7 @@ class CompressingAverager(Averager):
                 self._transfer.remember(sent.begin, parameters, gathered)
             return mean
 
-        round_bytes = sum(row.nbytes for row in gathered)
-        mean = self._transfer.wait_updated(update, sent.begin, round_bytes, timeout_s)
+        mean = self._transfer.wait_updated(update, sent.begin, gathered.nbytes, timeout_s)
         result = AllReduceResult(
             mean,
             header,
@@ -280,53 +286,54 @@ class CompressingAverager(Averager):
 
     def _encode(
         self, codec: Codec, sent: AllReduceInput, shares: RoundShares
-    ) -> list[CompressedSegment]:
+    ) -> CompressedRound | None:
+        """Returns None for a sparse round of a fragment that consists of buffers only."""
         if codec.name == "sparse":
             # This codec leaves out the model's buffers, because it could make a variance negative.
             parameters = sent.values.numel() - sent.buffers
             sent = replace(sent, values=sent.values[:parameters])
-        is_pipelined = bool(self._group.links())  # Gloo reports no links
-        min_bytes = PIPELINED_SEGMENT_BYTES if is_pipelined else SEQUENTIAL_SEGMENT_BYTES
-        count = min(MAX_SEGMENTS, max(1, self._row_bytes(codec) // min_bytes))
-        return self._all_reduce.encode(
-            codec, sent, shares, count, self._replica.store.max_fragment_size
-        )
+        if not sent.values.numel():
+            return None
+        return self._all_reduce.encode(codec, sent, shares, self._replica.store.max_fragment_size)
 
     def _row_bytes(self, codec: Codec) -> int:
         """Returns the encoded size of one rank's share of the largest fragment."""
         elements = self._replica.store.max_fragment_size
         return elements * codec.block_bytes // (codec.block * self._group.world_size)
 
-    def _wait_segments(
-        self, segments: Sequence[CompressedSegment], header: Tensor, timeout_s: float
+    def _split_blocks(self, codec: Codec, blocks: range) -> list[range]:
+        """Returns the blocks of each segment."""
+        is_pipelined = bool(self._group.links())  # Gloo reports no links
+        min_bytes = PIPELINED_SEGMENT_BYTES if is_pipelined else SEQUENTIAL_SEGMENT_BYTES
+        count = min(MAX_SEGMENTS, len(blocks), max(1, self._row_bytes(codec) // min_bytes))
+        boundaries = [len(blocks) * index // count for index in range(count + 1)]
+        return list(itertools.starmap(range, itertools.pairwise(boundaries)))
+
+    def _wait_exchanged(
+        self, codec: Codec, encoded: CompressedRound, header: Tensor, timeout_s: float
     ) -> float:
-        """Scatters, reduces and gathers the rows of all segments. Returns the arrival time."""
-        if not segments:  # a sparse round of a fragment that consists of buffers only
-            _, arrived_s = self._group.wait_all_reduce(header, torch.empty(0), timeout_s)
-            return arrived_s
-        mirror = _HostMirror(
-            self._all_reduce.codes, self._host_codes, self._replica.fences.is_on_host
-        )
+        """Scatters, reduces and gathers the rows of a round. Returns the arrival time."""
+        own_index = self._group.members.index(self._group.rank)
+        # A CPU reduces one segment while the next travels. A GPU reduces all of them at once,
+        # because it is fast, and each result costs kernel launches and a synchronization.
+        is_batched = not self._replica.fences.is_on_host
 
-        def reduce(segment: CompressedSegment) -> Tensor:
-            # The transport calls this once the header and the segment's incoming rows are here.
-            mirror.to_device(segment.incoming)
-            row = self._abort_on_error(partial(segment.reduce, _weights(header)))
-            return mirror.to_host([row])[0]
+        def reduce(blocks: range, own_row: Tensor) -> Tensor:
+            if not is_batched:
+                self._abort_on_error(partial(encoded.reduce, _weights(header), blocks))
+            elif blocks.start == 0:
+                self._abort_on_error(partial(encoded.reduce, _weights(header), encoded.blocks))
+            return own_row
 
-        host_segments = []
-        for segment in segments:
-            outgoing = mirror.to_host(segment.outgoing)
-            incoming = mirror.views(segment.incoming)
-            gathered = mirror.views(segment.gathered)
-            host_segments.append(Segment(outgoing, incoming, partial(reduce, segment), gathered))
-        arrived_s = self._group.wait_scatter_gather(header, host_segments, timeout_s)
+        segments = []
+        for blocks in self._split_blocks(codec, encoded.blocks):
+            outgoing, incoming, gathered = encoded.rows(blocks)
+            reduce_segment = partial(reduce, blocks, gathered[own_index])
+            segments.append(Segment(outgoing, incoming, reduce_segment, gathered, is_batched))
+        arrived_s = self._group.wait_scatter_gather(header, segments, timeout_s)
 
-        all_gathered = [row for segment in host_segments for row in segment.gathered]
-        self.checksum = checksum_if_cheap(all_gathered, header)
-        for segment in segments:
-            mirror.to_device(segment.gathered)
-            self._abort_on_error(segment.check_gathered)
+        self.checksum = checksum_if_cheap([encoded.gathered.view(-1)], header)
+        self._abort_on_error(encoded.check_gathered)
         return arrived_s
 
     def _abort_on_error(self, check: Callable[[], T]) -> T:
@@ -345,8 +352,11 @@ class CompressingAverager(Averager):
     ) -> _AveragedBuffers:
         """Averages the blocks of the model's buffers that have changed on any rank, in fp32."""
         end = sent.begin + sent.values.numel()
-        own = sent.values[-sent.buffers :]
-        latest = self._all_reduce.latest[end - sent.buffers : end]
+        # On a GPU, one copy is cheaper than a synchronization for each block.
+        both = [sent.values[-sent.buffers :], self._all_reduce.latest[end - sent.buffers : end]]
+        if not self._replica.fences.is_on_host:
+            both = torch.stack(both).cpu()
+        own, latest = both
         block_size = max(MIN_BUFFER_BLOCK, sent.buffers // MAX_BUFFER_BLOCKS)
         own_blocks = own.split(block_size)
 
@@ -361,15 +371,16 @@ class CompressingAverager(Averager):
 
         changed_blocks = [own_blocks[index] for index in changed]
         total = torch.cat([own[:0], *changed_blocks])  # `cat` rejects an empty list
-        total = total.cpu().mul_(sent.weight)
+        total.mul_(sent.weight)
         if changed:
             placeholder = _placeholder_header(header)
             _, arrived_s = self._group.wait_all_reduce(placeholder, total, timeout_s)
 
         def write(target: Tensor) -> None:
-            means = total.div_(math.fsum(_weights(header))).split(block_size)
+            means = total.div_(math.fsum(_weights(header)))
+            means = devices.to_device(means, target.device)
             # An empty tensor splits into one block, so the lengths may differ.
-            for index, mean in zip(changed, means, strict=False):
+            for index, mean in zip(changed, means.split(block_size), strict=False):
                 target[index * block_size : (index + 1) * block_size].copy_(mean)
 
         return _AveragedBuffers(write, votes.nbytes + total.nbytes, arrived_s)
@@ -417,78 +428,26 @@ class CompressingAverager(Averager):
         # Each peer gets an equal share twice, in the scatter and in the gather.
         return 2 * self._replica.layout.size / (self._group.world_size * bytes_per_s)
 
-    # Changes of the layout or the members, and checkpoints
+    # Changes of the layout, the device or the members
 
-    def set_layout(self, layout: FlatLayout) -> None:
-        """Converts the latest mean to `layout`.
+    @property
+    def reference(self) -> Tensor:
+        """The flat mean against which differences are encoded."""
+        return self._all_reduce.latest
 
-        It is equal on all ranks again after a cycle of full-precision rounds.
+    def follow_replica(self) -> None:
+        """Continues with the replica's latest mean, which has a new layout or a new device.
+
+        After a change of the layout, a cycle of full-precision rounds makes it equal on all ranks.
         """
         self._transfer.end()  # its pieces are views of the old vector
-        with self._replica.fences.side_stream():
-            old = self._all_reduce.latest
-            new = layout.convert(old, layout.of(old), self._replica.store.share_mean())
-            self._all_reduce.replace_mean(new)
+        self._all_reduce.free_buffers()
+        self._all_reduce.replace_mean(self._replica.store.share_mean())
 
     def set_members(self, members: Sequence[int]) -> None:
         """Reassigns the chunks to `members`, and discards the communication buffers."""
         super().set_members(members)
-        self._host_codes.release()
         self._all_reduce.set_members(members)
-
-    def state(self, copies: bool = True) -> dict[str, Any]:
-        """Returns a flat CPU copy of the latest mean, for a checkpoint.
-
-        Without `copies`, it returns the mean itself, and only while rounds are sparse. Sending it
-        again after resuming would then be slow.
-        """
-        if copies:
-            with self._replica.fences.side_stream():
-                return {"latest_mean": self._all_reduce.latest.to("cpu", copy=True)}
-        # Checkpoints store their tensors in the initial layout.
-        has_initial_layout = self._replica.layout is self._replica.initial_layout
-        if self._run_state.wire == "sparse" and has_initial_layout:
-            return {"latest_mean": self._all_reduce.latest}
-        return {}
-
-    def load_state(self, state: dict[str, Any]) -> None:
-        """Restores the latest mean, against which differences are encoded, from a checkpoint."""
-        if "latest_mean" in state:
-            with self._replica.fences.side_stream():
-                self._all_reduce.latest.copy_(state["latest_mean"])
-
-
-class _HostMirror:
-    """Host memory with the same layout as a round's codes, because transports need CPU tensors.
-
-    A row is a slice of the codes. If they are on the host already, nothing is copied.
-    """
-
-    def __init__(self, codes: Tensor, buffer: StagingBuffer, is_on_host: bool):
-        self._is_on_host = is_on_host
-        self._memory = codes if is_on_host else buffer.view_like(codes, codes.numel())
-
-    def views(self, rows: Sequence[Tensor]) -> list[Tensor]:
-        """Returns the host memory of `rows`, without copying their values."""
-        views = []
-        for row in rows:
-            begin = row.storage_offset()
-            views.append(self._memory[begin : begin + len(row)])
-        return views
-
-    def to_host(self, rows: Sequence[Tensor]) -> list[Tensor]:
-        """Copies `rows` to their host memory, and returns that."""
-        views = self.views(rows)
-        if not self._is_on_host:
-            for view, row in zip(views, rows, strict=True):
-                view.copy_(row)
-        return views
-
-    def to_device(self, rows: Sequence[Tensor]) -> None:
-        """Overwrites `rows` with their host memory."""
-        if not self._is_on_host:
-            for row, view in zip(rows, self.views(rows), strict=True):
-                row.copy_(view)
 
 
 def _weights(header: Tensor) -> list[float]:

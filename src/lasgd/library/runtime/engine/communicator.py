@@ -33,6 +33,7 @@ from lasgd.library.core.algorithm_requests import (
 )
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
+from lasgd.library.runtime.engine.offloading import Offloading
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent
@@ -66,7 +67,13 @@ class Communicator(BackgroundComponent):
     An exception from `_run` becomes the failure of the lifecycle (lifecycle/phase.py).
     """
 
-    def __init__(self, context: RankContext, rounds: RoundExecutor, membership: MembershipManager):
+    def __init__(
+        self,
+        context: RankContext,
+        rounds: RoundExecutor,
+        membership: MembershipManager,
+        offloading: Offloading,
+    ):
         coroutine = None
         if context.algorithm.communicate is not None:
             coroutine = context.algorithm.communicate(context.replica, context.run_state)
@@ -83,6 +90,7 @@ class Communicator(BackgroundComponent):
         self._run_state = context.run_state
         self._rounds = rounds
         self._membership = membership
+        self._offloading = offloading
         self._is_first_round = True
         self._seen_checkpoint = 0  # the newest checkpoint that was due before the previous round
 
@@ -151,6 +159,7 @@ class Communicator(BackgroundComponent):
         self._enter_ending_if_agreed()
         if not self._is_active():
             return StopResponse()
+        self._offloading.update()
         return None
 
     def _wait_checkpoint_saved(self) -> None:

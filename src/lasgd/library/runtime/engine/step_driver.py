@@ -115,8 +115,7 @@ class StepDriver:
         `skipped` is the number of steps since the previous call that have trained on no new batch,
         for example because a GradScaler has skipped them.
         """
-        # On a GPU the step has only been enqueued. The communicator's stream waits for this fence.
-        self._replica.fences.after_training()
+        self._replica.reader.serve()
 
         # The step is counted first, because the algorithm may send the counters in a round.
         self._timer.step_done(now_s)

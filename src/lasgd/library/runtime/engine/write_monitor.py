@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot, memory_key
+from lasgd.library.core.write_detector import NamesGetter
 from lasgd.library.core.write_reporter import REPEAT_COUNT
 from lasgd.library.runtime.engine.rank_context import RankContext
 
@@ -86,6 +87,13 @@ class WriteMonitor:
             self._replica.write_rounds.start_detecting()
         else:
             self.accept()
+
+    def start_changed(self) -> NamesGetter:
+        """Like `changed_tensors`, but only its result waits for the device."""
+        writes = self._replica.writes
+        if writes is None or not self._checks_steps:
+            return list
+        return writes.start_changed()
 
     def changed_tensors(self) -> list[TensorSlot]:
         """Returns the tensors that have changed since the latest step. Synchronizes."""

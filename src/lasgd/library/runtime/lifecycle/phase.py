@@ -15,7 +15,8 @@ import threading
 from collections.abc import Callable
 from enum import Enum
 
-from lasgd.library.common.errors import InternalError, LasgdError, PeerError
+from lasgd.library.common import devices
+from lasgd.library.common.errors import ConfigurationError, InternalError, LasgdError, PeerError
 from lasgd.library.core.run_state import SharedRunState
 
 
@@ -99,7 +100,14 @@ class RunLifecycle:
         """Stores an `error` of the thread named `source` as this rank's failure, if it has none."""
         failure = error
         # Unexpected exceptions must reach the training thread too.
-        if not isinstance(failure, LasgdError):
+        if devices.is_out_of_memory(error):
+            failure = ConfigurationError(
+                f"{self.where}: the GPU has run out of memory in {source}. Set the environment "
+                "variable LASGD_AVERAGES_ON=host, or averages_on='host', to keep averaging off "
+                "the GPU, or use a smaller batch"
+            )
+            failure.__cause__ = error
+        elif not isinstance(failure, LasgdError):
             failure = InternalError(
                 f"{self.where}: {source} stopped: {type(error).__name__}: {error}"
             )

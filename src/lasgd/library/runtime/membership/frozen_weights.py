@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from torch import Tensor, nn
 
-from lasgd.library.common.errors import MalformedMessageError, PeerError
+from lasgd.library.common.errors import LasgdError, MalformedMessageError, PeerError
 from lasgd.library.common.protocol import RandomId, Rank, decode, encode, require
 from lasgd.library.communication.network.message_stream import Message
 from lasgd.library.communication.network.messenger import Contact, Messenger
@@ -26,6 +26,7 @@ from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
+from lasgd.library.core.model_reader import ModelReader
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
@@ -118,6 +119,7 @@ class FrozenWeightServer(BackgroundComponent):
         group: RankGroup,
         model: nn.Module,
         tensors: Sequence[Tensor],
+        reader: ModelReader,
         lifecycle: RunLifecycle,
         peer_stats: RankStatusHistory,
         *,
@@ -130,6 +132,7 @@ class FrozenWeightServer(BackgroundComponent):
         self._transfer_timeout_s = transfer_timeout_s
         self._close_timeout_s = close_timeout_s
         self._tensors = tensors
+        self._reader = reader
         self._buffer_owners: dict[int, tuple[nn.Module, str]] = {}  # by the buffer's `id`
         for module in model.modules():
             for name, buffer in module.named_buffers(recurse=False):
@@ -174,9 +177,11 @@ class FrozenWeightServer(BackgroundComponent):
         round_s = float(self._peer_stats.latest[:, RankStatusField.ROUND_S].min())
         # A round passes the link's queue twice, so the transfer prolongs it by at most a half.
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))
-        with contextlib.suppress(PeerError):  # the joining rank reports it, or tries another member
+        with contextlib.suppress(LasgdError):  # the joining rank reports it, or tries another one
             timeout_s = self._transfer_timeout_s
             tensors = [self._current(tensor) for tensor in self._tensors]
+            if self._reader.needs_training_thread:
+                tensors = self._reader.wait_on_host(tensors, timeout_s)
             wait_resized(pair, tensors, may_be_source=True, timeout_s=timeout_s)
             wait_broadcast(pair, tensors, timeout_s, what="frozen weights")
         messenger.limit_queueing(name, math.inf)

@@ -132,14 +132,13 @@ class MeanTransfer:
                 scales.append((slot.begin, slot.end, 2.0 ** exponents[slot.name]))
         return scales
 
-    def remember(self, begin: int, elements: int, rows: Sequence[Tensor]) -> None:
-        """Keeps the gathered `rows` of the current sparse round, for ranks that may miss it."""
+    def remember(self, begin: int, elements: int, codes: Tensor) -> None:
+        """Keeps the gathered `codes` of the current sparse round, for ranks that may miss it."""
         if not self._group.policy.survives_lost_rank:
             return
         prefix = _UPDATE.pack(begin, elements, self._run_state.round_format.controller.index_bits)
-        codes = b"".join(row.cpu().numpy().data for row in rows)
         number = self._run_state.round + 1  # the run state has not counted this round yet
-        self._updates.append((number, prefix + codes))
+        self._updates.append((number, prefix + codes.numpy().tobytes()))
 
     def end(self, keeps_copy: bool = False) -> None:
         """Abandons the transfers, and lets `all_reduce` update the replica's latest mean again.
@@ -187,6 +186,12 @@ class MeanTransfer:
         # The replica's latest mean changes only now, because a returning rank measures its progress
         # from it.
         return self._replica_mean[begin : begin + mean.numel()].copy_(mean)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether pieces of the reference may still be sent or received."""
+        has_pieces = any(missing is None or missing for missing in self._missing.values())
+        return has_pieces or self._is_receiving
 
     @property
     def _is_receiving(self) -> bool:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.model_fingerprint import sampling_stride
 from lasgd.library.core.rank_counters import RankRequestFlags
@@ -31,8 +32,9 @@ def sample_elements(tensor: Tensor) -> Tensor:
     """Returns SAMPLED_ELEMENTS float32 values from all over a dense `tensor` that is not empty."""
     size = tensor.numel()
     stride = sampling_stride(size, SAMPLED_ELEMENTS)
-    positions = [index * stride % size for index in range(SAMPLED_ELEMENTS)]
-    return tensor.detach().as_strided((size,), (1,))[positions].float()
+    positions = torch.arange(SAMPLED_ELEMENTS, device=devices.CPU).mul_(stride).remainder_(size)
+    flat = tensor.detach().as_strided((size,), (1,))
+    return flat.index_select(0, devices.to_device(positions, tensor.device)).float()
 
 
 def _top_module(name: str) -> str:
@@ -81,7 +83,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._trainable: list[str] = []  # frozen until recently; the communicator reads it
         self._ignored: frozenset[str] = frozenset()
         self._samples: Tensor | None = None
-        self._has_changed: Tensor | None = None  # on the model's device; the communicator reads it
+        self._has_changed: devices.HostCopy | None = None  # the communicator reads it
 
     def ignore(self, names: Iterable[str]) -> None:
         """Stops reporting these frozen parameters when the script changes them."""
@@ -104,10 +106,7 @@ class TrainedParameterMonitor(RuntimeComponent):
 
     def _compare(self) -> None:
         if self._samples is not None:
-            has_changed = (self._sample() != self._samples).any(1)
-            # The fence precedes the assignment, after which the communicator may read the tensor.
-            self._replica.fences.after_training()
-            self._has_changed = has_changed
+            self._has_changed = devices.HostCopy((self._sample() != self._samples).any(1))
 
     def find(self, is_last: bool = False) -> dict[str, bool]:
         """Returns the parameters to add to the layout, and whether an optimizer trains each.
@@ -163,9 +162,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         has_changed = self._has_changed  # read once, because the training thread replaces it
         if has_changed is None:
             return []
-        with self._replica.fences.side_stream():
-            self._replica.fences.before_communicator_access()
-            changed = compress(self._watched, has_changed.tolist())
+        changed = compress(self._watched, has_changed.wait().tolist())
         return [name for name in changed if name not in self._ignored]
 
     def _select_begun(self, changed: list[str]) -> list[str]:

@@ -1,8 +1,7 @@
 """Forwards run statistics and the script's metrics to files and experiment trackers.
 
-The training thread only queues values. A background thread reads them once per second,
-synchronizing with the GPU if necessary, and passes them to the sinks, which may be slow or fail
-without affecting training.
+The training thread only queues values. A background thread reads them once per second, and passes
+them to the sinks, which may be slow or fail without affecting training.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor
 
+from lasgd.library.common.devices import HostCopy
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -101,12 +100,10 @@ class MetricsLogger(RuntimeComponent):
         self._failed: set[int] = set()  # the ids of the objects whose failure has been reported
 
         # The training thread appends and the logging thread pops, which needs no lock on a deque.
-        # Each call of `log`: its metrics, and the CUDA stream that computes them.
-        self._logged: deque[tuple[dict[str, Any], Any]] = deque(maxlen=MAX_QUEUED)
-        # Each evaluation: the run's samples and seconds, followed by the same.
-        self._evaluations: deque[tuple[int, float, Mapping[str, Any], Any]] = deque(
-            maxlen=MAX_QUEUED
-        )
+        # The metrics of each call of `log`, as floats or as copies from a GPU.
+        self._logged: deque[dict[str, Any]] = deque(maxlen=MAX_QUEUED)
+        # Each evaluation: the run's samples and seconds, and its metrics.
+        self._evaluations: deque[tuple[int, float, Mapping[str, Any]]] = deque(maxlen=MAX_QUEUED)
 
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
@@ -126,7 +123,6 @@ class MetricsLogger(RuntimeComponent):
 
         Blocks only after `close`.
         """
-        stream = None
         for name, value in metrics.items():
             if type(value) is float:
                 continue
@@ -134,17 +130,12 @@ class MetricsLogger(RuntimeComponent):
                 metrics[name] = to_float(name, value)
                 continue
             check_scalar("log", name, value)
-            if value.device.type == "cpu":
-                metrics[name] = value.item()
-                continue
-            # item() would synchronize. The clone is needed because the caller may modify the tensor
-            # before the logging thread reads it.
-            metrics[name] = value.detach().clone()
-            stream = torch.cuda.current_stream(value.device) if value.is_cuda else None
+            # On a GPU, `item` would synchronize.
+            metrics[name] = value.item() if value.is_cpu else HostCopy(value)
 
         if not metrics.keys().isdisjoint(EVALUATION_METRICS):
-            self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics, stream))
-        self._logged.append((metrics, stream))
+            self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics))
+        self._logged.append(metrics)
         self._start_thread()
         if self._closing.is_set():
             # Scripts log their final evaluation after the run. This thread writes it, once the
@@ -199,24 +190,19 @@ class MetricsLogger(RuntimeComponent):
                 self._call_guarded(sink, functools.partial(sink.add, entry))
 
     def _read_logged(self) -> dict[str, float]:
-        series: dict[str, list[Any]] = {}
-        stream = None
+        series: dict[str, list[float]] = {}
         # Entries that arrive meanwhile are left for the next interval, so the loop always ends.
         for _ in range(len(self._logged)):
-            metrics, metrics_stream = self._logged.popleft()
-            stream = metrics_stream or stream
-            for name, value in metrics.items():
-                series.setdefault(name, []).append(value)
-        with _stream_context(stream):
-            return {name: _mean(values) for name, values in series.items()}
+            for name, value in self._logged.popleft().items():
+                series.setdefault(name, []).append(_wait_float(value))
+        return {name: sum(values) / len(values) for name, values in series.items()}
 
     def _read_evaluations(self) -> list[LoggedEvaluation]:
         evaluations = []
         for _ in range(len(self._evaluations)):
-            samples, elapsed_s, metrics, stream = self._evaluations.popleft()
+            samples, elapsed_s, metrics = self._evaluations.popleft()
             names = [name for name in EVALUATION_METRICS if name in metrics]
-            with _stream_context(stream):
-                values = {name: float(metrics[name]) for name in names}
+            values = {name: _wait_float(metrics[name]) for name in names}
             evaluations.append(LoggedEvaluation(samples, elapsed_s, **values))
         return evaluations
 
@@ -229,13 +215,6 @@ class MetricsLogger(RuntimeComponent):
                 self._failed.add(id(source))
                 description = str(error) or type(error).__name__
                 self.warn(f"{description}; training continues")
-
-
-def _stream_context(stream: Any) -> contextlib.AbstractContextManager[Any]:
-    """Selects the CUDA `stream` that computes the metrics, so that reads follow its writes."""
-    if stream is None:
-        return contextlib.nullcontext()
-    return torch.cuda.stream(stream)
 
 
 def check_scalar(method: str, name: str, value: Tensor) -> None:
@@ -256,9 +235,7 @@ def to_float(name: str, value: Any) -> float:
     )
 
 
-def _mean(values: list[Any]) -> float:
-    on_device = [value.reshape(()) for value in values if isinstance(value, Tensor)]
-    numbers = [value for value in values if not isinstance(value, Tensor)]
-    if on_device:
-        numbers += torch.stack(on_device).tolist()  # waits for the device once
-    return sum(numbers) / len(numbers)
+def _wait_float(value: float | HostCopy) -> float:
+    if isinstance(value, HostCopy):
+        return float(value.wait())
+    return float(value)

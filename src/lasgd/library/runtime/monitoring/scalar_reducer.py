@@ -21,9 +21,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
+from lasgd.library.common.devices import HostCopy
 from lasgd.library.common.errors import PeerError, unknown_name_error
 from lasgd.library.common.protocol import PositiveCount, Rank, decode_all, encode
 from lasgd.library.communication.rendezvous.group import RankGroup
@@ -51,8 +51,8 @@ class ScalarReducer(RuntimeComponent):
         self._turns: dict[int, bool] = {}
         self._num_received = 0  # distinct pairs of a key and another rank
 
-        # CUDA tensors on their way to the host: the key, the copy, and an event that follows it.
-        self._copies: deque[tuple[int, Tensor, Any]] = deque()
+        # GPU tensors on their way to the host, each with its key.
+        self._copies: deque[tuple[int, HostCopy]] = deque()
         self._script_keys: set[int] = set()  # the keys that this rank's script has used
         self._needs_final_exchange = False
         self._has_ended = False
@@ -96,11 +96,9 @@ class ScalarReducer(RuntimeComponent):
 
     def _publish_tensor(self, key: int, name: str, value: Tensor) -> None:
         check_scalar("all_reduce", name, value)
-        if value.is_cuda and not self._has_ended:
+        if not value.is_cpu and not self._has_ended:
             # Reading it would synchronize the GPU, so it is published once its copy has arrived.
-            copy = value.detach().to("cpu", non_blocking=True)
-            event = torch.cuda.current_stream(value.device).record_event()
-            self._copies.append((key, copy, event))
+            self._copies.append((key, HostCopy(value)))
         else:
             self._publish(key, to_float(name, value.detach()))
 
@@ -196,14 +194,13 @@ class ScalarReducer(RuntimeComponent):
                 self._values[key][rank] = value
 
     def _publish_copies(self, waits: bool) -> None:
-        """Publishes the CUDA tensors that have arrived on the host, or with `waits` all of them."""
+        """Publishes the GPU tensors that have arrived on the host, or with `waits` all of them."""
         while self._copies:
-            key, copy, event = self._copies[0]
-            if not waits and not event.query():
+            key, copy = self._copies[0]
+            if not waits and not copy.is_complete:
                 return
             self._copies.popleft()
-            event.synchronize()
-            self._publish(key, float(copy))
+            self._publish(key, float(copy.wait()))
 
     def _publish(self, key: int, value: float) -> None:
         rank = self._group.rank

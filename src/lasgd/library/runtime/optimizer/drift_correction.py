@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lasgd.library.common import devices
 from lasgd.library.core.flat_layout import real_view
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.outer_momentum import is_normalized
@@ -51,7 +52,8 @@ class DriftCorrection(RuntimeComponent):
     """Corrects the gradients of SGD and Adam-like optimizers.
 
     Once it is active, h takes as much memory as their parameters. Only the communicator writes h.
-    The training thread reads it without a lock, as old and new elements are both valid.
+    The training thread reads it without a lock, as old and new elements are both valid. On MPS,
+    h is on the host, and is copied in every step.
     """
 
     def __init__(
@@ -139,10 +141,15 @@ class DriftCorrection(RuntimeComponent):
             return
         if parameter not in self._states:
             # A learning rate of 0 keeps the communicator away until the zeros have been written.
-            self._states[parameter] = torch.zeros_like(parameter), 0.0
+            device = parameter.device
+            if devices.is_single_threaded(device):
+                device = devices.CPU
+            self._states[parameter] = torch.zeros_like(parameter, device=device), 0.0
+            self._replica.fences.after_training()
             return
         variate, earlier_lr = self._states[parameter]
         self._states[parameter] = variate, max(lr, LR_DECAY * earlier_lr)
+        variate = variate.to(gradient.device)
 
         if not is_normalized(group):
             gradient.sub_(variate, alpha=1 - group["momentum"])

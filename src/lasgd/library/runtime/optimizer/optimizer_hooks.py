@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from lasgd.library.common.devices import HostCopy
 from lasgd.library.common.errors import ConfigurationError
 
 WARN_AFTER_STEPS = 1000
@@ -275,8 +276,7 @@ class SkippedStepCounter:
     """
 
     def __init__(self) -> None:
-        self._count = 0
-        self._in_flight: deque[tuple[torch.cuda.Event, Tensor]] = deque()
+        self._in_flight: deque[HostCopy] = deque()
 
     def add(self, flags: Sequence[Tensor | None]) -> None:
         """Records the `found_inf` flags of one iteration's optimizers.
@@ -290,25 +290,13 @@ class SkippedStepCounter:
             found_inf = tensors[0]
         else:  # the batch is skipped only if all optimizers have skipped their step
             found_inf = torch.stack([flag.reshape(()) for flag in tensors]).amin()
-        if not found_inf.is_cuda:
-            self._count += bool(found_inf.item())
-            return
-        host = torch.empty((), dtype=found_inf.dtype, pin_memory=True)
-        host.copy_(found_inf.reshape(()), non_blocking=True)
-        event = torch.cuda.Event()
-        event.record(torch.cuda.current_stream(found_inf.device))
-        self._in_flight.append((event, host))
+        self._in_flight.append(HostCopy(found_inf))
 
     def pop(self) -> int:
         """Returns the number of skipped steps that have become known since the last call."""
-        while self._in_flight:
-            event, found_inf = self._in_flight[0]
-            if not event.query():
-                break
-            self._in_flight.popleft()
-            self._count += bool(found_inf.item())
-        count = self._count
-        self._count = 0
+        count = 0
+        while self._in_flight and self._in_flight[0].is_complete:
+            count += bool(self._in_flight.popleft().wait().item())
         return count
 
 
