@@ -73,7 +73,9 @@ class EvalSnapshotStore:
         for path in sorted(self.folder.glob("*.safetensors")):
             with safetensors.safe_open(path, framework="pt") as file:
                 metadata = {name: json.loads(text) for name, text in file.metadata().items()}
-                yield EvalSnapshot(file.get_tensor("vector"), **metadata)
+                # The tensor maps the file, which Windows could then not delete.
+                vector = file.get_tensor("vector").clone()
+            yield EvalSnapshot(vector, **metadata)
 
     def remove(self, above: int = -1) -> None:
         """Deletes the snapshots with an index greater than `above`, and the folder if empty."""

@@ -7,7 +7,7 @@ import os
 import signal
 
 from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import signal_handler
+from lasgd.library.common.signals import exit_on_sigint, signal_handler
 from lasgd.library.runtime.fallback_model import FallbackSaver
 from lasgd.library.runtime.launcher_link import LauncherLink
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -24,6 +24,8 @@ class StopSignalHandler(RuntimeComponent):
         self._signal = 0  # the stop signal that has arrived, if any
         self._pid = os.getpid()
         self._handlers = contextlib.ExitStack()
+        # In a command such as `python train.py`, SIGINT still has Python's default handler.
+        self._handlers.enter_context(exit_on_sigint())
         signals = [signal.SIGTERM, signal.SIGINT]
         self._handlers.enter_context(signal_handler(self._on_signal, signals, signal.SIG_DFL))
         runtime.loop.on_iteration(self._after_iteration)

@@ -20,6 +20,9 @@ NAME = {"linux": "Linux", "darwin": "macOS", "win32": "Windows"}.get(sys.platfor
 WORKER_START_METHOD = "fork" if IS_LINUX else "spawn"
 """How data loader workers are started. Windows cannot fork, and on macOS it is unsafe."""
 
+HAS_FULL_TCP_STORE = not IS_WINDOWS
+"""On Windows, PyTorch's TCPStore lacks its default backend, libuv, and cannot adopt a socket."""
+
 NEEDS_TCP_RETRANSMISSION_LIMIT = IS_LINUX
 """Linux retransmits to a dead peer for 15 minutes. Windows gives up sooner by itself, Wine rejects
 the socket option, and ZeroMQ ignores it on macOS."""

@@ -48,6 +48,7 @@ from lasgd.library.communication.transport.failure_reports import (
 )
 from lasgd.library.communication.transport.gloo_process_group import first_line
 from lasgd.library.communication.transport.selection import TransportSelector, prefers_gloo
+from lasgd.library.system.host import HAS_FULL_TCP_STORE
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
@@ -291,7 +292,7 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> St
 
     def connect() -> dist.TCPStore:
         fd = None
-        if is_server and (host, port) not in _bootstrap_servers:
+        if is_server and HAS_FULL_TCP_STORE and (host, port) not in _bootstrap_servers:
             listener = _listen(host, port)
             if listener is not None:
                 fd = listener.detach()  # TCPStore takes ownership
@@ -305,6 +306,7 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> St
             wait_for_workers=False,
             multi_tenant=True,
             master_listen_fd=fd,
+            use_libuv=HAS_FULL_TCP_STORE,
         )
 
     try:
