@@ -58,6 +58,18 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.fixture(autouse=True)
+def skip_without_hash_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skips a test when it creates a HashStore, as those of Gloo do, if PyTorch has none."""
+    import torch.distributed as dist
+
+    def skip() -> None:
+        pytest.skip("PyTorch for Windows has no HashStore")
+
+    if not hasattr(dist, "HashStore"):
+        monkeypatch.setattr(dist, "HashStore", skip, raising=False)
+
+
+@pytest.fixture(autouse=True)
 def seeded_generators() -> None:
     """Gives a test the same random numbers, whichever tests its worker has run before."""
     import numpy as np

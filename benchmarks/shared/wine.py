@@ -42,8 +42,8 @@ _WINE_VARIABLES = {
     "WINEPREFIX": str(_PREFIX),
     "WINEDEBUG": "-all",
     # PyTorch needs functions that only Microsoft's C runtime has. The other entries keep Wine from
-    # offering to install .NET and a browser, and from adding to the user's menus.
-    "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winemenubuilder.exe=",
+    # offering to install .NET and a browser, changing the user's menus, and debugging a crash.
+    "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",
     "KMP_AFFINITY": "disabled",  # Wine 8 lacks a NUMA function that Intel's OpenMP calls
     "LC_ALL": "C.UTF-8",  # the encoding of file names; Python's stays Windows' code page 1252
     "WINEPATH": "Z:" + str(_VIRTUAL_ENVIRONMENT / "Scripts").replace("/", "\\"),

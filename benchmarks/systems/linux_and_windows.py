@@ -92,7 +92,7 @@ def kill_windows_rank(folder: Path, options: Sequence[str]) -> dict[str, Any]:
         windows = machines[1]
         windows.wait_until(lambda: windows.output.count("a slow step") >= 5)
         [pid] = re.findall(r"process (\d+) trains", windows.output)
-        kill = f"import os; os.kill({pid}, 1)"  # on Windows, the second argument is the exit code
+        kill = f"from lasgd.library.system import win32; win32.terminate_process({pid}, 1)"
         subprocess.run(
             [*wine.command("python"), "-c", kill],
             stdout=subprocess.DEVNULL,

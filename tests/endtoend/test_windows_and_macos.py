@@ -21,7 +21,6 @@ from PIL import Image
 
 from lasgd.commands.app import main
 from lasgd.library.run_folder.progress import read_progress
-from lasgd.library.system import signals
 from portable_processes import LIKE_MACOS, started, wait_gone
 
 pytestmark = [
@@ -99,8 +98,12 @@ def lasgd(folder):
 
 
 def kill_as_the_task_manager_does(pid: int) -> None:
-    # On Windows, the second argument is the exit code.
-    os.kill(pid, 1 if sys.platform == "win32" else signals.SIGKILL)
+    if sys.platform == "win32":
+        from lasgd.library.system.win32 import terminate_process
+
+        terminate_process(pid, exit_code=1)
+    else:
+        os.kill(pid, signal.SIGKILL)
 
 
 def test_a_killed_rank_of_an_unchanged_program_is_replaced(lasgd, folder):
@@ -110,7 +113,7 @@ def test_a_killed_rank_of_an_unchanged_program_is_replaced(lasgd, folder):
         run.wait_printed("local rank 0 trains")
         run.wait_printed("local rank 1 trains")
         kill_as_the_task_manager_does(int(re.findall(r"rank 1 trains in (\d+)", run.output)[0]))
-        run.wait_printed("has joined the run")
+        run.wait_printed("rank 2 has joined the run")
         (folder / "hurry").touch()
         run.wait_exit(0)
     assert "rank 1 was killed by SIGKILL; rank 2 replaces it" in run.output

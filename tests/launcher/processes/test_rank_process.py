@@ -71,6 +71,7 @@ def test_a_rank_whose_supervisor_is_gone_already_does_not_run():
     assert (ended.returncode, ended.stdout) == (1, "")
 
 
+@pytest.mark.posix
 @pytest.mark.processes
 def test_ctrl_c_while_a_rank_s_python_starts_ends_it_without_a_traceback(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(

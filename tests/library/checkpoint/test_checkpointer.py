@@ -176,7 +176,7 @@ def test_a_checkpoint_that_one_rank_cannot_read_is_skipped_by_all_and_not_overwr
     assert resume(ranks) == [1, 1]
     newest, older = ranks[0].warnings
     assert newest.startswith("checkpoint 3 was skipped: rank 1: ")
-    assert "000003/rank-1-of-2.pt cannot be read: truncated" in newest
+    assert f"{Path('000003', 'rank-1-of-2.pt')} cannot be read: truncated" in newest
     assert older.startswith("checkpoint 2 was skipped: rank 0: ")
     assert [number for number, _ in complete_checkpoints(folder)] == [1, 2, 3]
     assert [rank.averaging.checkpoint_due for rank in ranks] == [3, 3], (

@@ -353,7 +353,7 @@ def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(capfd):
 def test_an_address_that_is_taken_or_elsewhere_is_named(server):
     host, _, port = server.address.rpartition(":")
     with pytest.raises(
-        ConfigurationError, match=f"cannot listen at {server.address}: Address already in use"
+        ConfigurationError, match=f"cannot listen at {server.address}: .*[Aa]ddress"
     ):
         StoreServer(host, int(port), SECRET)
     with pytest.raises(ConfigurationError, match=r"cannot listen at 203\.0\.113\.7:0"):

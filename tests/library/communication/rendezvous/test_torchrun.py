@@ -59,6 +59,7 @@ def client(port: int) -> dist.TCPStore:
     )
 
 
+@pytest.mark.posix
 def test_the_store_outlives_the_averaging_that_made_it_for_whoever_has_come_for_the_next(port):
     # 1. Rank 0 attaches and finishes.
     # 2. Rank 1 is early and connects to the old server.

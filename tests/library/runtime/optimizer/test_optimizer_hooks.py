@@ -369,6 +369,7 @@ class Numbers(torch.utils.data.Dataset):
         return batch(index, 1)
 
 
+@pytest.mark.posix
 def test_loader_workers_forked_after_the_thread_has_started_neither_hang_nor_step():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -395,6 +396,7 @@ def _step_in_child(averaging, model, optimizer, answers):
     answers.put((averaging.runtime.counters.local_steps, averaging.runtime.lifecycle.phase.value))
 
 
+@pytest.mark.posix
 def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
     context = multiprocessing.get_context("fork")
     model = small_model()
