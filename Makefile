@@ -8,10 +8,19 @@ BIN := .venv/bin
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 # The tests start Python many times, so bytecode caching is always enabled.
 PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python benchmarks/shared/wine.py
+# Python starts slowly under Wine, and on Windows a test that times out ends its whole process.
+WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal --timeout 300 -o faulthandler_timeout=280
+# What depends most on the system. The runs of Linux with Windows are among the slow tests.
+WINE_TESTS := $(addprefix tests/library/,system run_folder checkpoint common recording) \
+	tests/endtoend/test_windows_and_macos.py
 
-.PHONY: install train test test-all check docs wheel
+.PHONY: install windows train test test-all test-wine check docs wheel
 
 install: .venv/installed-dev
+
+windows: .venv/installed-test  ## Windows' Python and PyTorch for Wine, or the reason why that is impossible
+	@$(WINE) install
 
 train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="--samples 20000"
 	@$(BIN)/lasgd train --data digits --ranks 4 $(ARGS)
@@ -21,10 +30,14 @@ test: .venv/installed-test  ## the tests that are not marked `slow`
 	@$(PYTEST) -n 3 --dist worksteal -m "not slow"
 
 # Transformers preprocesses images differently if torchvision is installed, so its models are tested both ways.
-test-all: test install .venv/vision  ## also frameworks, network namespaces, the browser and long runs with faults
+test-all: test install .venv/vision windows  ## also frameworks, network namespaces, Wine, the browser and long runs with faults
 	@$(PYTEST) -n 3 --dist worksteal -m slow
 	@PYTHONPATH="$(CURDIR)/tests/cpu_torchvision:$(CURDIR)/.venv/vision" \
 	$(PYTEST) tests/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
+	@$(WINE_PYTEST) -m "not slow or windows" $(WINE_TESTS)
+
+test-wine: windows  ## the tests of `make test`, with Windows' Python
+	@$(WINE_PYTEST) -m "not slow or windows"
 
 check: install
 	@$(BIN)/ruff check .

@@ -23,6 +23,30 @@ jobs:
       # The script installs three environments, each with the CUDA build of PyTorch and its libraries.
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
-      # Network namespaces need root.
+      # Network namespaces need root. The runner's conda provides Windows' Python for Wine.
       - name: Run all tests and checks
-        run: sudo env "PATH=$PATH" .ci/run
+        run: sudo env "PATH=$PATH:$CONDA/condabin" .ci/run
+
+  other-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-15]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    env:
+      OMP_NUM_THREADS: "1"
+    steps:
+      # The tests compare files with their stored contents.
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m pip install -c constraints.txt -e ".[test]"
+      - name: Run the fast tests, and the commands as a user starts them
+        run: python -m pytest -n 3 --dist worksteal --timeout 300 -m "not slow or windows"
+      - run: lasgd doctor
+        if: ${{ !cancelled() }}
