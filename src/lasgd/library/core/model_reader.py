@@ -6,10 +6,10 @@ which only the training thread may use, the other thread has to ask for the copi
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections import deque
 from collections.abc import Sequence
-from concurrent.futures import Future
 
 from torch import Tensor
 
@@ -23,8 +23,8 @@ class ModelReader:
 
     def __init__(self, fences: StreamFences):
         self._fences = fences
-        self._training_thread = threading.current_thread()
-        self._requests: deque[tuple[Sequence[Tensor], Future[list[Tensor]]]] = deque()
+        self._training_thread = threading.get_ident()
+        self._requests: deque[tuple[Sequence[Tensor], queue.Queue[list[Tensor]]]] = deque()
 
     @property
     def needs_training_thread(self) -> bool:
@@ -37,15 +37,14 @@ class ModelReader:
         Any thread may call it, but not under the replica's lock. Raises LasgdError if the training
         thread is needed, and does not call `serve` within `timeout_s`.
         """
-        if not self.needs_training_thread or threading.current_thread() is self._training_thread:
+        if not self.needs_training_thread or threading.get_ident() == self._training_thread:
             with self._fences.training_stream():
                 return _to_host(tensors)
-        future: Future[list[Tensor]] = Future()
-        self._requests.append((tensors, future))
+        reply: queue.Queue[list[Tensor]] = queue.Queue()
+        self._requests.append((tensors, reply))
         try:
-            return future.result(timeout_s)
-        except TimeoutError:
-            future.cancel()
+            return reply.get(timeout=timeout_s)
+        except queue.Empty:
             raise LasgdError(
                 f"the script has taken no step for {timeout_s:g} s, and only its own thread may "
                 f"read the weights on {self._fences.device.type}"
@@ -57,9 +56,8 @@ class ModelReader:
         The training thread calls it at each step boundary, and whenever it waits for the run.
         """
         while self._requests:
-            tensors, future = self._requests.popleft()
-            if future.set_running_or_notify_cancel():
-                future.set_result(_to_host(tensors))
+            tensors, reply = self._requests.popleft()
+            reply.put(_to_host(tensors))
 
 
 def _to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
