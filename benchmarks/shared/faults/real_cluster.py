@@ -25,6 +25,7 @@ from typing import Any
 import psutil
 
 from shared.faults.invariants import Event, History, Outcome, Violation
+from shared.faults.real_process import SLOW_DOWN
 from shared.faults.schedule import Fault, Schedule
 from shared.faults.workload import STEP_SETS, checkpoint_samples
 
@@ -32,14 +33,17 @@ PROGRAM = "shared.faults.real_process"
 POLL_INTERVAL_S = 0.05
 MAX_RUN_S = 400.0
 """Every command must have exited after this long."""
+STEPS_BETWEEN_FAULTS = 25
 
 
-def run_real(schedule: Schedule, folder: Path) -> Outcome:
+def run_real(schedule: Schedule, folder: Path, is_sequential: bool = False) -> Outcome:
     """Runs one schedule in the empty `folder`, which keeps the output of all commands.
 
+    With `is_sequential`, each fault follows the recovery from the previous one, whatever its time.
     Leaves no process behind.
     """
-    cluster, history = RealCluster(schedule, folder), History(schedule)
+    cluster_type = SequentialCluster if is_sequential else RealCluster
+    cluster, history = cluster_type(schedule, folder), History(schedule)
     try:
         has_ended = cluster.run()
     finally:
@@ -98,9 +102,12 @@ class RealCluster:
         self._listed_s = 0.0
         (folder / "history").mkdir()
         step_s = [schedule.step_s_on(machine) for machine in range(schedule.all_machines)]
-        (folder / "settings.json").write_text(
-            json.dumps({"workload": asdict(schedule.workload), "step_s": step_s})
-        )
+        settings = {
+            "workload": asdict(schedule.workload),
+            "step_s": step_s,
+            "devices": schedule.devices,
+        }
+        (folder / "settings.json").write_text(json.dumps(settings))
 
     def run(self) -> bool:
         """Runs the schedule, and all commands again if nobody has finished.
@@ -389,6 +396,35 @@ class RealCluster:
                     f"with {code}"
                 )
         return None
+
+
+class SequentialCluster(RealCluster):
+    """Injects the next fault when all ranks have taken `STEPS_BETWEEN_FAULTS` steps.
+
+    While a rank is missing, the others slow down, so that its start does not use up the budget.
+    """
+
+    def __init__(self, schedule: Schedule, folder: Path):
+        super().__init__(schedule, folder)
+        self._faults = list(schedule.faults)
+        self._read_bytes: Counter[Path] = Counter()
+        self._steps: Counter[Path] = Counter()  # since the latest fault, by the rank's file
+
+    def _trigger_faults(self) -> None:
+        for path in self._folder.glob("history/*.jsonl"):
+            with path.open("rb") as file:
+                file.seek(self._read_bytes[path])
+                self._steps[path] += file.read().count(b'"stepped"')
+                self._read_bytes[path] = file.tell()
+        ranks = sum(self._schedule.ranks)
+        counts = sorted(self._steps.values(), reverse=True) + [0] * ranks
+        min_steps = counts[ranks - 1]
+        if min_steps > 1:  # a killed rank may have recorded one more
+            (self._folder / SLOW_DOWN).unlink(missing_ok=True)
+        if min_steps >= STEPS_BETWEEN_FAULTS and self._faults:
+            self._steps.clear()
+            (self._folder / SLOW_DOWN).touch()
+            self._inject(self._faults.pop(0))
 
 
 def _send(process: psutil.Process, signum: int) -> None:

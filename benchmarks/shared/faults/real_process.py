@@ -19,15 +19,25 @@ from typing import Any, TextIO
 from unittest import mock
 
 from lasgd.commands import run
+from shared import simulated_device
 from shared.faults.invariants import WarningRecorder
 from shared.faults.virtual_modules import replaced_globals
 from shared.faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, STEP_SETS, Workload, train
+
+DEVICE_LOG = "devices.jsonl"
+"""The file in which simulated devices record their use and their hazards."""
+SLOW_DOWN = "slow-down"
+"""While this file exists, a step takes ten times as long."""
 
 
 def run_rank(folder: Path, machine: int) -> None:
     settings = json.loads((folder / "settings.json").read_text())
     number, log = _open_log(folder / "history")
     fsync = os.fsync
+    kind = settings["devices"][machine % len(settings["devices"])]
+    if kind != "cpu":
+        rounding = "flushing" if kind == "mps" else "other"
+        simulated_device.install(kind, rounding=rounding, log_file=str(folder / DEVICE_LOG))
 
     def record(kind: str, **details: Any) -> None:
         details |= {name: hex(details[name]) for name in STEP_SETS if name in details}
@@ -43,7 +53,8 @@ def run_rank(folder: Path, machine: int) -> None:
         fsync(descriptor)
 
     def compute() -> None:
-        time.sleep(settings["step_s"][machine])
+        slowdown = 10 if (folder / SLOW_DOWN).exists() else 1
+        time.sleep(slowdown * settings["step_s"][machine])
 
     record("started", machine=machine, pid=os.getpid())
     logging.getLogger("lasgd").addHandler(

@@ -74,6 +74,9 @@ class Schedule:
     preemption_rate: float = 0.0
     max_steps_alone: int = 300
     """Replaces the library's constant, which a short run would never reach."""
+    devices: tuple[str, ...] = ("cpu",)
+    """With real processes, "cpu" or a kind of simulated device, which the machines take in turn. In
+    virtual time, all ranks use the device of the real process."""
 
     @property
     def all_machines(self) -> int:

@@ -67,16 +67,28 @@ class Workload:
     transport: str = "zeromq"
     max_steps: int = 128
     """The steps of one process that have an element, a power of two. Later ones change nothing."""
+    matrix_size: int = 0
+    """The size of a square matrix with real gradients, whose values depend on all rounding."""
+    boost: float | None = None
+    """The boost of that matrix, or None for the default."""
 
 
 class StepSetModel(torch.nn.Module):
-    def __init__(self, max_steps: int, process: int):
+    def __init__(self, max_steps: int, process: int, matrix_size: int = 0):
         super().__init__()
         size = MAX_PROCESSES * max_steps
         self.steps = torch.nn.Parameter(torch.zeros(size))
         # tells initial weights from each other
         self.origin = torch.nn.Parameter(torch.tensor([100.0 + process]))
+        if matrix_size:
+            self.matrix = torch.nn.Parameter(torch.zeros(matrix_size, matrix_size))
         self.elements = np.arange(size) * STRIDE % size
+
+    def compute_matrix_gradient(self) -> None:
+        """Trains the matrix to reproduce random inputs."""
+        inputs = torch.randn(16, len(self.matrix), device=self.matrix.device)
+        self.matrix.grad = None
+        (torch.tanh(inputs @ self.matrix) - inputs).square().mean().backward()
 
     def describe(self) -> dict[str, Any]:
         """Returns the steps that the model may hold and certainly holds, and its extreme values."""
@@ -120,9 +132,10 @@ def train(
     `process` is a number below MAX_PROCESSES that no other process of the run has. `compute` takes
     the time of a step.
     """
-    model = StepSetModel(workload.max_steps, process).to(current_device())
+    model = StepSetModel(workload.max_steps, process, workload.matrix_size).to(current_device())
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=workload.momentum)
     config = lasgd.AveragingConfig(
+        algorithm_settings=None if workload.boost is None else {"boost": workload.boost},
         wire=workload.wire,
         fragments=workload.fragments,
         steps_per_round=workload.steps_per_round,
@@ -167,6 +180,8 @@ def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) ->
                 averaging.runtime.run_state.has_final_average,
             )
             record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
+            if hasattr(model, "matrix") and not has_ended:
+                _record_mean(averaging, record)
             if averaging.runtime.run_state.end_plan.flush_cycles:
                 record("flushing")
 
@@ -178,6 +193,16 @@ def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) ->
         **model.describe(),
     )
     averaging.runtime.on_record(on_interval)
+
+
+def _record_mean(averaging: lasgd.Averaging, record: Record) -> None:
+    """Records a digest of the latest mean, which all members of a round must have bit for bit."""
+    runtime = averaging.runtime
+    latest_mean = runtime.replica.latest_mean
+    if latest_mean is not None and runtime.replica.is_healthy:
+        round_ = f"{runtime.group.rendezvous.generation}/{runtime.run_state.round}"
+        digest = hashlib.sha256(_numpy(latest_mean.values).tobytes()).hexdigest()[:12]
+        record("mean", round=round_, digest=digest)
 
 
 def _take_steps(
@@ -202,6 +227,8 @@ def _take_steps(
         model.steps.grad.zero_()
         if step is not None:
             _numpy(model.steps.grad)[model.elements[step]] = -1.0
+        if workload.matrix_size:
+            model.compute_matrix_gradient()
         record("computed", step=step, samples=batch if workload.shares_data else [])
         optimizer.step()
         record(
