@@ -103,10 +103,17 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
+def _is_wanted_on_its_device(item: pytest.Item) -> bool:
+    marker = item.get_closest_marker("simulated_device")
+    limits = marker.kwargs if marker else {}
+    return all(item.callspec.params[name] in values for name, values in limits.items())
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Files that start processes come first in each worker's part of the tests: what is left at the
     end is short, so that all workers have something to do until then.
     """
+    items[:] = filter(_is_wanted_on_its_device, items)
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
     files = [list(tests) for _, tests in groupby(items, lambda item: item.path)]
     is_long = [any(test.get_closest_marker("processes") for test in tests) for tests in files]

@@ -17,12 +17,14 @@ from shared.faults.real_cluster import run_real
 from shared.faults.schedule import KINDS, Fault, Schedule, draw_virtual_schedule
 from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
+from simulated_devices import also_on_devices
 
 SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 40)]
 FORMER_FAILURES = [1857, 2403, 2873, 4720, 8351]
 """Seeds that have once violated an invariant."""
 
 
+@also_on_devices(seed=[1, 2, 3, 4, 5])
 @pytest.mark.parametrize("seed", [*range(6), *SLOW_SEEDS, *FORMER_FAILURES])
 def test_no_invariant_is_violated(seed):
     outcome = random_faults.run_virtual(seed)

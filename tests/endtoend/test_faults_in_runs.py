@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import signal
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,9 @@ import pytest
 from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.library.run_folder.step_log import read_steps
-from training_runs import Command, finished, running
+from shared import simulated_device
+from simulated_devices import assert_used_without_hazards, needs_simulated_device
+from training_runs import Command, finished, running, wait_checkpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -65,6 +68,27 @@ def test_a_rank_that_hangs_and_a_rank_that_becomes_nan_cost_the_run_nothing_but_
     assert all(fault.happened_s is not None for fault in record.faults)
     assert [event.rank for event in record.health] == [0]
     assert longest(folder / "run", 1, "compute") > 1.4 or longest(folder / "run", 1, "update") > 1.4
+
+
+@needs_simulated_device
+@pytest.mark.parametrize(("first", "second"), [("cuda", "mps"), ("mps", "cuda")])
+def test_a_run_recovers_from_nan_on_one_device_and_resumes_on_another(folder, first, second):
+    def train(kind: str, *options: str) -> Command:
+        variables = simulated_device.environment(kind, log_file=folder / "devices")
+        return Command(*options, cwd=folder, **variables)
+
+    options = ("--model", "own:small", "--workers", "0", "--ranks", "2", "--out", "run")
+    options += ("--samples", "12000", "--checkpoints", "10", "--evaluations", "3")
+    options += ("--batch-size", "64", "--condition", "step=40ms", "--faults", "nan=0@round5")
+    with running(train(first, *options)) as command:
+        wait_checkpoint(folder / "run", 2, 4)
+        command.signal(signal.SIGINT)
+        assert command.wait() == 130, command.err
+    assert "rank 0 held NaN or Inf" in command.out + command.err
+    with running(train(second, "--resume", "run", "--model", "own:small")) as command:
+        assert command.wait() == 0, command.err
+    finished(folder / "run")
+    assert_used_without_hazards(folder / "devices", first, second)
 
 
 @pytest.mark.root

@@ -3,8 +3,9 @@
     @on_devices("cpu", "cuda", "mps")
     def test_the_model_is_averaged(device): ...
 
-    @also_on_devices
-    def test_whose_helpers_use_the_current_device(): ...
+    @also_on_devices(wire=["sparse"])
+    @pytest.mark.parametrize("wire", ["fp32", "sparse"])
+    def test_whose_helpers_use_the_current_device(wire): ...
 
 A device cannot be removed from a process, so such a test runs with its fixtures in a worker process
 that has the device. It fails if it leaves a hazard in `simulated_device.hazards`.
@@ -35,21 +36,30 @@ needs_simulated_device = pytest.mark.skipif(
 )
 
 
-def on_devices(*kinds: str) -> pytest.MarkDecorator:
+def on_devices(*kinds: str, only: dict[str, list[Any]] | None = None) -> pytest.MarkDecorator:
     """Parametrizes the argument `device`, a `torch.device`. "cpu" runs in pytest's own process."""
     cases = []
     for kind in kinds:
         if kind == "cpu":
             cases.append(pytest.param(torch.device("cpu"), id=kind))
             continue
-        marks = [pytest.mark.simulated_device(kind), pytest.mark.slow, needs_simulated_device]
+        marks = [pytest.mark.slow, needs_simulated_device]
+        marks.append(pytest.mark.simulated_device(kind, **only or {}))
         cases.append(pytest.param(simulated_device.device_of(kind), marks=marks, id=kind))
     return pytest.mark.parametrize("device", cases)
 
 
-def also_on_devices(test: Callable[..., None]) -> Callable[..., None]:
-    """Also runs `test` with "cuda" and with "mps" as `simulated_device.current_device()`."""
-    return on_devices("cpu", "cuda", "mps")(pytest.mark.usefixtures("device")(test))
+def also_on_devices(**only: list[Any]) -> Callable[[Any], Any]:
+    """Also runs a test with "cuda" and with "mps" as `simulated_device.current_device()`.
+
+    `only` limits that to the listed values of the test's other parameters.
+    """
+
+    def decorate(test: Any) -> Any:
+        test = pytest.mark.usefixtures("device")(test)
+        return on_devices("cpu", "cuda", "mps", only=only)(test)
+
+    return decorate
 
 
 def describe(hazards: Any) -> str:
@@ -57,6 +67,13 @@ def describe(hazards: Any) -> str:
         f"{hazard.kind}\n    earlier: {hazard.earlier}\n    later:   {hazard.later}"
         for hazard in sorted(set(hazards))
     )
+
+
+def assert_used_without_hazards(log_file: Path, *kinds: str) -> None:
+    """Checks the log of processes that had the variables of `simulated_device.environment`."""
+    log = simulated_device.read_log(log_file)
+    assert set(log.kinds) == set(kinds)
+    assert not log.hazards, describe(log.hazards)
 
 
 # In pytest's own process

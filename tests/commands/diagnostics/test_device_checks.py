@@ -13,7 +13,7 @@ from lasgd.commands.diagnostics.device_checks import CHECKS
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host, failure
 from lasgd.commands.diagnostics.issue_report import format_report
 from shared import simulated_device
-from simulated_devices import describe, needs_simulated_device
+from simulated_devices import assert_used_without_hazards, needs_simulated_device
 from training_runs import Command, running
 
 # The ranks are forks of this process, so they inherit its changes.
@@ -65,15 +65,13 @@ def test_the_cpu_passes_all_checks(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 @needs_simulated_device
-@pytest.mark.parametrize("kind", ["cuda"])
+@pytest.mark.parametrize("kind", ["cuda", "mps"])
 def test_a_device_that_rounds_differently_passes_all_checks(kind, tmp_path):
     variables = simulated_device.environment(kind, rounding="other", log_file=tmp_path / "log")
     code, rows = run_doctor(tmp_path, **variables)
     assert (code, list(rows)) == (0, list(CHECKS)), rows
     assert "float32 copies" in rows["cost"]
-    log = simulated_device.read_log(tmp_path / "log")
-    assert log.kinds == [kind, kind]  # rank 1 uses it when it resumes
-    assert not log.hazards, describe(log.hazards)
+    assert_used_without_hazards(tmp_path / "log", kind)
 
 
 @pytest.mark.slow

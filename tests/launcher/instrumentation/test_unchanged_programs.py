@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from shared import simulated_device
+from simulated_devices import assert_used_without_hazards, needs_simulated_device
 from training_runs import Command, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -145,6 +147,27 @@ def test_two_machines_save_the_same_trained_model_and_say_what_they_share(machin
         assert machines.errors.count(phrase) >= 2
     [record] = (machines.folder / "a").glob("runs/lasgd-*/run.json")
     assert json.loads(record.read_text())["status"] == "finished"
+
+
+@pytest.mark.slow
+@needs_simulated_device
+def test_a_cuda_machine_and_an_mps_machine_save_the_same_trained_model(machines):
+    body = """
+device = torch.accelerator.current_accelerator()
+model.to(device)
+for _ in range(2):
+    epoch((inputs.to(device), y.to(device), indices) for inputs, y, indices in loader)
+    model.eval()(x.to(device))
+save(copy.deepcopy(model).cpu())
+"""
+    log_file = machines.folder / "devices"
+    cuda, mps = (
+        simulated_device.environment(kind, rounding=rounding, log_file=log_file)
+        for kind, rounding in (("cuda", "other"), ("mps", "flushing"))
+    )
+    first, _ = machines.train(body, cuda, mps)
+    assert first["loss"] < 2
+    assert_used_without_hazards(log_file, "cuda", "mps")
 
 
 @pytest.mark.slow

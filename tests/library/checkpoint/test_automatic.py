@@ -21,6 +21,7 @@ from lasgd.library.checkpoint import saving, transfer
 from lasgd.library.checkpoint.storage import list_shards, load_shard
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
+from simulated_devices import also_on_devices
 
 N = 400
 DATA = torch.arange(N)
@@ -100,6 +101,7 @@ def disks(tmp_path) -> list[Path]:
     return [tmp_path / name for name in "abc"]
 
 
+@also_on_devices(after=["cb"])
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("after", ["b", "ab", "cb", *map(slow, ["a", "aa", "ba", "abc"])])
 def test_the_same_script_resumes_on_any_machines(tmp_path, monkeypatch, after, is_large):
@@ -119,6 +121,7 @@ def test_the_same_script_resumes_on_any_machines(tmp_path, monkeypatch, after, i
     assert not list(tmp_path.rglob(".received-*"))
 
 
+@also_on_devices()
 def test_with_all_shards_every_rank_continues_from_its_own_even_on_another_disk(disks):
     first = raise_any(launch(disks[:2], stop_at=100))
     saved = [load_shard(next(disk.rglob("*.pt")))["model"] for disk in disks[:2]]
@@ -245,6 +248,7 @@ def test_a_checkpoint_is_sent_only_to_ranks_that_lack_an_identical_copy(tmp_path
     ]
 
 
+@also_on_devices()
 def test_a_script_that_adds_a_parameter_group_during_the_run_resumes(tmp_path, caplog):
     def launch_unfreezing(stops: bool) -> list[torch.Tensor]:
         network = ScriptedNetwork(2, deliver_at_once=True)

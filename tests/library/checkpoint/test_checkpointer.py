@@ -34,6 +34,7 @@ from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
+from simulated_devices import also_on_devices
 
 
 class Rank:
@@ -205,6 +206,7 @@ def test_without_a_usable_checkpoint_the_error_lists_every_cause(start, folder, 
     assert str(caught.value).count(cause) == 3
 
 
+@also_on_devices()
 @pytest.mark.parametrize("world_size", [1, 2, 3])
 def test_one_shard_is_enough_and_the_samples_of_the_others_stay_counted(start, folder, world_size):
     ShardStorage(folder, 1, 2).prune(keep=range(0))
@@ -256,6 +258,7 @@ def test_added_ranks_resume_from_the_same_checkpoint(start, folder):
     assert ranks[0].warnings == ["checkpoint 3 was saved by 2 ranks"]
 
 
+@also_on_devices()
 def test_in_an_elastic_run_the_leader_saves_for_all_ranks_even_when_it_leaves(start, tmp_path):
     leader, follower = ranks = start()
     for rank in ranks:
@@ -317,6 +320,7 @@ def test_the_generator_of_the_models_gpu_is_saved_and_restored(start, monkeypatc
     assert generators == {old_gpu: 7, new_gpu: 7}
 
 
+@also_on_devices()
 def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(start, tmp_path):
     (rank,) = start(1)
     history = []
@@ -336,6 +340,7 @@ def test_a_checkpoint_with_nan_does_not_count_as_saved_and_keeps_the_older_ones(
     assert history == [(1, [1]), (1, [1, 2]), (1, [1, 2, 3]), (4, [1, 2, 3, 4]), (5, [4, 5])]
 
 
+@also_on_devices()
 def test_a_busy_disk_neither_blocks_training_nor_sees_later_steps(start, tmp_path):
     (rank,) = start(1)
     disk_is_busy, disk_is_free = threading.Event(), threading.Event()

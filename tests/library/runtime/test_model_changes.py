@@ -39,6 +39,7 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
+from simulated_devices import also_on_devices
 
 HEAD = 14
 """The number of elements in the last layer of `small_model`."""
@@ -82,6 +83,7 @@ def adamw(model):
     return torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
+@also_on_devices(wire=["int8"], adds_group=[True])
 @pytest.mark.parametrize("wire", [slow("fp32"), "int8"])
 @pytest.mark.parametrize("adds_group", [False, True])
 @pytest.mark.slow
@@ -108,7 +110,7 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
     assert min(sizes) == HEAD
     assert torch.equal(values(models[0]), values(models[1]))
     assert not torch.equal(values(models[0][0]), start)
-    assert all(not torch.equal(mean["0.bias"], start[-6:]) for mean in means)
+    assert all(not torch.equal(mean["0.bias"].cpu(), start[-6:]) for mean in means)
     assert not averagings[0].runtime.run_state.membership.health_incidents
     # differences from the latest mean are sent, so that it must be the same everywhere
     if wire == "int8":
@@ -173,6 +175,7 @@ def test_an_extension_keeps_the_pending_corrections():
     torch.testing.assert_close(values(model), before)
 
 
+@also_on_devices()
 def test_a_checkpoint_from_after_unfreezing_resumes_in_a_script_that_starts_frozen():
     models, saved = [with_frozen_body(seed) for seed in range(2)], {}
 

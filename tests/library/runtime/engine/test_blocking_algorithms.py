@@ -22,6 +22,7 @@ from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.run_state import EndReason
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
+from simulated_devices import also_on_devices
 
 WAITING = ["local_sgd", "sync_sgd"]
 
@@ -38,6 +39,7 @@ def attach(model, group, algorithm, **options):
     return lasgd.attach(model, optimizer, group=group, **attach_arguments(**options)), optimizer
 
 
+@also_on_devices()
 @pytest.mark.parametrize("algorithm", WAITING)
 def test_all_ranks_end_in_the_same_step_with_equal_replicas_and_have_waited(algorithm):
     ended = raise_any(run_attached(3, algorithm, until_finished, steps_per_round=4))
@@ -192,6 +194,7 @@ def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algori
     ]
 
 
+@also_on_devices()
 def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
@@ -208,6 +211,7 @@ def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     ] == [1]
 
 
+@also_on_devices()
 @pytest.mark.parametrize("algorithm", WAITING)
 def test_evaluations_see_the_replicas_mean(algorithm):
     seen = []

@@ -22,6 +22,7 @@ from helpers import slow
 from shared.faults.schedule import Fault
 from shared.faults.scripts import Machine, run_script
 from shared.simulated_device import current_device
+from simulated_devices import also_on_devices
 
 WIRES = (
     "sparse",
@@ -311,6 +312,7 @@ def partly_frozen() -> Model:
     return model
 
 
+@also_on_devices(wire=["int8"])
 @pytest.mark.parametrize("wire", WIRES)
 def test_weights_that_are_loaded_while_others_are_unfrozen_count_once(wire):
     def begin_second_stage(rank: Rank) -> None:
@@ -386,6 +388,7 @@ def test_a_write_that_keeps_the_norm_is_not_amplified():
     assert -1 - TRAINED / 2 < model.weight[3].mean() < -1 + TRAINED / 2
 
 
+@also_on_devices()
 @pytest.mark.slow
 def test_the_boost_does_not_amplify_a_write():
     model, _ = train(
@@ -541,6 +544,7 @@ def move_one_connection(rank: Rank) -> None:
     pair.copy_(pair.flip(0))
 
 
+@also_on_devices(wire=["fp32"])
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bool])
 def test_ranks_train_with_the_same_mask_after_each_has_changed_its_own(wire, dtype):
@@ -778,6 +782,7 @@ def test_writes_in_the_scripts_own_optimizer_hooks_are_not_amplified(kind):
     assert run_script(script).values[0][:16].abs().max() < 0.05
 
 
+@also_on_devices(wire=["fp32"])
 @pytest.mark.parametrize("wire", WIRES)
 def test_a_rollback_right_after_a_step_that_gave_nan_on_all_ranks_continues_the_run(wire):
     def spoil_and_roll_back(rank: Rank) -> None:
@@ -793,6 +798,7 @@ def test_a_rollback_right_after_a_step_that_gave_nan_on_all_ranks_continues_the_
     assert_trained_from(model.weight, -100.0)
 
 
+@also_on_devices()
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",

@@ -30,6 +30,7 @@ from lasgd.library.runtime.engine.p2p_worker import P2PWorker
 from lasgd.library.runtime.engine.rank_context import RankContext
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
+from simulated_devices import also_on_devices
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +42,7 @@ def threads_named(*parts: str) -> list[str]:
     return [t.name for t in threading.enumerate() if any(part in t.name for part in parts)]
 
 
+@also_on_devices(world_size=[2])
 @pytest.mark.parametrize("world_size", [1, 2, 3])
 @pytest.mark.parametrize("algorithm", WRITING)
 def test_all_replicas_are_identical_at_the_agreed_end_and_no_thread_is_left(algorithm, world_size):
@@ -78,6 +80,7 @@ def test_an_early_end_leaves_every_rank_its_replica_and_no_thread(algorithm):
     assert not threads_named("lasgd-p2p-worker")
 
 
+@also_on_devices()
 @pytest.mark.parametrize("algorithm", WRITING)
 def test_a_rank_that_holds_nan_takes_what_the_others_have(algorithm):
     def loop(r, model, averaging, optimizer):

@@ -19,6 +19,8 @@ from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedRound
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from scripted_network import ScriptedNetwork, ScriptedTransport
+from shared.simulated_device import current_device
+from simulated_devices import also_on_devices
 
 RANKS, WIDTH, ROUNDS = 3, 200, 40
 
@@ -58,7 +60,7 @@ def create_model(dtype: torch.dtype = torch.float32) -> nn.Module:
     )
     model.register_buffer("mask", torch.rand(100_000))
     model.unused = nn.Parameter(torch.ones(3))
-    return model.to(dtype)
+    return model.to(current_device(), dtype)
 
 
 def loss_of(model: nn.Module, seed: int) -> torch.Tensor:
@@ -107,6 +109,7 @@ def assert_identical(models: list[nn.Module]) -> None:
         )
 
 
+@also_on_devices(dtype=[torch.bfloat16])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompressed(dtype, dense):
     models, initial = [create_model(dtype) for _ in range(RANKS)], create_model(dtype)
@@ -150,6 +153,7 @@ def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
     assert sum(size > 30_000 for size in dense) == RANKS, "only that fragment is averaged exactly"
 
 
+@also_on_devices()
 @pytest.mark.slow
 def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
     models, periods = [create_model() for _ in range(RANKS)], set()
@@ -181,6 +185,7 @@ def test_an_invalid_payload_stops_all_ranks_and_its_receiver_names_the_sender(mo
     assert "rank 2 has sent a scale that is not finite" in str(errors[0])
 
 
+@also_on_devices(is_large=[True])
 @pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.slow
 def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypatch, is_large):

@@ -10,6 +10,7 @@ from shared.faults.invariants import Outcome
 from shared.faults.schedule import Fault, Schedule
 from shared.faults.simulation import simulate
 from shared.faults.workload import Workload
+from simulated_devices import also_on_devices
 
 
 def run(
@@ -49,6 +50,7 @@ def test_a_first_machine_that_has_slept_does_not_replace_a_model_that_has_traine
     assert held == sorted(held)
 
 
+@also_on_devices(wire=["int8"])
 @pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
 def test_a_rank_that_leaves_gives_the_others_all_its_steps(wire):
     outcome = run((1, 1), Fault("leave", (1,), at_s=6.0), workload={"wire": wire, "samples": 50})
@@ -71,6 +73,7 @@ def test_a_rank_leaves_a_link_that_is_too_slow_for_that_after_a_deadline_and_say
     assert 20 < times_s["left"] - times_s["sigterm"] < 35
 
 
+@also_on_devices()
 def test_the_only_rank_with_the_model_leaves_only_after_a_joining_rank_has_it():
     faults = Fault("join", (1,), at_s=4.0), Fault("leave", (0,), at_s=5.5)
     outcome = run((1,), *faults, workload={"wire": "int8", "samples": 40, "max_steps": 1024})
