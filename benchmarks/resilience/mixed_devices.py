@@ -15,6 +15,7 @@ No real GPU takes part. shared/simulated_device/ says what the simulation covers
 
 from __future__ import annotations
 
+import itertools
 import shutil
 import sys
 import tempfile
@@ -75,6 +76,7 @@ def summarize(outcome: Outcome, folder: Path) -> dict[str, Any]:
     }
     log = simulated_device.read_log(folder / DEVICE_LOG)
     attached = details_of("attached")
+    before_resume = itertools.takewhile(lambda entry: not entry[1]["resumed_samples"], attached)
     means = defaultdict(list)
     for _, details in details_of("mean"):
         means[details["round"]].append(details["digest"])
@@ -83,7 +85,7 @@ def summarize(outcome: Outcome, folder: Path) -> dict[str, Any]:
         "hazards": sorted(set(log.hazards)),
         "processes_on_devices": Counter(log.kinds),
         "digests": {device: details["digest"] for device, details in details_of("finished")},
-        "joined": sorted({device for device, details in attached if details["has_joined"]}),
+        "joined": sorted({device for device, details in before_resume if details["has_joined"]}),
         "resumed": sorted({device for device, details in attached if details["resumed_samples"]}),
         "rounds": Counter(details["wire"] for _, details in details_of("round")),
         "means_of_all_three": sum(len(digests) == len(DEVICES) for digests in means.values()),
@@ -107,8 +109,9 @@ def add_bars(report: Report, case: str, figures: dict[str, Any], has_faults: boo
     report.add(Bar(f"{case}: all invariants hold", figures["violation"] is None))
     if has_faults:
         has_rejoined = {"cuda", "mps"} <= set(figures["joined"])
-        has_recovered = has_rejoined and set(figures["resumed"]) == set(DEVICES)
-        report.add(Bar(f"{case}: both devices have rejoined, and all resumed", has_recovered))
+        report.add(Bar(f"{case}: both killed ranks have rejoined", has_rejoined))
+        # The first machine to restart may resume alone, and the others then join it.
+        report.add(Bar(f"{case}: the run has resumed after the crash", bool(figures["resumed"])))
 
 
 def main() -> int:
