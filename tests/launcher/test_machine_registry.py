@@ -29,7 +29,7 @@ class Run:
     def __init__(self, machines: int = 2, has_started: bool = True, host: str = "a"):
         self.now_s = 0.0
         self.membership: Any = SimpleNamespace(
-            has_started=has_started, has_ended=False, exited=frozenset()
+            has_started=has_started, has_ended=False, exited=frozenset(), present=()
         )
         self.membership.report_exited = lambda ranks: vars(self.membership).update(exited=ranks)
         self.registry = MachineRegistry(self.membership, machines, lambda: self.now_s)
@@ -127,6 +127,14 @@ def test_a_connection_that_times_out_during_an_outage_is_not_taken_for_a_killed_
     run.wait(DEAD_CONNECTION_S)
     run.disconnect("b")
     assert not run.wait(2 * CLOSED_TIMEOUT_S).is_decided
+
+
+def test_a_machine_whose_rank_still_trains_has_not_been_killed():
+    run = Run()
+    run.membership.present = (1,)
+    run.disconnect("b")
+    run.wait(2 * CLOSED_TIMEOUT_S)
+    assert [report.state for report in run.registry.others] == ["running"]
 
 
 def test_a_machine_that_reconnects_is_running_again():

@@ -163,8 +163,11 @@ class _Machine:
     def end_s(self) -> float:
         return min(self.ended_s, self.closed_s, self.lost_s)
 
-    def report_at(self, now_s: float) -> MachineReport:
-        if self.report.state == "running" and now_s > self.lost_s:
+    def report_at(self, now_s: float, present: Collection[int]) -> MachineReport:
+        # Ranks exit with their launcher. If one is `present`, the launcher has only lost a
+        # connection, as when a laptop wakes up, and its next report will come over a new one.
+        has_live_rank = any(rank in present for rank in self.report.exit_codes)
+        if self.report.state == "running" and now_s > self.lost_s and not has_live_rank:
             return replace(
                 self.report,
                 state="lost",
@@ -257,7 +260,7 @@ class MachineRegistry:
 
     def _reports(self, now_s: float) -> list[MachineReport]:
         machines = sorted(self._machines.values(), key=lambda machine: machine.end_s)
-        return [machine.report_at(now_s) for machine in machines]
+        return [machine.report_at(now_s, self._membership.present) for machine in machines]
 
     def tick(self, now_s: float) -> None:
         """Updates the attributes, and tells the membership service which ranks have exited."""

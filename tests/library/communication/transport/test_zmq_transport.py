@@ -13,6 +13,7 @@ from helpers import LIMIT_S, raise_any, slow, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.network import message_stream
 from lasgd.library.communication.network.congestion import CongestionWindow
+from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.network.sockets import listen, parse_address
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.transport import selection
@@ -211,6 +212,16 @@ def test_only_linux_ranks_with_one_release_of_gloo_choose_it(systems):
         if systems[0] != systems[1]:
             with pytest.raises(ConfigurationError, match="needs the same operating system"):
                 TransportSelector("gloo")(*arguments)
+
+
+@pytest.mark.slow
+def test_a_collective_fails_when_its_silent_peer_is_forgotten(monkeypatch):
+    """That happens at once on a machine whose monotonic clock has counted a long sleep."""
+    monkeypatch.setattr("lasgd.library.communication.network.messenger.FORGET_S", 1.5)
+    with messengers(1) as [own]:
+        options = TransportOptions(messenger=own, contacts=[own.contact, Contact("ab" * 8)])
+        with pytest.raises(PeerError, match="Silent: rank 1"):
+            ZmqTransport(0, options).wait_exchange("topic", b"", 10 * LIMIT_S)
 
 
 def test_a_rank_takes_the_next_free_mapped_port_and_announces_its_public_address(monkeypatch):

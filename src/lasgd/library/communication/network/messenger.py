@@ -173,6 +173,7 @@ class Messenger:
             self._relay = ClientConnection(self._context, relay, secret, MAX_FRAME_BYTES)
         self._changed = threading.Condition()  # guards everything below
         self._peers: dict[str, _Peer] = {}
+        self._forgotten: deque[str] = deque(maxlen=MAX_PEERS)
         self._addresses: dict[str, str] = {}
         self._inbox: dict[tuple[str, str], deque[Message]] = {}
         self._inbox_bytes = 0
@@ -264,6 +265,9 @@ class Messenger:
         """Returns the state of the link to the messenger `name`."""
         with self._changed:
             peer = self._peers.get(name)
+            if peer is None and name in self._forgotten:
+                # A collective that waits for this peer must still fail.
+                return LinkStatus(silent_s=FORGET_S, is_closed=True, stalled_s=FORGET_S)
             if peer is None:
                 return LinkStatus()
             now_s = time.perf_counter()
@@ -574,6 +578,7 @@ class Messenger:
 
     def _forget(self, name: str, peer: _Peer) -> None:
         del self._peers[name]
+        self._forgotten.append(name)
         self._addresses.pop(name, None)
         if peer.connection is not None:
             self._poller.unregister(peer.connection.socket)
