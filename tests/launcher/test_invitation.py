@@ -216,7 +216,8 @@ def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monke
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
     with host() as lighthouse:
-        assert Invitation.wait_given(capsys.readouterr().out.split()[-1]) == lighthouse.local
+        given = Invitation.wait_given(capsys.readouterr().out.split()[-1])
+        assert given == lighthouse.local._replace(system="")
     assert lighthouse.local.secret == SECRET and not list((tmp_path / "cache").glob("*/*"))
 
 

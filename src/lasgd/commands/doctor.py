@@ -16,8 +16,8 @@ from lasgd.launcher.processes.safe_output import print_line
 HELP = (
     "Check this host and its devices, or its links to a run.\n\nWithout arguments, it checks this "
     "host, trains on its GPUs or its CPU, and prints a report for an issue. With --join, it "
-    "measures the route, rate and round trip to each rank of a run instead, also through NAT. The "
-    "exit code is 0 if no check fails."
+    "measures the route, rate and round trip to each rank of a run instead, also through NAT, or "
+    "names the likely cause if it cannot connect. The exit code is 0 if no check fails."
 )
 
 
@@ -38,17 +38,17 @@ def doctor(
         skip_devices: Do not train on this host's devices, which takes about a minute. --join
             implies it.
     """
-    invitation = Invitation.wait_given(join, address)
+    invitation = Invitation.given(join, address)
     host_results = check_host(out)
     is_healthy = print_results(host_results)
     # A run in progress may need the devices.
     if not skip_devices and invitation is None:
         is_healthy &= _print_device_checks(host_results)
     if invitation is not None:
-        from lasgd.commands.diagnostics.run_checks import check_run
+        from lasgd.commands.diagnostics.run_checks import check_invitation
 
         print_line(f"\nbetween this host and the run at {invitation.address}")
-        is_healthy &= print_results(check_run(invitation.address, invitation.secret))
+        is_healthy &= print_results(check_invitation(invitation))
     return 0 if is_healthy else 1
 
 

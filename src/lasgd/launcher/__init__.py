@@ -2,7 +2,8 @@
 
 Read the modules in this order:
 
-1. `invitation` and `lighthouse`: how the machines of a run find each other.
+1. `invitation` and `lighthouse`: how the machines of a run find each other. `reachability`: why
+   they do not.
 2. `program_command` and `import_search`: the command line of a rank. `gpus`: its device.
 3. `local_ranks` and `rank_outcomes`: starting and replacing ranks, and the exit code.
 4. `machine_link` and `machine_registry`: how all launchers learn the outcome of the run.

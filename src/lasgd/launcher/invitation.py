@@ -1,5 +1,7 @@
 """The invitation: one word with the protocol version, the lighthouse's address and the secret.
 
+It also names the system of the first machine, so that a failed connection gets the right remedy.
+
 An invitation is as confidential as the secret, so no error message quotes one.
 """
 
@@ -14,7 +16,8 @@ import time
 import zlib
 from typing import NamedTuple
 
-from lasgd.library.common.errors import ConfigurationError, PeerError
+from lasgd.launcher.reachability import WSL_NAT, UnreachableError, explain
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
@@ -37,12 +40,15 @@ class Invitation(NamedTuple):
     address: str
     secret: Secret
     version: str = str(PROTOCOL_VERSION)
+    system: str = ""
+    """The result of `reachability.own_system` on the first machine, if it is known."""
 
     def encode(self) -> str:
         """Returns the text for `--join`, in which no character is special to a shell."""
         payload = f"{self.address} {self.secret.environment()['LASGD_SECRET']}".encode()
         code = base64.b32encode(_checksum(payload) + payload)
-        return f"lasgd-{self.version}-{code.decode().rstrip('=')}"
+        label = f"{self.version}+{self.system}" if self.system else self.version
+        return f"lasgd-{label}-{code.decode().rstrip('=')}"
 
     @staticmethod
     def read(text: str, source: str = "--join") -> Invitation:
@@ -77,7 +83,15 @@ class Invitation(NamedTuple):
 
     @staticmethod
     def wait_given(join: str | None, address: str | None = None) -> Invitation | None:
-        """Returns the checked invitation of `--join` or LASGD_INVITATION, or None without one.
+        """Returns the result of `given`, after `wait_checked` has succeeded."""
+        invitation = Invitation.given(join, address)
+        if invitation is not None:
+            invitation.wait_checked()
+        return invitation
+
+    @staticmethod
+    def given(join: str | None, address: str | None = None) -> Invitation | None:
+        """Returns the invitation of `--join` or LASGD_INVITATION, or None without one.
 
         `address`, if given, replaces the one in the invitation.
         """
@@ -89,9 +103,11 @@ class Invitation(NamedTuple):
             invitation = Invitation.read(join, "--join")
         if address and not re.search(r":\d+$", address):  # it has no port
             address += f":{parse_address(invitation.address)[1]}"
-        invitation = invitation._replace(address=address or invitation.address)
-        invitation.wait_checked()
-        return invitation
+        if not address:
+            return invitation
+        # At another address, WSL2's NAT is no obstacle any more, but the firewall of Windows is.
+        system = invitation.system.replace(WSL_NAT, "windows")
+        return invitation._replace(address=address, system=system)
 
     def wait_checked(self, timeout_s: float = PROBE_TIMEOUT_S) -> None:
         """Raises a LasgdError unless the lighthouse accepts the secret.
@@ -100,7 +116,7 @@ class Invitation(NamedTuple):
         """
         check_protocol(self.version, "the invitation")
         # ZeroMQ reconnects silently, so a plain socket finds out why a connection fails.
-        _wait_greeting(self.address, timeout_s)
+        _wait_greeting(self.address, self.system, timeout_s)
         if self._wait_rejected(timeout_s):
             raise ConfigurationError(
                 f"the lighthouse at {self.address} rejects this invitation or secret, which "
@@ -141,7 +157,8 @@ def _decode(text: str) -> Invitation | None:
     match = INVITATION.fullmatch("".join(text.split()))
     if match is None:
         return None
-    version, code = match.groups()
+    label, code = match.groups()
+    version, _, system = label.partition("+")
     padding = "=" * (-len(code) % 8)
     with contextlib.suppress(ValueError):
         data = base64.b32decode(code + padding)
@@ -151,24 +168,24 @@ def _decode(text: str) -> Invitation | None:
         address, secret_text = payload.decode().split(" ", 1)
         # Both go into environment variables.
         if ADDRESS.fullmatch(address) and "\0" not in secret_text:
-            return Invitation(address, Secret(secret_text), version)
+            return Invitation(address, Secret(secret_text), version, system)
     return None
 
 
-def _wait_greeting(address: str, timeout_s: float) -> None:
-    """Raises PeerError unless a ZeroMQ socket answers at `address`."""
-    problem = f"no lighthouse can be reached at {address}"
+def _wait_greeting(address: str, system: str, timeout_s: float) -> None:
+    """Raises UnreachableError unless a ZeroMQ socket answers at `address`."""
     try:
-        with _wait_connected(address, timeout_s) as probe:
-            problem = f"{address} accepts connections, but no lighthouse answers there"
-            if probe.recv(1) != b"\xff":  # the first byte of ZeroMQ's greeting
-                raise OSError("another program, or a port mapping that leads nowhere")
+        probe = _wait_connected(address, timeout_s)
     except (OSError, OverflowError, ValueError) as error:
-        cause = getattr(error, "strerror", None) or error
-        raise PeerError(
-            f"{problem} ({cause}). Check that the first machine's command is still running and "
-            "that its firewall allows this port. If it is behind NAT, give it --address"
-        ) from error
+        raise explain(error, address, system) from error
+    with probe, contextlib.suppress(OSError):
+        if probe.recv(1) == b"\xff":  # the first byte of ZeroMQ's greeting
+            return
+    raise UnreachableError(
+        f"{address} accepts connections, but no lighthouse answers there: it is another program, "
+        "a port mapping that leads nowhere, or a suspended command",
+        "Check the first machine's command, its --port and the mapping",
+    )
 
 
 def _wait_connected(address: str, timeout_s: float) -> socket.socket:

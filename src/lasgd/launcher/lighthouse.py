@@ -16,7 +16,8 @@ from pathlib import Path
 
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import SILENT_TIMEOUT_S, MachineRegistry
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.launcher.processes.safe_output import print_error, print_line
+from lasgd.launcher.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
 from lasgd.library.common.errors import ConfigurationError, format_count, format_ranks
 from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.communication.network import sockets
@@ -107,7 +108,8 @@ class Lighthouse(contextlib.AbstractContextManager):
             secret = Secret.generate()
 
         listener, host, port = _listen(options, announced_host, port)
-        self.local = Invitation(sockets.format_address(host, port), secret)
+        system = own_system(is_port_mapped=bool(options.address))
+        self.local = Invitation(sockets.format_address(host, port), secret, system=system)
         """The invitation for this machine's ranks, which may be unable to reach the announced
         address."""
         address = sockets.format_address(
@@ -115,7 +117,7 @@ class Lighthouse(contextlib.AbstractContextManager):
         )
         with listener:
             writes_file = not supplied or bool(options.invitation_file)
-            self._announce(Invitation(address, secret), command, writes_file)
+            self._announce(self.local._replace(address=address), command, writes_file)
             recovery_s = RECOVERY_S if os.path.exists(self._marker) else HEARTBEAT_TIMEOUT_S
             # No rank of an earlier lighthouse can know a secret that has just been generated.
             is_new = not (stored or supplied)
@@ -219,6 +221,11 @@ class Lighthouse(contextlib.AbstractContextManager):
             return
         print_line(f"The lighthouse is at {invitation.address}. {intro}")
         print_line(f"\n    {command.replace('{}', quote_command([argument]), 1)}\n")
+        if invitation.system == WSL_NAT:
+            print_error(
+                "lasgd: this machine is behind the NAT of WSL2, so other machines cannot reach "
+                f"{invitation.address}. {WSL_NAT_REMEDY}"
+            )
 
     def _write_file(self, invitation: Invitation) -> None:
         try:

@@ -105,9 +105,9 @@ class RankLauncher:
         name = os.urandom(8).hex()
         if isinstance(lighthouse, Lighthouse):
             lighthouse.machines.set_host(name)
-            address, secret, _ = lighthouse.local
+            address, secret, *_ = lighthouse.local
         else:
-            address, secret, _ = lighthouse
+            address, secret, *_ = lighthouse
         self._link = stack.enter_context(closing(MachineLink(address, secret, name)))
         self._link.wait_reported()  # from here on, the lighthouse stays for this machine
         if isinstance(self._link.problem, OSError):

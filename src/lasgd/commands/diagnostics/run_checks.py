@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, failure
-from lasgd.library.common.errors import PeerError, format_count
+from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.reachability import UnreachableError
+from lasgd.library.common.errors import ConfigurationError, PeerError, format_count
 from lasgd.library.communication.network.message_stream import Priority
 from lasgd.library.communication.network.messenger import DISCARDED_CHANNEL, Messenger
 from lasgd.library.communication.network.secret import Secret
@@ -25,6 +27,19 @@ POLL_INTERVAL_S = 0.05
 PROBE_S = 2.0
 PROBE_MESSAGES = 32
 PROBE_MESSAGE_BYTES = 2**17
+
+
+def check_invitation(invitation: Invitation) -> Iterator[DiagnosticResult]:
+    """Yields why this host cannot connect to a run, or else the results of `check_run`."""
+    try:
+        invitation.wait_checked()
+    except UnreachableError as error:
+        yield failure("lighthouse", error.problem, f"{error.remedy}.")
+    except ConfigurationError as error:  # a wrong secret or version
+        problem, _, remedy = str(error).rpartition(". ")
+        yield failure("lighthouse", problem, f"{remedy}.")
+    else:
+        yield from check_run(invitation.address, invitation.secret)
 
 
 def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import platform
+import socket
 import sys
 import threading
 import weakref
 from pathlib import Path
+from typing import Literal
 
 if sys.platform != "win32":
     import resource
@@ -46,6 +48,16 @@ def loopback_id() -> str | None:
         with contextlib.suppress(OSError):
             return BOOT_ID.read_text(encoding="ascii") + os.readlink(NETWORK_NAMESPACE)
     return None
+
+
+def wsl_networking() -> Literal["nat", "mirrored"] | None:
+    """Returns how WSL2 connects this Linux to the network, or None outside WSL2."""
+    if not IS_LINUX or "microsoft-standard" not in platform.release():
+        return None
+    # Only mirrored networking creates this interface, which leads to Windows' loopback.
+    if any(name == "loopback0" for _, name in socket.if_nameindex()):
+        return "mirrored"
+    return "nat"
 
 
 def loopback_interface() -> str | None:

@@ -9,6 +9,7 @@ another host is used.
 from __future__ import annotations
 
 import ipaddress
+import itertools
 import os
 import socket
 from collections.abc import Sequence
@@ -119,6 +120,21 @@ def interfaces() -> dict[str, list[str]]:
         # A link-local IPv6 address ends with "%" and the name of the interface.
         addresses[name] = [address.partition("%")[0] for address in ipv4 + ipv6]
     return addresses
+
+
+def local_networks() -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Returns the networks to which this host's interfaces are connected directly."""
+    networks = []
+    for entry in itertools.chain.from_iterable(psutil.net_if_addrs().values()):
+        if entry.family not in (socket.AF_INET, socket.AF_INET6):
+            continue
+        address = ipaddress.ip_address(entry.address.partition("%")[0])
+        # Windows reports no netmask for IPv6, whose networks have half of the bits.
+        prefix_bits = address.max_prefixlen // 2
+        if entry.netmask:
+            prefix_bits = int(ipaddress.ip_address(entry.netmask)).bit_count()
+        networks.append(ipaddress.ip_network((address, prefix_bits), strict=False))
+    return list(dict.fromkeys(networks))
 
 
 def is_loopback(address: str) -> bool:
