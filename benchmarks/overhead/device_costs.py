@@ -2,9 +2,10 @@
 
     python benchmarks/overhead/device_costs.py
 
-Rank 0 has the tensors of GPT-2 (124 M parameters) on the device, and the other ranks have them on
-the CPU. Every rank takes exactly one step per round, so a round's counts include all that lasgd
-does in a step. They do not include the optimizer's own kernels. The ranks need about 20 GB.
+One of 8 ranks has the tensors of GPT-2 (124 M parameters) on the device. It takes exactly one step
+per round, so a round's counts include all that lasgd does in a step, but not the optimizer's own
+kernels. Seven real peers would need 17 GB, so they only mirror this rank. A smaller model runs both
+with mirrored and with real peers, to show that the counts are the same.
 
 Nothing here is a time, so other load on the machine does not change the result.
 """
@@ -31,6 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import lasgd
 from lasgd.library.checkpoint.stateful import dense_tensors
 from shared import simulated_device
+from shared.mirror_transport import MirrorTransport
 from shared.rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
@@ -40,6 +42,10 @@ MAX_COPIES_WHEN_SHORT = 0.5
 
 SIZES = {"124M": (768, 12, 50_257), "8M": (256, 6, 12_000), "tiny": (64, 2, 5000)}
 """The width, the depth and the vocabulary of each model."""
+
+RANKS = 8
+DEVICE_RANK = 3
+"""A rank in the middle has the most work, because it encodes two ranges of chunks."""
 
 WARM_UP_ROUNDS = 6
 """By then, the averages have moved to the device if it has room."""
@@ -54,14 +60,14 @@ class Scenario:
 
     wire: str = "int8"
     boost: float = 0.0
-    ranks: int = 2
+    has_real_peers: bool = False
     size: str = "124M"
     fragments: int = 4
     dtype: str = "float32"
     is_short: bool = False
     """Whether the device has only 0.6 copies of the parameters more than the script needs."""
     saves: bool = False
-    """Whether rank 0 trains with AdamW, and saves a checkpoint in the last round."""
+    """Whether the rank trains with AdamW, and saves a checkpoint in the last round."""
 
 
 def create_model(size: str) -> nn.Module:
@@ -119,11 +125,11 @@ class LockStep:
 
 
 def train(scenario: Scenario, rank: int, folder: Path) -> None:
-    """Runs one rank. Rank 0 writes its figures into `folder`."""
+    """Runs one rank. The one on the device writes its figures into `folder`."""
     model = create_model(scenario.size).to(getattr(torch, scenario.dtype))
     optimizer_class = torch.optim.AdamW if scenario.saves else torch.optim.SGD
     optimizer = optimizer_class(model.parameters(), lr=0.0)
-    if rank == 0:
+    if rank == DEVICE_RANK:
         # Nothing completes before somebody waits for it, so no synchronization can be skipped.
         model.to(simulated_device.install("cuda", latency_s=math.inf, capacity_bytes=2**35))
         for parameter in model.parameters():
@@ -143,6 +149,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         transport="zeromq",
         start_timeout_s=TIMEOUT_S,
     )
+    group = None if scenario.has_real_peers else MirrorTransport(rank, RANKS)
     averaging = lasgd.attach(
         model,
         optimizer,
@@ -151,6 +158,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         adapt_steps=False,
         timeout_s=TIMEOUT_S,
         config=config,
+        group=group,
     )
     lock_step = LockStep(averaging)
     figures: dict[str, Any] = {}
@@ -159,14 +167,14 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
     for index in range(rounds + 1):
         lock_step.wait_round()
         optimizer.step()
-        if index == rounds and rank == 0 and scenario.saves:
+        if index == rounds and rank == DEVICE_RANK and scenario.saves:
             figures["checkpoint"] = measure_checkpoint(averaging, model, optimizer, folder)
         lock_step.continue_rounds(is_last=index == rounds)
     is_offloaded = averaging.runtime.replica.fences.is_offloaded
-    averaging.stop(final_average=True)
+    averaging.stop(final_average=scenario.is_short)  # which must need no more memory either
     averaging.finish()
 
-    if rank == 0:
+    if rank == DEVICE_RANK:
         marks = lock_step.marks[WARM_UP_ROUNDS:]
         figures["rounds"] = [summarize(end - begin) for begin, end in itertools.pairwise(marks)]
         figures["lines"] = [[*key, count] for key, count in (marks[-1] - marks[0]).items()]
@@ -192,10 +200,11 @@ def measure_checkpoint(
 
 
 def measure(context: Any, scenario: Scenario, shows_lines: bool) -> dict[str, Any]:
-    """Runs all ranks of a scenario, and returns the figures of rank 0."""
+    """Runs all ranks of a scenario, and returns the figures of the one on the device."""
     with tempfile.TemporaryDirectory(prefix="lasgd-device-") as name:
-        with launch(context, scenario.ranks, is_elastic=False) as ranks:
-            for rank in range(scenario.ranks):
+        real_ranks = range(RANKS) if scenario.has_real_peers else [DEVICE_RANK]
+        with launch(context, len(real_ranks), is_elastic=False) as ranks:
+            for rank in real_ranks:
                 ranks.start(train, scenario, rank, Path(name))
             ranks.wait_finished()
         figures = json.loads((Path(name) / "figures.json").read_text(encoding="utf-8"))
@@ -209,20 +218,22 @@ def measure(context: Any, scenario: Scenario, shows_lines: bool) -> dict[str, An
 
 def create_scenarios(is_quick: bool) -> dict[str, Scenario]:
     scenarios = {
-        "fp32, boost": Scenario("fp32", boost=3.0, ranks=8),
-        "bf16, boost": Scenario("bf16", boost=3.0, ranks=8),
-        "int8, boost": Scenario("int8", boost=3.0, ranks=8),
-        "sparse": Scenario("sparse", ranks=8),
+        "fp32, boost": Scenario("fp32", boost=3.0),
+        "bf16, boost": Scenario("bf16", boost=3.0),
+        "int8, boost": Scenario("int8", boost=3.0),
+        "sparse": Scenario("sparse"),
+        "8M, mirrored peers": Scenario(boost=3.0, size="8M"),
+        "8M, real peers": Scenario(boost=3.0, size="8M", has_real_peers=True),
         "short memory": Scenario(is_short=True),
-        "short memory, one fragment": Scenario("sparse", fragments=1, is_short=True),
-        "short memory, bfloat16": Scenario(dtype="bfloat16", is_short=True),
+        "short memory, one fragment": Scenario(fragments=1, size="8M", is_short=True),
+        "short memory, bfloat16": Scenario(dtype="bfloat16", size="8M", is_short=True),
         "checkpoint": Scenario("sparse", saves=True),
         "checkpoint with buffers": Scenario(size="8M", saves=True),
     }
     if not is_quick:
         return scenarios
     names = ["int8, boost", "short memory", "checkpoint with buffers"]
-    return {name: replace(scenarios[name], size="tiny", ranks=2) for name in names}
+    return {name: replace(scenarios[name], size="tiny") for name in names}
 
 
 def add_bars(report: Report, name: str, figures: dict[str, Any]) -> None:

@@ -110,7 +110,21 @@ def language_model_losses(results: Mapping[str, Result]) -> str:
     return figure + _rows_table(slow_link_tables.language_model_rows, results)
 
 
+def device_costs(results: Mapping[str, Result]) -> str:
+    """Tabulates the most launches and synchronizations in a round, and the peak memory."""
+    rows = []
+    for name, figures in results["device_costs"]["figures"].items():
+        if figures["scenario"]["saves"]:
+            continue
+        counters = ("launches", "synchronizations", "training_synchronizations")
+        most = [str(max(each[counter] for each in figures["rounds"])) for counter in counters]
+        rows.append((name, figures["scenario"]["size"], *most, f"{figures['extra_copies']:.2f}"))
+    columns = ["case", "parameters", "launches", "synchronizations", "on the training thread"]
+    return table([*columns, "extra float32 copies on the device, at the peak"], rows)
+
+
 TABLES = {
+    "device_cost_table": device_costs,
     "headline": converged_tables.headline,
     "converged_times": partial(_rows_table, converged_tables.cifar10_rows),
     "converged_tuning": partial(

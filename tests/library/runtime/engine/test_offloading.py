@@ -1,0 +1,88 @@
+"""The averages are on a GPU only while it has room for them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import pytest
+import torch
+from torch import nn
+
+import lasgd
+from lasgd.library.runtime.engine import offloading
+from shared import simulated_device
+from shared.mirror_transport import MirrorTransport
+from simulated_devices import on_devices
+
+COPY_BYTES = 4 * 4 * 200 * 200
+TIMEOUT_S = 60.0
+
+
+@pytest.fixture
+def attach(device, monkeypatch):
+    """A function that attaches a model of COPY_BYTES, on a device with room for `copies` more."""
+    monkeypatch.setattr(offloading, "CHECK_INTERVAL_S", 0.0)
+    runs = []
+
+    def attach(copies: float, **config):
+        model = nn.Sequential(*(nn.Linear(200, 200, bias=False) for _ in range(4))).to(device)
+        capacity_bytes = simulated_device.usage.used_bytes + int(copies * COPY_BYTES)
+        simulated_device.settings.capacity_bytes = capacity_bytes
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        averaging = lasgd.attach(
+            model,
+            optimizer,
+            samples=10**9,
+            batch_size=1,
+            group=MirrorTransport(0, 2),
+            config=lasgd.AveragingConfig(wire="int8", fragments=4, **config),
+        )
+        runs.append(averaging)
+
+        def step_until(is_done: Callable[[], bool]) -> None:
+            deadline_s = time.monotonic() + TIMEOUT_S
+            while not is_done():
+                assert time.monotonic() < deadline_s
+                optimizer.step()
+
+        return averaging.runtime, step_until
+
+    yield attach
+    for averaging in runs:
+        averaging.close("test over")
+
+
+@on_devices("cuda")
+def test_averages_move_to_a_gpu_with_room_and_back_when_the_script_needs_it(attach, device):
+    runtime, step_until = attach(copies=50)
+    fences = runtime.replica.fences
+    assert fences.is_offloaded
+    step_until(lambda: not fences.is_offloaded)
+
+    activations = torch.empty(44 * COPY_BYTES, dtype=torch.uint8, device=device)
+    step_until(lambda: fences.is_offloaded)
+    del activations
+    last_round = runtime.run_state.round + 8
+    step_until(lambda: runtime.run_state.round > last_round)
+    assert fences.is_offloaded
+
+
+@on_devices("cuda", "mps")
+def test_half_a_copy_of_the_parameters_is_enough(attach):
+    runtime, step_until = attach(copies=0.5)
+    step_until(lambda: runtime.run_state.round > 12 and runtime.counters.local_steps > 12)
+    assert runtime.replica.fences.is_offloaded
+
+
+@on_devices("cuda")
+def test_running_out_of_memory_in_a_round_is_an_error_that_says_what_to_do(attach):
+    _, step_until = attach(copies=2.7, averages_on="device")
+    with pytest.raises(lasgd.ConfigurationError, match=r"out of memory .* LASGD_AVERAGES_ON=host"):
+        step_until(lambda: False)
+
+
+@on_devices("mps")
+def test_averages_cannot_be_on_mps(attach):
+    with pytest.raises(lasgd.ConfigurationError, match="not possible on mps"):
+        attach(copies=50, averages_on="device")
