@@ -5,6 +5,7 @@ On Linux they run with the restrictions of macOS, and `make test-all` also runs 
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -92,7 +93,8 @@ def lasgd(folder):
         temporary = Path("/tmp", f"lasgd-{os.urandom(19).hex()}")
         temporary.mkdir()
         environment |= LIKE_MACOS | {"TMPDIR": str(temporary)}
-    yield lambda *arguments: started(*command, *arguments, log=folder / "log", **environment)
+    logs = (folder / f"log-{number}" for number in itertools.count())
+    yield lambda *arguments: started(*command, *arguments, log=next(logs), **environment)
     if sys.platform == "linux":
         shutil.rmtree(temporary)
 

@@ -69,6 +69,7 @@ def test_results_fall_back_to_the_home_directory(tmp_path, monkeypatch):
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("USERPROFILE", str(home))
     notes: list[str] = []
     folder = FullDiskFallbackWriter(out, notes.append)
     folder.write(full())
@@ -89,6 +90,7 @@ def test_results_fall_back_to_the_temporary_directory_and_then_fail(tmp_path, mo
     for place in (home, temporary, out):
         place.mkdir()
     monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("USERPROFILE", str(home))
     monkeypatch.setattr("tempfile.tempdir", str(temporary))
     notes: list[str] = []
     FullDiskFallbackWriter(out, notes.append).write(full(out, home))
@@ -103,6 +105,7 @@ def test_the_home_fallback_works_without_a_temporary_directory(tmp_path, monkeyp
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("USERPROFILE", str(home))
 
     def refuse() -> str:
         raise FileNotFoundError("No usable temporary directory found")
@@ -116,6 +119,7 @@ def test_the_last_file_is_also_written_to_the_run_folder_after_a_fallback(tmp_pa
     home, out = tmp_path / "home", tmp_path / "run"
     home.mkdir(), out.mkdir()
     monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("USERPROFILE", str(home))
     folder = FullDiskFallbackWriter(out, lambda note: None)
     folder.write_last(full())
     assert (out / "result").read_text() == "x" and not any(home.iterdir())

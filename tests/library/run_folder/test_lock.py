@@ -22,6 +22,7 @@ def test_a_locked_folder_is_refused_until_it_is_released(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.posix
 def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
     program = (
         "import subprocess, sys\n"
