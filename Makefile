@@ -12,7 +12,7 @@ WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python benchmarks/shar
 # Python starts slowly under Wine, and on Windows a test that times out ends its whole process.
 WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal --timeout 300 -o faulthandler_timeout=280
 # What depends most on the system. The runs of Linux with Windows are among the slow tests.
-WINE_TESTS := $(addprefix tests/library/,system checkpoint run_folder/test_lock.py) \
+WINE_TESTS := $(addprefix tests/library/,system checkpoint/test_checkpointer.py run_folder/test_lock.py) \
 	tests/endtoend/test_windows_and_macos.py
 
 .PHONY: install windows train test test-all test-wine check docs wheel

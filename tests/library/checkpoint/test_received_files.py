@@ -63,6 +63,7 @@ def test_a_checkpoint_that_does_not_fit_on_the_disk_is_not_begun(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize("link", ["received", "received/model.pt"])
 def test_symbolic_links_are_not_followed(link, tmp_path):
     outside, run = tmp_path / "outside", tmp_path / "run"
