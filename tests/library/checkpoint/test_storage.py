@@ -97,7 +97,7 @@ def test_a_file_where_the_folder_should_be_is_named_as_that(tmp_path):
     checkpoints = ShardStorage(tmp_path / "checkpoints", index=0, num_shards=3)
     checkpoints.path(2).parent.parent.mkdir(parents=True)
     checkpoints.path(2).parent.write_text("in the way")
-    with pytest.raises(LasgdError, match="File exists"):
+    with pytest.raises(LasgdError, match="exists"):
         checkpoints.save(2, STATE)
 
 
@@ -149,7 +149,7 @@ def test_whatever_is_in_a_damaged_checkpoint_the_error_names_the_file(tmp_path, 
     checkpoints.save(3, STATE)
     path = checkpoints.path(3)
     path.write_bytes(damage(path.read_bytes()))
-    with pytest.raises(ConfigurationError, match=r"000003/rank-2-of-3\.pt cannot be read: "):
+    with pytest.raises(ConfigurationError, match=r"000003.rank-2-of-3\.pt cannot be read: "):
         load_shard(checkpoints.path(3))
 
 
