@@ -45,7 +45,6 @@ SIZES = {"124M": (768, 12, 50_257), "8M": (256, 6, 12_000), "tiny": (64, 2, 5000
 
 RANKS = 8
 DEVICE_RANK = 3
-"""A rank in the middle has the most work, because it encodes two ranges of chunks."""
 
 WARM_UP_ROUNDS = 6
 """By then, the averages have moved to the device if it has room."""

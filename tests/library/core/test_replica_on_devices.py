@@ -249,6 +249,19 @@ def test_the_latest_mean_does_not_depend_on_the_rounding_of_a_device(device):
 
 
 @on_devices("cuda")
+@pytest.mark.parametrize("name", ["bf16", "int8", "sparse"])
+def test_the_rows_of_several_ranks_are_summed_as_on_a_cpu(device, name):
+    codec = find_codec(name)
+    codes = torch.zeros(3, -(-1000 // codec.block), codec.block_bytes, dtype=torch.uint8)
+    for row in codes:
+        codec.encode(torch.randn(1000), row)
+    totals = [torch.ones(1000, device=where) for where in (CPU, device)]
+    for total in totals:
+        codec.add_decoded(codes.to(total.device), total, [1.0, -0.5, 2.0])
+    torch.testing.assert_close(totals[1].cpu(), totals[0])
+
+
+@on_devices("cuda")
 def test_a_device_that_flushes_denormal_numbers_is_not_used_for_averaging(device):
     assert devices.can_average_on(device)
     simulated_device.settings.rounding = "flushing"

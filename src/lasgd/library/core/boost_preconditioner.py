@@ -188,7 +188,8 @@ class SignFlipCounter:
     def steadiness(self, tiles: slice, samples: Tensor, momentum: float) -> Tensor:
         """Counts the sign flips of these `tiles` since the previous call, and returns their rho.
 
-        It overwrites `samples`, (tiles, SAMPLED_SIGNS), which come from the whitened updates.
+        That is an integer from 0 to `max_steadiness(momentum)`, which stands for 1. It overwrites
+        `samples`, (tiles, SAMPLED_SIGNS), which come from the whitened updates.
         """
         signs = samples.sign_()
         products = self._signs[tiles] * signs
@@ -198,12 +199,19 @@ class SignFlipCounter:
         counts.add_(torch.stack([products != 0, products < 0]).sum(2), alpha=_ONE)
         compared, flipped = counts
         # While nothing has been compared, the rate is 1.
-        flip_rate = (flipped + 1).mul_(_ONE).floor_divide_(compared + 1).double()
+        flip_rate = (flipped + 1).mul_(_ONE).floor_divide_(compared + 1)
+        rho = round(MAX_FLIP_RATE * _noise_rate(momentum)) - flip_rate
+        return rho.clamp_(0, max_steadiness(momentum))
 
-        # The rate of noise is rounded, because math libraries differ in the last bit.
-        noise_rate = round(math.acos(momentum) / math.pi, 9)
-        rho = flip_rate.mul_(-1 / (_ONE * noise_rate)).add_(MAX_FLIP_RATE)
-        return rho.mul_(1 / (MAX_FLIP_RATE - STEADY_FLIP_RATE)).clamp_(0, 1)
+
+def max_steadiness(momentum: float) -> int:
+    """Returns the result of `SignFlipCounter.steadiness` that stands for rho = 1."""
+    return max(1, round((MAX_FLIP_RATE - STEADY_FLIP_RATE) * _noise_rate(momentum)))
+
+
+def _noise_rate(momentum: float) -> int:
+    # Rounding also hides that math libraries differ in the last bit.
+    return round(_ONE * math.acos(momentum) / math.pi)
 
 
 class BoostPreconditioner:
@@ -252,6 +260,7 @@ class BoostPreconditioner:
         statistics yet.
         """
         flips = self._flips[fragment.index]
+        factor = strength / (max_steadiness(momentum) * _ONE * math.sqrt(ROWS))
         first_tile = 0
         for blocks in self._batches[fragment.index]:
             batch = _Batch(blocks, mean, self._limits.stack)
@@ -261,7 +270,7 @@ class BoostPreconditioner:
 
             tiles = slice(first_tile, first_tile + batch.tiles)
             rho = flips.steadiness(tiles, batch.sample(), momentum)
-            batch.scale(rho.mul_(units).mul_(strength / (_ONE * math.sqrt(ROWS))))
+            batch.scale(units.mul_(rho).mul_(factor))
             batch.add_to(mean)
             batch.add_to(previous)
             first_tile = tiles.stop
@@ -318,7 +327,7 @@ class _Batch:
         for tiles, values in self._stacks:
             torch.amin(values, (1, 2), out=extremes[0, tiles])
             torch.amax(values, (1, 2), out=extremes[1, tiles])
-        largest = extremes.abs_().amax(0).clamp_(1e-30, 1e38).float()
+        largest = extremes.abs_().amax(0).clamp_(1e-24, 1e30).float()
 
         # The units are powers of two, which are computed exactly from the bits of the exponents.
         exponents = largest.view(torch.int32).bitwise_and_(_EXPONENT_MASK)

@@ -71,7 +71,7 @@ class Int8Codec:
             lowest = blocks.amin(1, keepdim=True)
             highest = blocks.amax(1, keepdim=True)
             scales.copy_(torch.maximum(highest, -lowest).div_(127.0))
-            divisors = torch.where(scales > 0, scales, 1.0).to(blocks.dtype)
+            divisors = (scales + (scales == 0)).to(blocks.dtype)  # 1 for a block of zeros
             # If a scale is denormal, a quotient may be rounded beyond the range.
             blocks.div_(divisors).round_().clamp_(-127.0, 127.0)
             rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)
@@ -83,8 +83,11 @@ class Int8Codec:
             decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
             # A fused multiply-add would round differently on different machines.
             decoded.mul_(rows[..., :4].view(torch.float32).to(total.dtype))
-            for addend, factor in zip(decoded, factors, strict=True):
-                blocks.add_(addend, alpha=factor)
+            if total.is_cpu or len(factors) == 1:
+                for addend, factor in zip(decoded, factors, strict=True):
+                    blocks.add_(addend, alpha=factor)
+            else:  # one kernel for any number of ranks
+                blocks.view(-1).addmv_(decoded.flatten(1).T, _as_tensor(factors, total))
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
         scales = codes[:, : ceil_div(elements, self.block), :4].view(torch.float32)
@@ -151,8 +154,7 @@ class SparseCodec:
     @torch.inference_mode()
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
         tables = _sparse_tables(self._entry_bits, total.device)
-        weights = torch.tensor(factors, dtype=total.dtype, device=devices.CPU).view(-1, 1, 1)
-        weights = devices.to_device(weights, total.device)
+        weights = _as_tensor(factors, total).view(-1, 1, 1)
         # Only the entries are processed, and each of them takes several int64.
         max_blocks = tile_size(total) // (4 * len(factors) * self.COLUMNS)
         for blocks, rows in _tiles(total, codes, self.block, max_blocks):
@@ -253,7 +255,6 @@ class _SparseTables(NamedTuple):
 
 @functools.cache
 def _sparse_tables(entry_bits: int, device: torch.device) -> _SparseTables:
-    # They are computed on the CPU. A blocking copy makes them safe to read on every stream.
     entries = torch.arange(2**entry_bits, device="cpu")
     # An entry that stands for no element adds zero to the first row.
     signs = ((1 - 2 * (entries & 1)) * (entries > 1)).float()
@@ -263,8 +264,12 @@ def _sparse_tables(entry_bits: int, device: torch.device) -> _SparseTables:
     for low in range(0, entry_bits, 7):
         width = min(7, entry_bits - low)
         shifts = torch.arange(0, 8 * width, width, device="cpu")
-        digits.append(_Digit(low, width, shifts.to(device)))
-    return _SparseTables(row_numbers.to(device), signs.to(device), rows.to(device), digits)
+        digits.append(_Digit(low, width, devices.to_device(shifts, device)))
+    row_numbers = devices.to_device(row_numbers, device)
+    signs = devices.to_device(signs, device)
+    rows = devices.to_device(rows, device)
+    devices.wait_device(device)  # so that every stream may read them
+    return _SparseTables(row_numbers, signs, rows, digits)
 
 
 def _tiles(
@@ -291,6 +296,12 @@ def ceil_div(dividend: int, divisor: int) -> int:
 def tile_size(values: Tensor) -> int:
     """Returns how many elements of `values` to process at a time."""
     return CPU_TILE_SIZE if values.device.type == "cpu" else GPU_TILE_SIZE
+
+
+def _as_tensor(factors: Sequence[float], like: Tensor) -> Tensor:
+    # Creating it on a GPU directly would synchronize.
+    on_host = torch.tensor(factors, dtype=like.dtype, device=devices.CPU)
+    return devices.to_device(on_host, like.device)
 
 
 def _is_finite(values: Tensor) -> bool:

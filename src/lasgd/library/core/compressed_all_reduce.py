@@ -283,15 +283,19 @@ class CompressedRound:
         rows = self._encoded.flatten(0, 1)
         rows[self._values.numel() // block :].zero_()  # instead of stale padding
 
-        owners = len(self._encoded)
         own_chunk = self._chunks[self._position]
-        chunk_ranges = [(0, owners)]
-        if own_chunk is not None:
-            chunk_ranges = [(0, own_chunk), (own_chunk + 1, owners)]
-        for first, last in chunk_ranges:
-            begin = first * len(self.blocks)
-            end = last * len(self.blocks)
-            self._codec.encode(self._values[begin * block : end * block], rows[begin:end])
+        if own_chunk is None:
+            self._codec.encode(self._values, rows)
+        elif self._fences.is_on_host:
+            begin = own_chunk * len(self.blocks)
+            end = begin + len(self.blocks)
+            self._codec.encode(self._values[: begin * block], rows[:begin])
+            self._codec.encode(self._values[end * block :], rows[end:])
+        else:  # for a GPU, restoring one chunk is cheaper than launching all kernels twice
+            own_values = self._chunk(self._position, self.blocks)
+            unchanged = own_values.clone()
+            self._codec.encode(self._values, rows)
+            own_values.copy_(unchanged)
 
     def reduce(self, weights: Sequence[float], blocks: range) -> None:
         """Averages the incoming rows of `blocks`, and encodes the update of the mean.

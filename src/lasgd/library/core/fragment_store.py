@@ -30,7 +30,7 @@ from lasgd.library.core.latest_mean import LatestMean
 from lasgd.library.core.offloaded_views import DeviceStaging, OffloadedViews
 from lasgd.library.core.stream_fences import StagingBuffer, StreamFences
 
-TEMPORARY_FRAGMENTS = 5
+TEMPORARY_FRAGMENTS = 6
 """On a GPU, a round needs up to this many further buffers of F elements for a while."""
 
 
