@@ -325,7 +325,7 @@ def test_an_interrupted_run_says_how_to_resume(launched, capsys, tmp_path):
     started_run(tmp_path / "my run", TrainSettings())
     launched.returns = 130
     assert main(["train", "--resume", "my run"]) == 130
-    assert "resume with: lasgd train --resume 'my run'" in capsys.readouterr().err
+    assert 'resume with: lasgd train --resume "my run"' in capsys.readouterr().err
 
 
 def test_an_unexpected_error_is_a_line_and_its_traceback_a_file(launched, capsys, tmp_path):

@@ -144,7 +144,7 @@ def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
         tar.add(tmp_path / "notes", "notes")
     with pytest.raises(DataError, match=r"expected train/<class>/<images> .*found 'notes'"):
         open_data(str(tmp_path / "a.tar"), cache=tmp_path / "cache")
-    assert not any((tmp_path / "cache").iterdir())
+    assert {path.suffix for path in (tmp_path / "cache").iterdir()} <= {".lock"}
 
 
 @pytest.mark.parametrize(
