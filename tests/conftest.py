@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import sys
+from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
 
@@ -58,15 +59,18 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.fixture(autouse=True)
-def skip_without_hash_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def skip_without_hash_store() -> Iterator[None]:
     """Skips a test when it creates a HashStore, as those of Gloo do, if PyTorch has none."""
     import torch.distributed as dist
 
     def skip() -> None:
         pytest.skip("PyTorch for Windows has no HashStore")
 
-    if not hasattr(dist, "HashStore"):
-        monkeypatch.setattr(dist, "HashStore", skip, raising=False)
+    # The fixture `monkeypatch` would make a test's own patches outlast its other fixtures.
+    with pytest.MonkeyPatch.context() as patches:
+        if not hasattr(dist, "HashStore"):
+            patches.setattr(dist, "HashStore", skip, raising=False)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -174,6 +174,6 @@ def test_the_packages_that_talk_to_peers_parse_json_only_with_a_schema():
                     name.endswith(".wait_gather") and not has_schema
                 ):
                     unchecked.append(f"{path.name}: {name}")
-    # The first reads the header of a local file, and the second has its input from the same script
-    # on the same node.
-    assert set(unchecked) <= {"transfer.py: json.loads", "multi_gpu_node.py: json.loads"}
+    # These read local files, or have their input from the same script on the same node.
+    local_readers = ("transfer.py", "device_processes.py", "multi_gpu_node.py")
+    assert set(unchecked) <= {f"{name}: json.loads" for name in local_readers}
