@@ -56,7 +56,7 @@ def attach_all(models, **options):
         ("algorithm", None, "algorithm None is not known"),
         ("wire", "int7", "Did you mean 'int8'"),
         ("wire", None, "wire format None is not known"),
-        ("averages_on", "gpu", "averages_on should be 'device' or 'host', got 'gpu'"),
+        ("averages_on", "gpu", "averages_on should be 'auto', 'device' or 'host', got 'gpu'"),
         ("must_match", {("a", 1): 2}, "names of settings as keys"),
     ],
 )

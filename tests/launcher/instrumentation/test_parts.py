@@ -195,6 +195,7 @@ def test_all_ranks_copy_the_mean_in_the_same_round_after_a_whole_cycle():
     context = SimpleNamespace(
         replica=SimpleNamespace(layout=layout, health=health, latest_mean=mean, fragments="abc")
     )
+    context.replica.store = SimpleNamespace(wait_mean_on_host=torch.clone)
     context.run_state = SimpleNamespace(round=0)
     statuses = [
         ProgramStatus(Position(1.0, 10), wants_snapshot=True),
