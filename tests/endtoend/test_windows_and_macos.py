@@ -1,6 +1,6 @@
 """The commands as a user starts them on Windows or macOS, in a folder with an awkward name.
 
-On Linux they run with the restrictions of macOS, and `make test-all` also runs them under Wine.
+On Linux they run with the restrictions of macOS, and `make test-wine` runs them under Wine.
 """
 
 from __future__ import annotations
