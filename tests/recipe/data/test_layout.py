@@ -141,3 +141,16 @@ def test_splits_are_not_mistaken_for_classes_and_something_must_be_left_to_hold_
         write_classes(tmp_path / folder, counts)
     with pytest.raises(DataError, match=words):
         open_data(str(tmp_path))
+
+
+def test_images_are_named_alike_on_all_systems_because_ranks_compare_the_names(tmp_path):
+    for split in ("Train", "VAL"):
+        for path in ("a/B.png", "a/a/1.png", "a/a0.png", "Z/1.png"):
+            (tmp_path / split / path).parent.mkdir(parents=True, exist_ok=True)
+            Image.new("L", (4, 4)).save(tmp_path / split / path)
+    data = open_data(str(tmp_path))
+    # Windows would ignore the case, and a backslash would sort after the digits.
+    expected = ["Z/1.png", "a/B.png", "a/a/1.png", "a/a0.png"]
+    for split, images in (("Train", data.train), ("VAL", data.val)):
+        names = [images.files.name(index) for index in range(len(images))]
+        assert names == [f"{split}/{path}" for path in expected]

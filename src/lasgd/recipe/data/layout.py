@@ -151,10 +151,13 @@ def _named_splits(folder: Path) -> tuple[Path, Path | None] | None:
 def find_subfolder(folder: Path, name: str) -> Path | None:
     """Returns the subfolder with a lowercase `name`, which may also be capitalized, or None."""
     # Listing `folder` instead would be slow if it is a class with many images.
-    for spelling in (name, name.capitalize(), name.upper()):
-        if (folder / spelling).is_dir():
-            return folder / spelling
-    return None
+    spellings = (name, name.capitalize(), name.upper())
+    matches = [spelling for spelling in spellings if (folder / spelling).is_dir()]
+    if len(matches) > 1:
+        # Windows and macOS ignore the case. Ranks compare the names, so find the real one.
+        children = set(os.listdir(folder))
+        matches = [spelling for spelling in matches if spelling in children] or matches
+    return folder / matches[0] if matches else None
 
 
 def is_empty(folder: Path) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import posixpath
 import re
 import tarfile
 import zipfile
@@ -96,7 +97,8 @@ class WebDatasetFiles(ImageFiles):
     def name(self, index: int) -> str:
         """Returns the display name of image file `index`, as SHARD/FILE."""
         shard = os.path.basename(self._shards[self._locations[index, 0]])
-        return os.path.join(shard, self._name(index)).decode(errors="backslashreplace")
+        # Ranks compare these names, so the separator is a slash on all systems.
+        return posixpath.join(shard, self._name(index)).decode(errors="backslashreplace")
 
 
 ShardIndex = dict[str, np.ndarray]
