@@ -18,6 +18,7 @@ import logging
 import os
 import socket
 import time
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -91,12 +92,9 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
     """
     prefix = f"lasgd/{next(_call_numbers)}"
     rank, world_size = _rank_and_world_size()
-    if world_size == 1 and prefers_gloo():
-        return RendezvousInfo(rank, world_size, dist.HashStore(), False)
     if world_size == 1:
-        address, secret = _private_store()
-        hosts_store = True
-    elif address := os.environ.get("LASGD_STORE"):
+        return single_rank_rendezvous()
+    if address := os.environ.get("LASGD_STORE"):
         secret = Secret.from_environment()
         hosts_store = False
         if secret is None:
@@ -108,11 +106,25 @@ def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
         discovery = _StoreDiscovery(bootstrap, rank, world_size, timeout_s)
         address, secret = discovery.wait_address_and_secret()
         hosts_store = rank == 0
+    store = PrefixStore(prefix, _client(address, secret))
+    return RendezvousInfo(rank, world_size, store, hosts_store, relay=(address, secret))
+
+
+def single_rank_rendezvous() -> RendezvousInfo:
+    """Returns a rendezvous of only this process, with an empty store that no other can reach."""
+    if prefers_gloo():
+        return RendezvousInfo(0, 1, dist.HashStore(), False)
+    # ZeroMQ needs a relay, and PyTorch for Windows has no HashStore.
+    address, secret = _private_store()
+    store = PrefixStore(f"lasgd/{uuid.uuid4().hex}", _client(address, secret))
+    return RendezvousInfo(0, 1, store, True, relay=(address, secret))
+
+
+def _client(address: str, secret: Secret) -> SharedStore:
     if (address, secret) not in _clients:
         client = StoreClient(address, secret, waits_for_restart=False)
         _clients[address, secret] = SharedStore(client)
-    store = PrefixStore(prefix, _clients[address, secret])
-    return RendezvousInfo(rank, world_size, store, hosts_store, relay=(address, secret))
+    return _clients[address, secret]
 
 
 @functools.cache

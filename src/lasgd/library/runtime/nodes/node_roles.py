@@ -6,13 +6,13 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
 from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.communication.rendezvous.torchrun import single_rank_rendezvous
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.flat_layout import FlatLayout, local_names, local_tensor, memory_key
@@ -171,7 +171,8 @@ class NodeFollower(WholeModelRank):
     def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
         """Returns a group without connections that shows the leader's rank and members."""
         leader, *_ = self.node.wait_ranks_assigned(config, lambda proposed: None)
-        unconnected = GlooTransport(dist.HashStore(), 0, 1, config.start_timeout_s)
+        store = single_rank_rendezvous().store
+        unconnected = GlooTransport(store, 0, 1, config.start_timeout_s)
         group = RankGroup(StaticRendezvous(unconnected, [leader]), config.policy)
         self.wait_members(group)
         return group
