@@ -40,10 +40,12 @@ _WINDOWS_MARKERS = {
 }
 _WINE_VARIABLES = {
     "WINEPREFIX": str(_PREFIX),
-    "WINEDEBUG": "-all",
+    "WINEDEBUG": os.environ.get("WINEDEBUG", "-all"),
     # PyTorch needs functions that only Microsoft's C runtime has. The other entries keep Wine from
     # offering to install .NET and a browser, changing the user's menus, and debugging a crash.
-    "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",
+    # Without the mount manager, `os.stat` need not ask another process for a volume's number.
+    "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys=",
+    "PYTHONDONTWRITEBYTECODE": "",  # or every process would compile PyTorch's modules again
     "KMP_AFFINITY": "disabled",  # Wine 8 lacks a NUMA function that Intel's OpenMP calls
     "LC_ALL": "C.UTF-8",  # the encoding of file names; Python's stays Windows' code page 1252
     "WINEPATH": "Z:" + str(_VIRTUAL_ENVIRONMENT / "Scripts").replace("/", "\\"),
