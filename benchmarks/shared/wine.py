@@ -38,13 +38,16 @@ _WINDOWS_MARKERS = {
     "platform_system": "Windows",
     "platform_machine": "AMD64",
 }
+# PyTorch needs functions that only Microsoft's C runtime has. Its C++ runtime must be Microsoft's
+# too: with Wine's vcruntime140_1, an exception that PyTorch rethrows corrupts the heap.
+_MICROSOFT_LIBRARIES = "ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_atomic_wait"
+# These would offer to install .NET and a browser, change the user's menus, and debug a crash.
+# With the mount manager, every `os.stat` would ask another process for the volume's number.
+_DISABLED_LIBRARIES = "mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys"
 _WINE_VARIABLES = {
     "WINEPREFIX": str(_PREFIX),
     "WINEDEBUG": os.environ.get("WINEDEBUG", "-all"),
-    # PyTorch needs functions that only Microsoft's C runtime has. The other entries keep Wine from
-    # offering to install .NET and a browser, changing the user's menus, and debugging a crash.
-    # Without the mount manager, `os.stat` need not ask another process for a volume's number.
-    "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys=",
+    "WINEDLLOVERRIDES": f"{_MICROSOFT_LIBRARIES}=n,b;{_DISABLED_LIBRARIES}=",
     "PYTHONDONTWRITEBYTECODE": "",  # or every process would compile PyTorch's modules again
     "KMP_AFFINITY": "disabled",  # Wine 8 lacks a NUMA function that Intel's OpenMP calls
     "LC_ALL": "C.UTF-8",  # the encoding of file names; Python's stays Windows' code page 1252
