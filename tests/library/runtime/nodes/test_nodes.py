@@ -8,18 +8,21 @@ import hashlib
 import json
 import os
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 from torch import nn
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.replica_health import Health, NodeHealth
 from lasgd.library.core.status_header import HEADER_COLUMNS
-from lasgd.library.runtime.nodes.node_roles import _local_shards
+from lasgd.library.runtime.nodes.node_roles import NodeFollower, _local_shards
 from lasgd.library.runtime.nodes.node_sync import NodeSyncIntervalTuner
 from lasgd.library.runtime.nodes.role_selection import _check_equal_sizes
+from lasgd.library.system import host
 from ports import free_port
 from warm_python import server
 
@@ -208,6 +211,18 @@ def test_a_rank_with_nothing_to_train_averages_a_single_zero():
     assert [slot.name for slot in FlatLayout(_local_shards(model, True)).slots] == ["weight"]
     layout = FlatLayout(_local_shards(model.requires_grad_(False), True))
     assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
+
+
+def test_a_follower_shows_its_leaders_group_on_windows_which_has_no_hash_store(monkeypatch):
+    monkeypatch.setattr(host, "NAME", "Windows")
+    monkeypatch.delattr(torch.distributed, "HashStore")
+    node = MagicMock(module=nn.Linear(1, 1), local_rank=1, ranks=(0, 1))
+    node.wait_ranks_assigned.return_value = [4, 5]
+    node.wait_first.return_value = [[0, 4], False]
+    config = AveragingConfig()
+    group = NodeFollower(node.module, node, config, MagicMock()).wait_group(config, MagicMock())
+    assert (group.rank, group.members) == (4, (0, 4))
+    group.leave()
 
 
 def test_sharded_nodes_with_different_numbers_of_ranks_are_refused_in_a_static_run():
