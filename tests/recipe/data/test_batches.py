@@ -1,6 +1,7 @@
 import io
 import itertools
 import os
+import pickle
 import shutil
 import tarfile
 from dataclasses import replace
@@ -15,7 +16,13 @@ from lasgd.library.common.errors import DataError
 from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
-from lasgd.recipe.data.batches import Batch, TrainingLoader, ValidationLoader
+from lasgd.recipe.data.batches import (
+    Batch,
+    ShardBatchDataset,
+    TrainingBatchDataset,
+    TrainingLoader,
+    ValidationLoader,
+)
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
 from lasgd.recipe.data.preprocessing import Preprocessing
@@ -157,9 +164,9 @@ def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
         ),
         (
             "{tmp}/pet",
-            r"There is no file or folder 'pet' in .* either. The nearest name there is '.*/pets'",
+            r"There is no file or folder 'pet' in .* either. The nearest name there is '.*pets'",
         ),
-        ("{tmp}/nowhere/pets", r"There is no folder '.*/nowhere' either"),
+        ("{tmp}/nowhere/pets", r"There is no folder '.*nowhere' either"),
     ],
 )
 def test_an_unknown_dataset_is_named_with_what_comes_nearest(folder, tmp_path, name, message):
@@ -197,7 +204,7 @@ def test_a_class_that_only_val_has_is_named(folder):
 def test_an_empty_training_class_is_named(folder):
     for file in (folder / "train" / "dog").iterdir():
         file.rename(file.with_suffix(".txt"))
-    with pytest.raises(DataError, match=r"train/dog: this class is empty. Expected .*\.jpg"):
+    with pytest.raises(DataError, match=r"train.dog: this class is empty. Expected .*\.jpg"):
         open_data(str(folder))
 
 
@@ -227,6 +234,7 @@ def test_images_in_folders_below_a_class_belong_to_it(tmp_path):
     assert list_images(os.fsencode(tmp_path)) == [b"a.jpg", b"b.JPEG", b"images/a.png"]
 
 
+@pytest.mark.linux  # other systems allow only names in Unicode
 def test_names_of_any_bytes_are_found_again_and_shown(tmp_path):
     name = os.fsencode(tmp_path) + b"/train/cat/\xff\xfe.png"
     make_folder(tmp_path, train=1, val=1)
@@ -349,8 +357,17 @@ def test_validation_shows_the_middle_where_training_shows_crops(tmp_path, train,
 # Batches
 
 
+def test_the_datasets_can_be_sent_to_workers_that_are_spawned_as_on_windows_and_macos(folder):
+    data = open_data(str(folder))
+    for sent, key in (
+        (ShardBatchDataset(data, seed=0, batch_size=2, shards=2), (1, 3)),
+        (TrainingBatchDataset(data, seed=0), (1, [0, 2])),
+    ):
+        received = pickle.loads(pickle.dumps(sent))
+        assert torch.equal(received[key].pixels, sent[key].pixels)
+
+
 @pytest.mark.processes
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("kind", ["digits", "small", "photographs"])
 def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
     if kind == "digits":

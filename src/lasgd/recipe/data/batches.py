@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import count, product
 from typing import Any
 
@@ -218,9 +219,15 @@ class ShardBatchDataset(Dataset[Any]):
     """Maps (shard, step) to the batch that `Averaging.batches` yields for that fixed shard."""
 
     def __init__(self, data: ImageSplits, seed: int, batch_size: int, shards: int):
-        self._order = SharedLoader(TrainingLoader(data, seed, batch_size), seed)
+        self._batch_size = batch_size
         self._shards = shards
         self._batches = TrainingBatchDataset(data, seed)
+
+    @cached_property
+    def _order(self) -> SharedLoader:
+        # Each worker creates its own, because one that is spawned cannot be sent a loader.
+        data, seed = self._batches.data, self._batches.seed
+        return SharedLoader(TrainingLoader(data, seed, self._batch_size), seed)
 
     def __getitem__(self, index: tuple[int, int] | None) -> Any:
         if index is None:
