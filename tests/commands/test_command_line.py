@@ -222,7 +222,7 @@ def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_
     for options in ((), ("--out", "elsewhere")):
         said = refused(capsys, "--resume", "run", *options)
         assert "the run in run is finished" in said
-        assert "Its model is run/model.safetensors" in said
+        assert f"Its model is run{os.sep}model.safetensors" in said
         assert "add a larger total of --epochs" in said
     assert {path: path.stat().st_mtime_ns for path in run.rglob("*")} == before
     assert not (tmp_path / "elsewhere").exists()
@@ -256,7 +256,7 @@ def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(
     said, settings = capsys.readouterr().out, launched.calls[0][0]
     assert settings == TrainSettings(ranks=3, warmup=0.0, **{option: budget})
     assert f"to {budget:,} {option}" in said and "continues at 0.05 and decays to zero" in said
-    assert "the finished model is kept in run/finished-at-77" in said
+    assert f"the finished model is kept in run{os.sep}finished-at-77" in said
     assert sorted(path.name for path in (run / "finished-at-77").iterdir()) == [
         "model.safetensors",
         "run.json",

@@ -22,7 +22,7 @@ from PIL import Image
 
 from lasgd.commands.app import main
 from lasgd.library.run_folder.progress import read_progress
-from portable_processes import LIKE_MACOS, started, wait_gone
+from portable_processes import LIKE_MACOS, kill_as_the_task_manager_does, started, wait_gone
 
 pytestmark = [
     pytest.mark.processes,
@@ -97,15 +97,6 @@ def lasgd(folder):
     yield lambda *arguments: started(*command, *arguments, log=next(logs), **environment)
     if sys.platform == "linux":
         shutil.rmtree(temporary)
-
-
-def kill_as_the_task_manager_does(pid: int) -> None:
-    if sys.platform == "win32":
-        from lasgd.library.system.win32 import terminate_process
-
-        terminate_process(pid, exit_code=1)
-    else:
-        os.kill(pid, signal.SIGKILL)
 
 
 def test_a_killed_rank_of_an_unchanged_program_is_replaced(lasgd, folder):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -65,6 +66,15 @@ def started(*argv: str, log: Path, **environment: str) -> Iterator[Program]:
 
 def python(code: str, folder: Path, **environment: str) -> contextlib.AbstractContextManager:
     return started(sys.executable, "-u", "-c", code, log=folder / "log", **environment)
+
+
+def kill_as_the_task_manager_does(pid: int) -> None:
+    if sys.platform == "win32":
+        from lasgd.library.system.win32 import terminate_process
+
+        terminate_process(pid, exit_code=1)
+    else:
+        os.kill(pid, signal.SIGKILL)
 
 
 def wait_gone(pids: list[int]) -> None:

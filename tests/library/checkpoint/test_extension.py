@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load, load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
@@ -64,7 +64,8 @@ def test_a_larger_budget_continues_from_the_final_model_and_keeps_it(
     tmp_path, ranks_before, ranks_after
 ):
     before = raise_any(launch(tmp_path, 2, ranks_before))
-    finished = load_file(tmp_path / "model.safetensors")
+    # `load_file` maps the file, and Windows does not replace a file while it is mapped.
+    finished = load((tmp_path / "model.safetensors").read_bytes())
     after = raise_any(launch(tmp_path, 5, ranks_after))
     assert all(
         torch.equal(each["first"], before[0]["last"]) and list(each["lrs"]) == [2, 3, 4]

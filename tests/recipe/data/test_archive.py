@@ -25,7 +25,7 @@ def cached(cache: Path) -> list[str]:
 
 def content(folder: Path) -> dict[str, bytes]:
     return {
-        str(path.relative_to(folder)): path.read_bytes()
+        path.relative_to(folder).as_posix(): path.read_bytes()
         for path in folder.rglob("*")
         if path.is_file()
     }
@@ -182,6 +182,7 @@ def _unpack_and_note(archive: Path, cache: Path, notes: Path, start) -> None:
     assert content(unpack_cached(archive, cache, note)) == FILES
 
 
+@pytest.mark.posix  # forks
 @pytest.mark.processes
 @pytest.mark.timeout(60)
 def test_four_processes_that_start_at_once_unpack_once(tmp_path):

@@ -5,6 +5,7 @@ import signal
 import threading
 from contextlib import closing
 from itertools import count
+from multiprocessing.connection import wait
 from types import SimpleNamespace
 
 import pytest
@@ -15,8 +16,9 @@ from lasgd.recipe.data import loader
 from lasgd.recipe.data.batches import Batch, TrainingLoader
 from lasgd.recipe.data.dataset import DIGITS, open_data
 from lasgd.recipe.data.loader import RestartingDataLoader
+from portable_processes import kill_as_the_task_manager_does
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.processes
 
 
 class Squares:
@@ -34,7 +36,7 @@ class Large:
 class Deadly(Squares):
     def __getitem__(self, key: int) -> int | DataError:
         if key == 13:
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_as_the_task_manager_does(os.getpid())
         return super().__getitem__(key)
 
 
@@ -97,6 +99,7 @@ def test_closing_twice_is_harmless_and_ends_the_iteration():
     assert not workers_alive()
 
 
+@pytest.mark.posix
 def test_workers_leave_ctrl_c_to_the_main_process():
     with RestartingDataLoader(Squares(), count(20), 2, prefetch=2) as results:
         # before the first result: perhaps before their first instruction, too
@@ -131,6 +134,7 @@ def test_batches_are_pinned_before_they_are_requested(fake_accelerator, monkeypa
     assert not thread.is_alive() and not workers_alive()
 
 
+@pytest.mark.linux  # /dev/shm
 @pytest.mark.parametrize("free_bytes", [0, 2**30])
 def test_large_batches_arrive_unchanged_even_if_shared_memory_is_full(monkeypatch, free_bytes):
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free_bytes))
@@ -148,9 +152,10 @@ def test_a_killed_worker_is_restarted_and_no_item_is_lost(
     notes: list[str] = []
     with RestartingDataLoader(source, range(20, 40), 2, 2, pin_memory, notes.append) as results:
         seen = [next(results)]
-        pid = workers_alive()[0]
-        os.kill(pid, signal.SIGKILL)  # with large items, the pipe now contains part of one
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # SIGCHLD must not raise here
+        worker = results._iterator._workers[0]
+        # With large items, the pipe now contains part of one.
+        kill_as_the_task_manager_does(worker.pid)
+        assert wait([worker.sentinel], 30)  # SIGCHLD must not raise here
         seen += results
     assert capfd.readouterr().err == ""
     assert seen == [source[key] for key in range(20, 40)]
@@ -160,6 +165,7 @@ def test_a_killed_worker_is_restarted_and_no_item_is_lost(
     assert not workers_alive()
 
 
+@pytest.mark.posix
 @pytest.mark.slow
 def test_a_worker_that_is_stuck_is_replaced_too(monkeypatch):
     monkeypatch.setattr(loader, "STALL_TIMEOUT_S", 3.0)
@@ -192,6 +198,7 @@ def test_an_exception_in_a_worker_is_raised_in_the_main_process():
     assert not workers_alive()
 
 
+@pytest.mark.posix
 def test_the_training_s_generator_and_signals_are_left_alone():
     def signals() -> tuple:
         # every DataLoader installs a handler for it

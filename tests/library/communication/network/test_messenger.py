@@ -106,8 +106,9 @@ def test_a_closed_channel_keeps_no_messages():
 
 
 def test_a_port_in_use_is_named():
+    reason = "in use|Only one usage|0x2740"  # as POSIX, Windows and Wine put it
     with (
         messengers(1) as (first,),
-        pytest.raises(ConfigurationError, match=r"listen at 127.0.0.1:\d+ .* in use"),
+        pytest.raises(ConfigurationError, match=rf"listen at 127.0.0.1:\d+ .*({reason})"),
     ):
         Messenger(SECRET, "127.0.0.1", port=parse_address(first.contact.address)[1])

@@ -23,6 +23,7 @@ def test_it_comes_from_the_environment_or_from_a_file_or_from_nowhere(tmp_path):
     assert Secret.from_environment(fresh.environment()) == fresh != Secret.generate()
 
 
+@pytest.mark.posix  # modes; the access control lists are tested in tests/library/system
 def test_a_users_secret_is_only_taken_from_a_file_that_no_other_user_can_read(
     tmp_path, monkeypatch
 ):
@@ -53,8 +54,12 @@ def test_a_users_secret_is_only_taken_from_a_file_that_no_other_user_can_read(
             {"LASGD_SECRET_FILE": "/none"},
             r"cannot read the secret in /none \(LASGD_SECRET_FILE\): No such file",
         ),
-        ({"LASGD_SECRET_FILE": "/dev/zero"}, "the file /dev/zero .* has 4098 characters"),
-        ({"LASGD_SECRET_FILE": "/"}, "Is a directory"),
+        pytest.param(
+            {"LASGD_SECRET_FILE": "/dev/zero"},
+            "the file /dev/zero .* has 4098 characters",
+            marks=pytest.mark.posix,
+        ),
+        ({"LASGD_SECRET_FILE": "/"}, "Is a directory|Permission denied"),
     ],
 )
 def test_one_that_cannot_be_used_is_refused(environment, message):
