@@ -84,6 +84,15 @@ def test_print_line_raises_on_a_full_disk(monkeypatch):
         stream.close()
 
 
+def test_print_line_tells_a_closed_pipe_from_other_errors(monkeypatch):
+    stream = without_reader()
+    monkeypatch.setattr(sys, "stdout", stream)
+    with pytest.raises(BrokenPipeError):
+        print_line("results go to runs/one")
+    with contextlib.suppress(OSError):
+        stream.close()
+
+
 def test_nested_blocks_share_one_wrapper(capsys):
     with fail_safe_output() as outer, fail_safe_output() as inner:
         assert inner is outer

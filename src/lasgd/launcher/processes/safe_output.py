@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, TextIO
 
 from lasgd.library.common.errors import LasgdError, escape_controls
+from lasgd.library.system.terminal import is_broken_pipe
 
 
 class FailSafeStream:
@@ -38,7 +39,8 @@ class FailSafeStream:
             self._discard_output(error)
 
     def _discard_output(self, error: OSError) -> None:
-        self.lost = self.lost or error.strerror or str(error)
+        reason = "Broken pipe" if is_broken_pipe(error) else error.strerror or str(error)
+        self.lost = self.lost or reason
         # Python flushes the stream at exit. If that failed, the exit code would be 120.
         with contextlib.suppress(OSError, ValueError):
             devnull = os.open(os.devnull, os.O_WRONLY)
@@ -80,9 +82,9 @@ def print_line(line: str) -> None:
     """
     try:
         print(escape_controls(line), flush=True)
-    except BrokenPipeError:
-        raise
     except OSError as error:
+        if is_broken_pipe(error):
+            raise BrokenPipeError(*error.args) from error
         raise LasgdError(f"standard output cannot be written: {error.strerror or error}") from error
 
 

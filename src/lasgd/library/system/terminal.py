@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import re
@@ -50,3 +51,8 @@ def use_utf8_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="backslashreplace")
+
+
+def is_broken_pipe(error: OSError) -> bool:
+    """Returns whether a write has failed because the reader has gone. Windows reports EINVAL."""
+    return error.errno == errno.EPIPE or (host.IS_WINDOWS and error.errno == errno.EINVAL)
