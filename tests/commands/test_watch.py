@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -64,7 +65,7 @@ def test_without_a_folder_the_newest_run_is_watched(tmp_path, capsys, monkeypatc
     (tmp_path / "runs" / "one").mkdir(parents=True)
     ProgressWriter(tmp_path / "runs" / "one").write(line(10.0))
     assert main(["watch", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["folder"] == "runs/one"
+    assert json.loads(capsys.readouterr().out)["folder"] == str(Path("runs/one"))
 
 
 def test_a_pipe_gets_plain_lines_and_at_the_end_the_summary(tmp_path, capsys, monkeypatch):

@@ -22,6 +22,8 @@ from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.system import private_files
+from lasgd.library.system.terminal import quote_command
 from ports import free_port
 
 SECRET = Secret("0123456789abcdef" * 4)
@@ -95,7 +97,7 @@ def test_every_truncation_and_every_changed_character_is_noticed():
         (f"run {TEXT} train.py", "belongs before the script"),
         (f"train {TEXT}", "INVITATION"),
         ("run --join= train.py", "incomplete or mistyped"),
-        ("run --join . train.py", "Is a directory"),
+        ("run --join . train.py", "--join: cannot read .: "),
         ("run --join 127.0.0.1:9 train.py", "set LASGD_SECRET"),
         ("run trian.py", "there is no file trian.py"),
         ("run", "the command is missing"),
@@ -173,6 +175,7 @@ def forward(listener: socket.socket, port: int, delay_s: float) -> None:
                 threading.Thread(target=copy, args=pair, daemon=True).start()
 
 
+@pytest.mark.linux  # listens at 127.0.0.2, and ends `accept` with `shutdown`
 def test_the_invitation_has_the_announced_address_and_works_through_a_slow_port_mapping(tmp_path):
     with socket.create_server(("127.0.0.2", 0)) as mapped, ExitStack() as stack:
         address = f"127.0.0.2:{mapped.getsockname()[1]}"
@@ -204,12 +207,10 @@ def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     with host():
         [file] = (tmp_path / "cache" / "lasgd").iterdir()
-    assert file.stat().st_mode & 0o777 == 0o600
+    invitation = private_files.read(file, 1000)  # raises if another user has access
     output = capsys.readouterr().out
-    assert (file.read_text().strip() in output, f"join {file}" in output) == (
-        is_terminal,
-        not is_terminal,
-    )
+    assert (invitation.strip() in output) == is_terminal
+    assert (quote_command(["--join", str(file)]) in output) != is_terminal
 
 
 def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monkeypatch):

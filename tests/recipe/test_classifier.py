@@ -8,6 +8,7 @@ import json
 import shutil
 import sys
 import tarfile
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from PIL import ExifTags, Image
 import lasgd
 from lasgd.commands.app import main
 from lasgd.library.run_folder.records import read_run
+from lasgd.library.system.files import can_create_symlinks
 from lasgd.recipe.data.dataset import open_data
 
 
@@ -85,7 +87,7 @@ def test_the_loaded_model_and_its_transform_reproduce_the_results_of_the_run(run
 
 def test_predict_reproduces_the_top1_of_the_run_and_prints_a_table(run, data, capsys):
     rows = run_json(capsys, "predict", run, data / "val", "--top", 9)
-    assert sum(f"/{row['class']}/" in row["image"] for row in rows) == round(
+    assert sum(Path(row["image"]).parent.name == row["class"] for row in rows) == round(
         30 * read_run(run).final.top1
     )
     assert sum(best["probability"] for best in rows[0]["top"]) == pytest.approx(1)
@@ -193,11 +195,12 @@ def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(
     (folder / "b.xmp").write_text("metadata")
     rows = run_json(capsys, "predict", run, folder, code=1)
     assert {row["image"]: "error" in row for row in rows} == {
-        f"{folder}/a.jpg": False,
-        f"{folder}/b.HEIC": True,
+        str(folder / "a.jpg"): False,
+        str(folder / "b.HEIC"): True,
     }
 
 
+@pytest.mark.skipif(not can_create_symlinks(), reason="needs symbolic links")
 def test_linked_folders_are_searched_but_not_in_circles(run, data, tmp_path, capsys):
     (folder := tmp_path / "pictures").mkdir()
     shutil.copytree(data / "val" / "red", tmp_path / "red")

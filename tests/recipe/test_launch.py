@@ -18,6 +18,7 @@ from lasgd.emulation import network_namespaces
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
 from lasgd.library.common.errors import ConfigurationError, DataError, LasgdError, PeerError
 from lasgd.library.run_folder.records import read_run
+from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
@@ -30,7 +31,7 @@ def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch)
     fakes.behave(other="end")
     assert fakes.launch(3) == 0
     lines = fakes.lines(3)
-    cores = len(os.sched_getaffinity(0))
+    cores = usable_cores()
     for rank in range(3):
         line = lines[str(rank)]
         assert line.rest() == []
@@ -134,7 +135,7 @@ def make_checkpoint(out: Path, world_size: int) -> None:
 def test_a_failed_run_with_a_checkpoint_says_how_to_resume(fakes):
     make_checkpoint(fakes.out, 2)
     fakes.behave(rank_1="raise", other="wait")
-    with pytest.raises(LasgdError, match=r"resume with: lasgd train --resume .*out$"):
+    with pytest.raises(LasgdError, match=r"resume with: lasgd train --resume .*out\W?$"):
         fakes.launch(2)
 
 
@@ -146,6 +147,7 @@ def test_a_checkpoint_that_cannot_be_resumed_is_not_suggested(fakes):
     assert "resume with" not in str(caught.value)
 
 
+@pytest.mark.posix  # the fake rank forks
 def test_the_workers_of_a_killed_rank_are_killed_too(fakes):
     fakes.behave(rank_1="killed with worker", other="wait")
     with pytest.raises(LasgdError, match="rank 1"):
@@ -324,6 +326,7 @@ def use_network(monkeypatch, why_not: str | None) -> None:
     monkeypatch.setattr(network_namespaces, "ShapedNetwork", FakeNetwork)
 
 
+@pytest.mark.posix  # the fake network uses `env`
 def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
     use_network(monkeypatch, None)
     fakes.behave(other="end")

@@ -6,11 +6,14 @@ import signal
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.recipe import rank
 from lasgd.recipe.settings import TrainSettings
 
 
+@pytest.mark.posix  # signal masks
 def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monkeypatch, tmp_path):
     run = SimpleNamespace(stop=lambda: None, train=lambda: None, finish=lambda: 0)
     monkeypatch.setattr(rank, "RankTrainingRun", lambda *_: run)

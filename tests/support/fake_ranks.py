@@ -21,6 +21,7 @@ FAKE_RANK = """
 import json, os, signal, socket, sys, time
 from pathlib import Path
 from lasgd.library.common.errors import ConfigurationError, DataError, PeerError
+from portable_processes import kill_as_the_task_manager_does
 
 rank, lines = os.environ["RANK"], []
 
@@ -33,7 +34,7 @@ def connect(who):
 
 def wait():
     while True:
-        signal.pause()
+        time.sleep(0.05)
 
 behaviours = json.loads(os.environ["FAKE_BEHAVIOUR"])
 behaviour = behaviours.get(rank, behaviours["other"])
@@ -60,7 +61,7 @@ if behaviour == "raise after the blame":
         time.sleep(0.01)
     raise ValueError("boom")
 if behaviour == "killed":
-    os.kill(os.getpid(), signal.SIGKILL)
+    kill_as_the_task_manager_does(os.getpid())
 if behaviour == "code":
     print("some last words")
     sys.exit(3)

@@ -59,7 +59,8 @@ def run_script(
     schedule = Schedule(
         ranks, tuple(faults), workload, tuple(step_s), seed, bytes_per_s=bytes_per_s
     )
-    with tempfile.TemporaryDirectory(prefix="lasgd-script-") as folder:
+    # A rank that a fault has killed leaves its files open, and Windows cannot delete those.
+    with tempfile.TemporaryDirectory(prefix="lasgd-script-", ignore_cleanup_errors=True) as folder:
         cluster = _ScriptCluster(schedule, Path(folder), script)
         with cluster.installed():
             return cluster.run_scripts(limit_s)

@@ -68,6 +68,7 @@ def test_a_nearly_full_gpu_limits_the_headroom(monkeypatch):
     assert memory_headroom(torch.device("cuda", 0)) == 90 / 80
 
 
+@pytest.mark.linux
 def test_the_page_cache_of_a_container_counts_as_available(monkeypatch, tmp_path):
     (tmp_path / "memory.max").write_text("1000\n")
     (tmp_path / "memory.current").write_text("990\n")

@@ -39,6 +39,7 @@ from lasgd.launcher.instrumentation.status_exchange import Position, ProgramStat
 from lasgd.library.common.errors import PeerError
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.runtime.data.fingerprint import summarize
+from lasgd.library.system.files import can_create_symlinks
 
 
 def described(loader):
@@ -220,6 +221,7 @@ def test_a_status_with_an_impossible_value_is_rejected(value):
         ProgramStatus.decode([value, *ProgramStatus().encode()[1:]], rank=3)
 
 
+@pytest.mark.skipif(not can_create_symlinks(), reason="needs symbolic links")
 def test_writing_in_a_mirror_leaves_the_original_file_unchanged(tmp_path):
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs" / "loss").write_text("old")

@@ -129,6 +129,7 @@ def test_a_crash_between_writing_and_renaming_keeps_the_earlier_file(tmp_path, m
     assert path.read_text() == "1\n"
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize(("number", "is_written"), [(errno.EINVAL, True), (errno.EIO, False)])
 def test_a_folder_that_cannot_be_synchronised_is_used_all_the_same(
     tmp_path, monkeypatch, number, is_written
@@ -162,7 +163,7 @@ def test_any_error_while_replacing_leaves_no_temporary_file(tmp_path):
 def test_a_missing_folder_is_named(tmp_path):
     with pytest.raises(
         LasgdError,
-        match=r"missing/a\.json could not be written: No such file or directory; no file",
+        match=r"missing.a\.json could not be written: No such file or directory; no file",
     ):
         write_json_atomically(tmp_path / "missing" / "a.json", {})
 

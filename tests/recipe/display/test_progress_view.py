@@ -75,7 +75,12 @@ def test_links_and_lost_ranks_are_shown_in_full(width):
     table = ranks(2) | links | {"state": ["training", "stalled"], "stalled_s": [0.0, 75.0]}
     lost = [{"rank": rank, "round": 1000 + rank, "samples": 64_000} for rank in range(2, 8)]
     paper = Console(
-        file=io.StringIO(), force_terminal=True, width=width, height=24, color_system=None
+        file=io.StringIO(),
+        force_terminal=True,
+        width=width,
+        height=24,
+        color_system=None,
+        legacy_windows=False,  # which would take one column away
     )
     paper.print(ProgressView("a run", replace(HALF, ranks=table, world_size=2, lost=lost)))
     text = " ".join(paper.file.getvalue().split())  # type: ignore[attr-defined]
