@@ -210,7 +210,7 @@ def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(
     invitation = private_files.read(file, 1000)  # raises if another user has access
     output = capsys.readouterr().out
     assert (invitation.strip() in output) == is_terminal
-    assert (quote_command(["--join", str(file)]) in output) != is_terminal
+    assert (quote_command(["join", str(file)]) in output) != is_terminal
 
 
 def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monkeypatch):

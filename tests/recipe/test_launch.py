@@ -21,6 +21,7 @@ from lasgd.library.run_folder.records import read_run
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
+from portable_processes import KILLED
 from training_runs import Command, running
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
@@ -79,7 +80,7 @@ def test_an_error_of_our_own_keeps_its_class_and_its_message(fakes):
 
 def test_a_killed_rank_ends_all_and_its_signal_is_named(fakes):
     fakes.behave(rank_1="killed", other="wait")
-    with pytest.raises(LasgdError, match="rank 1 of 2 was killed by SIGKILL"):
+    with pytest.raises(LasgdError, match=f"rank 1 of 2 {KILLED}"):
         fakes.launch(2)
     for line in fakes.lines(2).values():
         line.rest()

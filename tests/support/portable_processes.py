@@ -18,6 +18,8 @@ from lasgd.library.system.process_groups import ProcessGroup
 TIMEOUT_S = 240.0
 LIKE_MACOS = {"PYTHONPATH": str(Path(__file__).parents[1] / "like_macos")}
 """The variables that give a process on Linux the restrictions of macOS."""
+KILLED = "exited with code 1" if sys.platform == "win32" else "was killed by SIGKILL"
+"""What is said of a process after `kill_as_the_task_manager_does`, unless it is an elastic rank."""
 
 
 class Program(ProcessGroup):

@@ -16,7 +16,7 @@ from lasgd.recipe.data import loader
 from lasgd.recipe.data.batches import Batch, TrainingLoader
 from lasgd.recipe.data.dataset import DIGITS, open_data
 from lasgd.recipe.data.loader import RestartingDataLoader
-from portable_processes import kill_as_the_task_manager_does
+from portable_processes import KILLED, kill_as_the_task_manager_does
 
 pytestmark = pytest.mark.processes
 
@@ -159,9 +159,7 @@ def test_a_killed_worker_is_restarted_and_no_item_is_lost(
         seen += results
     assert capfd.readouterr().err == ""
     assert seen == [source[key] for key in range(20, 40)]
-    assert notes == [
-        "a data loader worker was killed by SIGKILL; it was restarted and no sample was lost"
-    ]
+    assert notes == [f"a data loader worker {KILLED}; it was restarted and no sample was lost"]
     assert not workers_alive()
 
 
@@ -186,7 +184,7 @@ def test_workers_that_die_again_and_again_end_with_an_error():
     assert [next(results), next(results)] == [121, 144]
     with pytest.raises(
         DataError,
-        match=r"workers failed 3 times in a row; .* SIGKILL.* too little memory .*--workers",
+        match=rf"workers failed 3 times in a row; .* {KILLED}.* too little memory .*--workers",
     ):
         next(results)
     assert not workers_alive()
