@@ -39,7 +39,7 @@ def checkpoint_contents() -> Process:
 
     def process(data: bytes) -> None:
         try:  # most inputs end here, without the cost of a file
-            check_pickle(data, FILE_BYTES)
+            check_pickle(data, FILE_BYTES, lambda name: len(records[f"archive/{name}"]))
         except ValueError:
             raise ConfigurationError("the pickle is refused") from None
         with zipfile.ZipFile(path, "w") as archive:

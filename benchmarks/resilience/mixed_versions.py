@@ -118,16 +118,14 @@ def measure_attached(report: Report, wire: str, pythons: Sequence[str], folder: 
     saved = compare(report, f"{wire} rounds", mixed, folder)[0]
     own, other = sorted(mixed, key=lambda each: each.python != sys.executable)
 
-    # PyTorch before 2.10 may not read a file that the network has delivered, so it gets a copy.
-    alone = machine(other.python, "copy", EPOCHS + 2)
-    shutil.copytree(own.folder / "run", alone.folder / "run")
-    check_resumed(report, f"{wire}: the other version resumes this one's copy", [alone], saved)
-
-    together = [
-        other._replace(arguments=alone.arguments),
-        machine(sys.executable, "empty", EPOCHS + 2),
-    ]
-    check_resumed(report, f"{wire}: this version resumes what the other sends", together, saved)
+    # Both have the checkpoint that the run has ended with, and a new machine has none.
+    for sender, receiver, what in (
+        (own, other, "the other version resumes what this one sends"),
+        (other, own, "this version resumes what the other sends"),
+    ):
+        empty = machine(receiver.python, f"empty {receiver.folder.name}", EPOCHS + 2)
+        together = [sender._replace(arguments=empty.arguments), empty]
+        check_resumed(report, f"{wire}: {what}", together, saved)
 
 
 def main() -> int:

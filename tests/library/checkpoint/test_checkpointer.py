@@ -425,3 +425,29 @@ def test_a_mistyped_folder_and_an_object_without_state_are_refused(start, tmp_pa
         rank.checkpointer.resume(tmp_path / "typo")
     with pytest.raises(lasgd.ConfigurationError, match="'step' needs the methods"):
         lasgd.Checkpointer(tmp_path, rank.averaging, {"model": rank.model, "step": 3})
+
+
+@pytest.mark.parametrize("is_first_fused", [True, False])
+def test_a_machine_with_other_kernels_and_loss_scaling_resumes(is_first_fused, tmp_path):
+    def launch(has_gpu_settings: bool) -> torch.optim.Optimizer:
+        model = small_model()
+        optimizer = torch.optim.AdamW(model.parameters(), fused=has_gpu_settings)
+        scaler = torch.GradScaler("cpu", enabled=has_gpu_settings)
+        objects = {"model": model, "optimizer": optimizer, "scaler": scaler}
+        with (
+            alone(model, optimizer) as averaging,
+            lasgd.Checkpointer(tmp_path, averaging, objects) as checkpointer,
+        ):
+            checkpointer.resume()
+            for seed in averaging.batches([0]):
+                train_step(model, optimizer, seed)
+                averaging.stop()
+        return optimizer
+
+    def steps(optimizer: torch.optim.Optimizer) -> float:
+        return float(next(iter(optimizer.state.values()))["step"])
+
+    first = launch(is_first_fused)
+    second = launch(not is_first_fused)
+    assert second.param_groups[0]["fused"] is not is_first_fused
+    assert steps(second) > steps(first)

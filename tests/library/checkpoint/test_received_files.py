@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import io
 import re
 import zipfile
 from collections import Counter
@@ -14,6 +15,7 @@ import lasgd
 from decoders.exchanges import group_of
 from decoders.target import sequence
 from helpers import alone, small_model, train_step
+from lasgd.library.checkpoint.pickle_limits import check_pickle
 from lasgd.library.checkpoint.received import load_received
 from lasgd.library.checkpoint.storage import FORMAT_VERSION, ShardStorage, list_shards, load_shard
 from lasgd.library.checkpoint.transfer import create_file, wait_newest
@@ -45,16 +47,6 @@ def test_invalid_sizes_are_refused_before_any_file_is_created(sizes, tmp_path):
     with pytest.raises(MalformedMessageError, match="rank 1"):
         receive(tmp_path, sizes)
     assert not list(tmp_path.iterdir())
-
-
-def test_a_pytorch_that_cannot_load_it_safely_receives_no_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(torch, "__version__", "2.9.1+cu128")
-    with pytest.raises(ConfigurationError, match=r"Install PyTorch 2\.10 or later"):
-        receive(tmp_path, [3])
-    assert not list(tmp_path.iterdir())
-
-    monkeypatch.setattr(torch, "__version__", "2.10.0+cpu")
-    assert receive(tmp_path, [3]).exists()
 
 
 def test_a_checkpoint_that_does_not_fit_on_the_disk_is_not_begun(tmp_path):
@@ -168,6 +160,37 @@ def test_a_small_file_cannot_take_much_memory_or_time(kind, shard, tmp_path):
     torch.save(shard | {"extra": EXPANDING[kind]()}, tmp_path / "shard.pt")
     with pytest.raises(ConfigurationError, match=r"far larger than the file|any amount of memory"):
         load_received(tmp_path / "shard.pt")
+
+
+def pickle_of(value) -> bytes:
+    file = io.BytesIO()
+    torch.save(value, file)
+    with zipfile.ZipFile(file) as archive:
+        return archive.read("archive/data.pkl")
+
+
+# These call `check_pickle` itself, because PyTorch from version 2.10 on would refuse them too.
+
+
+@pytest.mark.parametrize("setting", [b"K\x00K\x01s", b"(K\x00K\x01u", b"K\x01a"])
+def test_a_file_cannot_set_items_of_a_tensor(setting):
+    data = pickle_of(torch.zeros(4))
+    check_pickle(data, 1000, lambda name: 16)
+    with pytest.raises(ValueError, match="adds items to something other than"):
+        check_pickle(data.removesuffix(b".") + setting + b".", 1000, lambda name: 16)
+
+
+def test_a_storage_cannot_be_larger_than_its_record():
+    with pytest.raises(ValueError, match="does not have the size of its record"):
+        check_pickle(pickle_of(torch.zeros(4)), 1000, lambda name: 12)
+
+
+def test_one_record_cannot_have_two_types():
+    data = pickle_of([torch.zeros(2, dtype=torch.float64), torch.zeros(16, dtype=torch.uint8)])
+    check_pickle(data, 1000, lambda name: 16)
+    shared = data.replace(b"X\x01\x00\x00\x001", b"X\x01\x00\x00\x000")
+    with pytest.raises(ValueError, match="does not have the size of its record"):
+        check_pickle(shared, 1000, lambda name: 16)
 
 
 class Schedule:

@@ -1,14 +1,18 @@
-"""Checks that unpickling a checkpoint takes memory in proportion to the file's size.
+"""Checks that unpickling a checkpoint is safe, and takes memory in proportion to the file's size.
 
 `torch.load(weights_only=True)` runs no foreign code, but a few bytes can still make it call
 `bytearray(2**40)`, expand one element to a huge tensor, or nest shared tuples exponentially. This
 module parses the pickle without executing it, and accepts only what `torch.save` writes.
+
+That includes two checks that PyTorch lacks before version 2.10, where a file could otherwise
+corrupt memory (CVE-2026-24747): items are set only in dicts, and storages have their true sizes.
 """
 
 from __future__ import annotations
 
 import math
 import pickletools
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,7 +24,8 @@ MAX_EXPANSION = 16
 MIN_ELEMENT_LIMIT = 2**20
 
 _CALLS = ("REDUCE", "NEWOBJ")
-_MUTATIONS = ("APPEND", "APPENDS", "SETITEM", "SETITEMS")
+_MUTATIONS = {"APPEND": "list", "APPENDS": "list", "SETITEM": "dict", "SETITEMS": "dict"}
+"""The kind of value that each of these opcodes may change."""
 _ARGUMENT_KINDS = {
     "collections OrderedDict": [],
     "collections Counter": ["dict"],
@@ -52,12 +57,16 @@ class _Node:
     children: list[_Node] = field(default_factory=list)
 
 
-def check_pickle(data: bytes, file_bytes: int) -> None:
-    """Raises ValueError unless the pickle `data` of a file with `file_bytes` is cheap to load."""
+def check_pickle(data: bytes, file_bytes: int, record_bytes: Callable[[str], int]) -> None:
+    """Raises ValueError unless the pickle `data` of a file with `file_bytes` is safe to load.
+
+    `record_bytes` returns the size of the file's record with a name.
+    """
     max_values = MAX_EXPANSION * len(data)
     max_elements = max(MIN_ELEMENT_LIMIT, MAX_EXPANSION * file_bytes)
     values = 0
     elements = 0
+    storages: dict[str, tuple[str, int]] = {}
     try:
         # A shared value is counted at each of its uses, as whatever traverses the state meets it.
         pending = [(_parse(data), 0)]
@@ -67,6 +76,8 @@ def check_pickle(data: bytes, file_bytes: int) -> None:
             elements += _count_elements(node)
             if depth > MAX_DEPTH or values > max_values or elements > max_elements:
                 raise ValueError("its contents are far larger than the file")
+            if node.kind == "BINPERSID":
+                _check_storage(node.children[0], storages, record_bytes)
             pending += [(child, depth + 1) for child in node.children]
     except (LookupError, TypeError):
         raise ValueError("it is not a valid pickle") from None
@@ -105,6 +116,8 @@ def _execute(opcode: pickletools.OpcodeInfo, argument: Any, stacks: list[list[_N
         result, *added = operands
         if opcode.name == "BUILD":
             _check_state(result, added[0])
+        else:
+            _check_container(result, _MUTATIONS[opcode.name])
         result.children += added
     else:
         kind = opcode.stack_after[0].name
@@ -118,6 +131,41 @@ def _check_state(instance: _Node, state: _Node) -> None:
     has_metadata = name == "collections OrderedDict" and state.kind == "dict"
     if not has_metadata and not _is_registered(name):
         raise ValueError("it changes an object after creating it")
+
+
+def _check_container(container: _Node, expected_kind: str) -> None:
+    is_ordered_dict = _creator(container) == "collections OrderedDict"
+    kind = "dict" if is_ordered_dict else container.kind
+    if kind != expected_kind:
+        raise ValueError(f"it adds items to something other than a {expected_kind}")
+
+
+def _check_storage(
+    description: _Node, known: dict[str, tuple[str, int]], record_bytes: Callable[[str], int]
+) -> None:
+    """Raises ValueError unless a storage has the size of its record. Adds it to `known`."""
+    if description.kind != "tuple" or len(description.children) != 5:
+        raise ValueError("it has a malformed storage")
+    _, storage_type, key, _, elements = description.children
+    if storage_type.kind != "GLOBAL" or key.kind != "str":
+        raise ValueError("it has a malformed storage")
+    layout = storage_type.value, _size(elements)
+
+    # PyTorch reads each record once, with the type and the size of its first use.
+    if key.value in known:
+        is_valid = known[key.value] == layout
+    else:
+        declared_bytes = _size(elements) * _element_bytes(storage_type.value)
+        is_valid = declared_bytes == record_bytes(f"data/{key.value}")
+    if not is_valid:
+        raise ValueError("a storage does not have the size of its record")
+    known[key.value] = layout
+
+
+def _element_bytes(storage_type: str) -> int:
+    if storage_type == "torch.storage UntypedStorage":
+        return 1
+    return torch.serialization.StorageType(storage_type.removeprefix("torch ")).dtype.itemsize
 
 
 def _count_elements(node: _Node) -> int:
@@ -162,7 +210,7 @@ def _count_tensor_elements(storage: _Node, offset: _Node, shape: _Node, strides:
     last = _size(offset)
     for size, stride in zip(sizes, strides.children, strict=True):
         last += (size - 1) * _size(stride)
-    # The description of a storage ends with its size, which PyTorch compares with the file.
+    # The description of a storage ends with its size, which `_check_storage` verifies.
     if all(sizes) and last >= _size(storage.children[0].children[-1]):
         raise ValueError("a tensor is larger than its storage")
     return math.prod(sizes)

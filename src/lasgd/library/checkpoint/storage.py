@@ -162,7 +162,8 @@ def load_shard(path: Path, lazily: bool = False, is_trusted: bool = True) -> Sha
         if not is_trusted:
             # PyTorch's own reader finds the record that it will load, whatever else the file has.
             reader: Any = torch.PyTorchFileReader(str(path))
-            check_pickle(reader.get_record("data.pkl"), path.stat().st_size)
+            pickle = reader.get_record("data.pkl")
+            check_pickle(pickle, path.stat().st_size, lambda name: len(reader.get_record(name)))
         shard = torch.load(path, map_location="cpu", weights_only=True, mmap=lazily)
     except zipfile.BadZipFile as error:
         raise ConfigurationError(f"{path} cannot be read: truncated or not a checkpoint") from error

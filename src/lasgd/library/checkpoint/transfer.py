@@ -21,7 +21,6 @@ import numpy as np
 import torch
 from msgspec import Meta
 from torch import Tensor, nn
-from torch.torch_version import TorchVersion
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import Label, PositiveCount, require
@@ -34,10 +33,6 @@ MIN_TENSOR_BYTES = 1024
 MAX_PARTS = 2**20
 MAX_SHARE_OF_DISK = 0.9
 """A received checkpoint may take this share of the free space."""
-
-MIN_SAFE_TORCH = "2.10"
-"""In earlier versions, a crafted file can make `torch.load(weights_only=True)` run code
-(CVE-2026-24747)."""
 
 RECEIVED_PREFIX = ".received-"
 """The name of a folder with a received file begins with this."""
@@ -131,7 +126,6 @@ class _FileTransfer:
         sizes = all_sizes[source_index]
         require(sizes, f"rank {self.source}", "a checkpoint", "it is empty")
         if self.is_wanted and summary != source_summary:
-            self._check_torch_version()
             path = self._received_path(sizes, source_summary)
             pieces = Pieces(list(create_file(path, sizes, f"rank {self.source}")))
         elif group.rank != self.source:
@@ -139,19 +133,6 @@ class _FileTransfer:
         known = self._model_tensors() + own_parts
         wait_copied(group, pieces, self.source, "a checkpoint", self.timeout_s, known)
         return path
-
-    def _check_torch_version(self) -> None:
-        """Raises ConfigurationError if reading another rank's file could run that rank's code."""
-        # Unlike a plain string, a TorchVersion orders 2.9 before 2.10.
-        if TorchVersion(torch.__version__) >= MIN_SAFE_TORCH:
-            return
-        raise ConfigurationError(
-            f"rank {self.group.rank} needs the checkpoint of rank {self.source} to resume, but "
-            f"PyTorch {torch.__version__} cannot safely read a file from another machine "
-            "(CVE-2026-24747). Install PyTorch 2.10 or later on this machine, or start it again "
-            "once the others train. If you trust the other machine, you can instead copy its "
-            "checkpoints into this machine's run folder"
-        )
 
     def _received_path(self, sizes: list[int], summary: str) -> Path:
         # The name is computed here, so no character of it comes from another rank. It depends on
