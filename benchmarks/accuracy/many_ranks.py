@@ -33,9 +33,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -48,87 +47,30 @@ from lasgd.library.algorithms import registry
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS
 from lasgd.library.core.outer_momentum import default_outer_settings
 from lasgd.library.system.cpu_cores import usable_cores
-from lasgd.recipe.data.dataset import open_data
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card
+from shared.small_images import (
+    BATCH,
+    SIZE,
+    LabeledImages,
+    cache_images,
+    load_images,
+    next_batch_loss,
+    normalize,
+    small_network,
+)
 from shared.virtual_training import TrainingLoop, train_simulated
 
 TUNED_RANKS, MAX_RANKS = (16, 4), 64
 """The world sizes whose learning rates are tuned, and the largest world size."""
 DELAYS = (1.0, 10.0, 30.0)
 LASGD, SYNCHRONOUS, LOCAL, GOSSIP = "lasgd", "sync_sgd", "local_sgd", "osgp"
-SIZE, BATCH, STEPS, STEP_S = 16, 16, 469, 0.1
-"""The image size in pixels, and the batch size, number of local steps and step duration of each
-rank."""
+STEPS, STEP_S = 469, 0.1
+"""The number of local steps and the step duration of each rank."""
 INITIAL_LR = 0.1
 REFERENCE_DELAY = 10.0
 """The delay at which all algorithms are compared."""
 DIVERGED = 99.0
 """The loss recorded for a diverged run."""
-LabeledImages = tuple[Tensor, Tensor]
-"""Images (N, 3, SIZE, SIZE) as uint8, and labels (N,)."""
-
-
-def small_network(widths: tuple[int, int] = (64, 64)) -> nn.Sequential:
-    """Returns a network of four convolutions, whose last two have these `widths`.
-
-    The default has 61,338 parameters.
-    """
-    layers: list[nn.Module] = []
-    for before, width, stride in ((3, 16, 2), (16, 32, 2), (32, widths[0], 2), (*widths, 1)):
-        conv = nn.Conv2d(before, width, 3, stride=stride, padding=1, bias=False)
-        layers += [conv, nn.GroupNorm(4, width), nn.ReLU(inplace=True)]
-    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[1], 10))
-
-
-def cache_images(data: Path, folder: Path, size: int = SIZE) -> None:
-    """Decodes all images once and saves them as NumPy arrays for the worker processes."""
-    dataset = open_data(str(data), image_size=size)
-    for name, split in (("train", dataset.train), ("val", dataset.val)):
-        pairs = [split[index] for index in range(len(split))]
-        np.save(
-            folder / f"{name}.npy", np.stack([pixels for pixels, _ in pairs]).transpose(0, 3, 1, 2)
-        )
-        np.save(folder / f"{name}_labels.npy", np.array([int(label) for _, label in pairs]))
-
-
-def load_images(split: str, folder: Path) -> LabeledImages:
-    pixels, labels = (
-        torch.from_numpy(np.load(folder / f"{split}{rest}.npy")) for rest in ("", "_labels")
-    )
-    return pixels, labels
-
-
-def normalize(pixels: Tensor) -> Tensor:
-    return pixels.float().div_(255).sub_(0.47).div_(0.25)
-
-
-def next_batch(
-    train: LabeledImages, generator: torch.Generator, count: int = BATCH
-) -> tuple[Tensor, Tensor]:
-    """Returns `count` random images, randomly shifted by up to an eighth and flipped, and their
-    labels.
-    """
-    indices = torch.randint(len(train[0]), (count,), generator=generator)
-    size = train[0].shape[-1]
-    max_shift = size // 8
-    padded = functional.pad(train[0][indices], (max_shift,) * 4)
-    shifts = torch.randint(2 * max_shift + 1, (2, count, 1), generator=generator)
-    flipped = torch.rand(count, 1, generator=generator)
-    positions = torch.arange(size).expand(count, -1)
-    rows = shifts[0] + positions
-    columns = shifts[1] + torch.where(flipped < 0.5, positions.flip(1), positions)
-    pixels = padded[
-        torch.arange(count)[:, None, None], :, rows[:, :, None], columns[:, None, :]
-    ].permute(0, 3, 1, 2)
-    return normalize(pixels), train[1][indices]
-
-
-def next_batch_loss(
-    train: LabeledImages, generator: torch.Generator, model: nn.Module, count: int = BATCH
-) -> Tensor:
-    """Returns the model's loss on a new random batch."""
-    pixels, labels = next_batch(train, generator, count)
-    return functional.cross_entropy(model(pixels), labels)
 
 
 @dataclass(frozen=True)
@@ -157,7 +99,7 @@ class Run:
         options: dict[str, Any] = {}
         delay = self.delay
         if self.algorithm == LASGD:
-            options = default_outer_settings(template.optimizer.param_groups, self.ranks, "auto")
+            options = default_outer_settings(template.param_groups, self.ranks, "auto")
             delay /= 1 if delay < QUANTIZE_STEPS else 4
         vector = ModelSize(sum(parameter.numel() for parameter in template.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes
@@ -170,6 +112,7 @@ class Run:
             self.ranks * self.steps * BATCH,
             BATCH,
             steps_per_round=10 if self.algorithm == LOCAL else 1,
+            adapts_steps=self.algorithm == LASGD,
         )
 
 
@@ -185,9 +128,9 @@ def train_and_evaluate(run: Run, lr: float, folder: Path) -> dict[str, float] | 
     for rank, model in enumerate(models):
         generator = torch.Generator().manual_seed(1000 * run.seed + rank)
         optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9, weight_decay=5e-4)
-        loops.append(TrainingLoop(model, optimizer, partial(next_batch_loss, train, generator)))
+        loops.append(TrainingLoop(model, [optimizer], partial(next_batch_loss, train, generator)))
     simulation = run.simulation(loops[0])
-    mean = train_simulated(simulation, loops, adapt_steps=run.algorithm == LASGD)
+    mean = train_simulated(simulation, loops)
     if mean is None:
         return None
     return evaluate(mean.eval(), load_images("val", folder)) | {

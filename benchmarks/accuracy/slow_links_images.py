@@ -31,9 +31,11 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from accuracy import many_ranks
-from accuracy.many_ranks import BATCH, LASGD, STEP_S, STEPS, Run
+from accuracy.many_ranks import LASGD, STEP_S, STEPS, Run
 from lasgd.emulation.cluster.network_model import NetworkModel
+from shared import small_images
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.small_images import BATCH
 from shared.virtual_training import TrainingLoop, train_simulated
 
 DELAY, SEEDS, LEARNING_RATES = 400, (0, 1, 2), (0.0125, 0.025, 0.05, 0.1, 0.2)
@@ -46,8 +48,8 @@ def top1(folder: Path, steps: int, cell: str, is_synchronous: bool, seed: int, l
     torch.set_num_threads(1)
     torch.manual_seed(seed)
     ranks, widths = CELLS[cell]
-    model = many_ranks.small_network(widths)
-    train = many_ranks.load_images("train", folder)
+    model = small_images.small_network(widths)
+    train = small_images.load_images("train", folder)
     loops = []
     for rank in range(1 if is_synchronous else ranks):
         replica, generator = copy.deepcopy(model), torch.Generator().manual_seed(1000 * seed + rank)
@@ -58,8 +60,8 @@ def top1(folder: Path, steps: int, cell: str, is_synchronous: bool, seed: int, l
         loops.append(
             TrainingLoop(
                 replica,
-                optimizer,
-                partial(many_ranks.next_batch_loss, train, generator, count=count),
+                [optimizer],
+                partial(small_images.next_batch_loss, train, generator, count=count),
             )
         )
     if is_synchronous:
@@ -72,10 +74,8 @@ def top1(folder: Path, steps: int, cell: str, is_synchronous: bool, seed: int, l
         network = NetworkModel(
             ranks, 2 * (ranks - 1) / ranks * simulation.vector.nbytes / (DELAY * STEP_S)
         )
-        trained = train_simulated(
-            replace(simulation, network=network, wire="auto"), loops, adapt_steps=True
-        )
-    val = many_ranks.load_images("val", folder)
+        trained = train_simulated(replace(simulation, network=network, wire="auto"), loops)
+    val = small_images.load_images("val", folder)
     return 0.0 if trained is None else many_ranks.evaluate(trained, val)["top1"]
 
 
@@ -99,7 +99,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         tempfile.TemporaryDirectory() as folder,
         ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool,
     ):
-        many_ranks.cache_images(arguments.data, Path(folder))
+        small_images.cache_images(arguments.data, Path(folder))
         for cell in arguments.cells:
             synchronous, own = (
                 partial(top1, Path(folder), steps, cell, flag) for flag in (True, False)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
-from lasgd.lab.simulator.optimizer_state import optimizer_hooks
+from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import EndReason
-from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from lasgd.recipe.local_step import lr_factor
 
 WARMUP = 0.05
@@ -31,18 +31,24 @@ class TrainingLoop:
     def __init__(
         self,
         model: nn.Module,
-        optimizer: Optimizer,
+        optimizers: Sequence[Optimizer],
         next_loss: Callable[[nn.Module], Tensor],
         schedule: Callable[[float], float] = default_schedule,
+        max_gradient_norm: float | None = None,
     ):
         """`next_loss(model)` returns the loss on the next batch, `schedule(progress)` the learning
         rate multiplier.
         """
         self.model = model
-        self.optimizer = optimizer
+        self.optimizers = optimizers
         self.next_loss = next_loss
         self.schedule = schedule
-        self.lr = optimizer.param_groups[0]["lr"]
+        self.max_gradient_norm = max_gradient_norm
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The parameter groups of all optimizers."""
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def begin(self) -> None:
         """Does nothing, because gradients are computed on demand."""
@@ -53,25 +59,23 @@ class TrainingLoop:
 
     def update(self, progress: float) -> None:
         """Sets the learning rate for `progress` and takes an optimizer step."""
-        for group in self.optimizer.param_groups:
-            group["lr"] = self.lr * self.schedule(progress)
-        self.optimizer.step()
-        self.optimizer.zero_grad()
+        if self.max_gradient_norm is not None:
+            nn.utils.clip_grad_norm_(self.model.parameters(), self.max_gradient_norm, foreach=True)
+        for optimizer in self.optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = optimizer.defaults["lr"] * self.schedule(progress)
+            optimizer.step()
+            optimizer.zero_grad()
 
 
 def train_simulated(
-    simulation: SimulationConfig, loops: Sequence[TrainingLoop], adapt_steps: bool
+    simulation: SimulationConfig, loops: Sequence[TrainingLoop]
 ) -> nn.Module | None:
     """Runs the simulation and returns a model with the final average, or None if training diverged.
 
-    `adapt_steps` overrides the local hyperparameters as `lasgd.attach` does. `loops` has one entry
-    per rank, including joining ranks. Raises RuntimeError if a planned fault was not injected.
+    `loops` has one entry per rank, including joining ranks. Raises RuntimeError if a planned fault
+    was not injected.
     """
-    if adapt_steps:
-        optimizers, algorithm = [loop.optimizer for loop in loops], simulation.algorithm
-        HyperparameterOverride(
-            optimizers, simulation.ranks, algorithm.outer_momentum, boost=algorithm.boost
-        )
     replicas = []
     for rank, loop in enumerate(loops):
         counters = RankCounters(simulation.batch_size, rank)
@@ -80,10 +84,13 @@ def train_simulated(
             counters,
             simulation.initial_fragments,
             keeps_mean=simulation.keeps_mean,
-            hooks=optimizer_hooks(loop.optimizer, counters),
+            hooks=optimizer_hooks(loop.optimizers, counters),
         )
         replicas.append(replica)
     cluster, run_states = build_cluster(simulation, replicas, loops)
+    if simulation.adapts_steps:
+        for rank, loop in enumerate(loops):
+            adapt_optimizers(loop.optimizers, rank, run_states[0], simulation.algorithm)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None

@@ -20,6 +20,7 @@ from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
 from lasgd.library.core.outer_momentum import default_outer_settings
 from lasgd.library.core.replica_health import Health
+from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from scripted_driver import Ranks
 from scripted_network import ScriptedNetwork
@@ -141,9 +142,10 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
     weight = nn.Parameter(torch.zeros(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9, **options)
-    steps = HyperparameterOverride([optimizer], ranks=5, outer_momentum=0.8, boost="auto")
+    ranks = [5]
+    HyperparameterOverride([optimizer], lambda: LocalScaling(ranks[-1]), 0.8, boost="auto")
     for members, length in ((5, 0.1), (4, 0.2), (16, 0.1)):
-        steps.set_members(range(members))
+        ranks.append(members)
         for _ in range(20):
             weight.data.zero_()
             optimizer.step()

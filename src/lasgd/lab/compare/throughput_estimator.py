@@ -298,6 +298,7 @@ class ThroughputEstimator:
             steps_per_round=max(1, steps_per_round // group_size),
             fragments=fragments,
             all_reduce=self.all_reduce,
+            adapts_steps=algorithm.supports_outer_momentum,
         )
         waits = _WaitRecorder(self.cluster.ranks)
         replicas = make_timing_replicas(simulation)

@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+
 from torch.optim import Optimizer
 
+from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.replica_hooks import ReplicaHooks
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 
 
-def optimizer_hooks(optimizer: Optimizer, counters: RankCounters) -> ReplicaHooks:
-    """Returns hooks that clear the optimizer's state after a recovery, and allow for a warm-up."""
+def optimizer_hooks(optimizers: Sequence[Optimizer], counters: RankCounters) -> ReplicaHooks:
+    """Returns hooks that clear the optimizers' state after a recovery, and allow for a warm-up."""
+
+    def clear_state() -> None:
+        for optimizer in optimizers:
+            optimizer.state.clear()
+
     return ReplicaHooks(
-        on_recovery=optimizer.state.clear,
+        on_recovery=clear_state,
         training_stage=lambda: min(counters.local_steps, WARM_UP_STEPS),
     )
+
+
+def adapt_optimizers(
+    optimizers: Sequence[Optimizer], rank: int, run_state: SharedRunState, algorithm: Algorithm
+) -> None:
+    """Makes a rank's optimizers step with the local hyperparameters of `algorithm`."""
+    scaling = partial(run_state.local_scaling, rank)
+    HyperparameterOverride(optimizers, scaling, algorithm.outer_momentum, algorithm.boost)

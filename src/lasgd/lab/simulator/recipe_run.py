@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
-from lasgd.lab.simulator.optimizer_state import optimizer_hooks
+from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
 from lasgd.lab.simulator.recipe_setup import (
     build_simulation,
     check_memory,
@@ -40,7 +40,6 @@ from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
 from lasgd.library.run_folder.records import write_json_atomically, write_unfinished
 from lasgd.library.run_folder.timeline import Timeline
-from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.library.system.signals import STOP_SIGNALS
 from lasgd.recipe import local_step
@@ -78,11 +77,6 @@ class SimulatedRecipeTrainer:
         """
         self.model = model
         self.optimizer = make_optimizer(settings, model)
-        if settings.supports_outer_momentum:
-            outer = settings.algorithm_settings()
-            HyperparameterOverride(
-                [self.optimizer], settings.world_size, outer["outer_momentum"], boost=outer["boost"]
-            )
         self.loss: Tensor | None = None
         """The loss of the latest batch."""
         self._rank = rank
@@ -184,6 +178,11 @@ class SimulatedRun:
             recorded_ranks=recorded_ranks,
             means=means,
         )
+        if self.simulation.adapts_steps:
+            for rank, trainer in enumerate(self._trainers):
+                adapt_optimizers(
+                    [trainer.optimizer], rank, self.run_states[0], self.simulation.algorithm
+                )
 
     def _vectors_per_rank(self) -> int:
         """Returns the number of tensors of the model's size that each rank holds."""
@@ -229,7 +228,7 @@ class SimulatedRun:
                 counters,
                 self.simulation.initial_fragments,
                 keeps_mean=self.simulation.keeps_mean,
-                hooks=optimizer_hooks(trainer.optimizer, counters),
+                hooks=optimizer_hooks([trainer.optimizer], counters),
             )
             self._trainers.append(trainer)
             replicas.append(replica)

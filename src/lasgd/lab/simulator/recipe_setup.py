@@ -181,4 +181,5 @@ def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) 
         wire=settings.wire,
         all_reduce=settings.all_reduce,
         faults=settings.faults,
+        adapts_steps=settings.supports_outer_momentum,
     )

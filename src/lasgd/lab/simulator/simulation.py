@@ -59,6 +59,8 @@ class SimulationConfig:
     """The all-reduce algorithm, one of `network_model.METHODS`."""
     faults: FaultPlan = field(default_factory=FaultPlan)
     """The faults to inject."""
+    adapts_steps: bool = False
+    """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
 
     @property
     def slots(self) -> int:
@@ -168,6 +170,7 @@ def build_cluster(
             min_fragments=algorithm.min_fragments,
             wire=algorithm.wire(simulation.wire),
             model_size=(simulation.vector.elements, simulation.vector.element_bytes),
+            weights_by_speed=simulation.adapts_steps and algorithm.weights_by_speed,
         )
         for _ in range(n_run_states)
     ]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from torch import Tensor
 
 from lasgd.library.algorithms.external_writes import survey
@@ -27,6 +29,16 @@ def local_steps(count: int) -> Requests:
     for _ in range(count):
         yield ComputeGradient()
         yield StepOptimizer()
+
+
+def weighted_by_speed(
+    sent: AllReduceInput, replica: Replica, run_state: SharedRunState
+) -> AllReduceInput:
+    """Returns `sent` with this rank's weight, which is below 1 if it is slower than others."""
+    weight = run_state.speeds.weight(replica.counters.rank, sent.has_update)
+    if weight == 1.0:
+        return sent
+    return replace(sent, weight=sent.weight * weight)
 
 
 def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
@@ -58,7 +70,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     yield from _sparse_cycles(replica, run_state)
 
     for fragment in replica.fragments:
-        sent = replica.snapshot(fragment)
+        sent = weighted_by_speed(replica.snapshot(fragment), replica, run_state)
         outcome = yield AllReduceMean(sent, exact=True)
         if isinstance(outcome, FailedResponse):
             return
@@ -73,6 +85,7 @@ def _sparse_cycles(replica: Replica, run_state: SharedRunState) -> Requests:
     fragments = replica.fragments * run_state.end_plan.flush_cycles  # empty if there is enough time
     for fragment in fragments:
         sent = replica.snapshot(fragment, treatment=run_state.surveys.treatment)
+        sent = weighted_by_speed(sent, replica, run_state)
         outcome = yield AllReduceMean(sent)
         if isinstance(outcome, FailedResponse):
             return

@@ -13,29 +13,29 @@ Every rank runs two coroutines at the same time. `compute` trains on the trainin
 fragments. A round averages one of them, and a cycle is one round for each:
 
     snapshot     s_i = x_i + r_i                  from the copy, when a round begins
-    average      m   = (1/n) sum_j s_j            all-reduce, while local steps continue
+    average      m   = sum_j w_j s_j / sum_j w_j  all-reduce, while local steps continue
     correct      r_i <- r_i + (m - s_i)           when m arrives
 
 The correction is a difference, so it preserves the local steps taken during the round. The
-corrections of a round sum to zero over the ranks, so they do not move the mean of the x_i + r_i.
+weighted corrections of a round sum to zero, so they do not move the mean of the x_i + r_i.
 
     x_i     the parameters of rank i's model      `replica`
     r_i     the residual: pending corrections     `replica`
     s_i     the snapshot                          `sent.values`
     m       the mean                              `outcome.values`
     m'      the previous mean of the fragment     `replica.latest_mean`
-    n       the number of ranks                   `run_state.world_size`
+    w_i     rank i's weight: its relative speed   `sent.weight`
 
-Only the abstract of the paper is available to us, so the rule above is our reading of it. Outer
-momentum, the boost, compression, external writes and recovery are our additions. Each is described
-below where it is used, and in detail in docs/explanation/algorithms.md.
+Only the abstract of the paper is available to us, so the rule above is our reading of it. The
+weights, outer momentum, the boost, compression, external writes and recovery are our additions.
+Each is described below where it is used, and in detail in docs/explanation/algorithms.md.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.library.algorithms.common import background_final_average
+from lasgd.library.algorithms.common import background_final_average, weighted_by_speed
 from lasgd.library.algorithms.external_writes import survey, wait_for_writes
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import (
@@ -148,6 +148,7 @@ def average_fragment(
     # diverged sends weight 0, and recovers from the other ranks' mean. The treatment is what the
     # surveys have found: which tensors are rescaled, and which get no outer momentum or boost.
     sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.surveys.treatment)
+    sent = weighted_by_speed(sent, replica, run_state)
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
     # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
@@ -181,4 +182,4 @@ def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> fl
         # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength
         # of 0 resets them everywhere, so they need not be transferred.
         return 0.0
-    return boost_strength(settings.boost, run_state.world_size, settings.outer_momentum)
+    return boost_strength(settings.boost, run_state.effective_ranks, settings.outer_momentum)

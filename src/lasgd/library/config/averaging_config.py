@@ -38,7 +38,7 @@ class AveragingConfig:
     """The number of slices of the model, of which each round averages one. "auto" chooses up to 20
     to suit the link."""
     steps_per_round: float = 1.0
-    """The minimum number of local steps of the median rank between two rounds. Rounds are at most
+    """The minimum number of local steps of the fastest ranks between two rounds. Rounds are at most
     30 s apart."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
     """Where a GPU model's averaging buffers are, about three copies of the parameters: "device" or

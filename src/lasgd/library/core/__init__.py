@@ -16,10 +16,11 @@ The other modules serve those, and can be read by topic:
     GPUs                 stream_fences, offloaded_views, model_reader
     a round's status     rank_counters, status_header, status_table, timeouts
     the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector
+    unequal ranks        recent_steps, speed_weighting, shard_weighting
     compression          codecs, codec_implementations, compressed_all_reduce,
                          communication_controller, upload_shares, update_scales
     faults               replica_health, replica_recovery, membership_transition
-    data                 ranges, sample_schedule, sample_cursor, shard_weighting
+    data                 ranges, sample_schedule, sample_cursor
     external writes      write_detector, write_reporter, write_rounds, tensor_survey,
                          write_constraint, model_fingerprint, masks
     analysis             replica_distance, stability_analysis

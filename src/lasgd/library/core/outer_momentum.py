@@ -15,6 +15,8 @@ with these values:
     Adagrad              lr             lr n^(1/2)
     embedding tables     lr             n^(1/4) times the above, unless the optimizer is SGD
 
+If the ranks differ in speed, n is their effective number (speed_weighting.py).
+
 SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as
 much as the user's momentum alone. If a schedule lowers the user's momentum below beta, the local
 optimizers get no momentum and a lower learning rate. An optimizer without momentum is left
@@ -150,7 +152,7 @@ def split_sgd_momentum(
     return overrides.get("momentum", momentum), outer
 
 
-def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) -> float:
+def boost_strength(requested: BoostStrength, ranks: float, outer_momentum: float) -> float:
     """Returns the strength of the boost, and chooses it if `requested` is "auto".
 
     >>> boost_strength("auto", 4, 0.8)
@@ -167,7 +169,7 @@ def boost_strength(requested: BoostStrength, ranks: int, outer_momentum: float) 
     return round(DEFAULT_BOOST * min(1.0, damping), 9)
 
 
-def max_outer_momentum(group: Hyperparameters, ranks: int) -> float:
+def max_outer_momentum(group: Hyperparameters, ranks: float) -> float:
     """Returns the largest default outer momentum for the parameters of one group."""
     # Outer momentum shortens the local steps, and short steps round to nothing in 16 bits.
     is_low_precision = has_low_precision(group)
@@ -231,7 +233,7 @@ def _is_rmsprop(group: Hyperparameters) -> bool:
     return "alpha" in group and "centered" in group
 
 
-def rare_row_hyperparameters(local: Hyperparameters, ranks: int) -> dict[str, Any]:
+def rare_row_hyperparameters(local: Hyperparameters, ranks: float) -> dict[str, Any]:
     """Adapts an adaptive optimizer's `local` values to a table whose rows are rarely used."""
     scale = ranks**RARE_ROWS_LR_EXPONENT
     values = {**local, "lr": local["lr"] * scale}
@@ -240,7 +242,7 @@ def rare_row_hyperparameters(local: Hyperparameters, ranks: int) -> dict[str, An
     return values
 
 
-def sparse_lr_scale(probability: float, ranks: int) -> float:
+def sparse_lr_scale(probability: float, ranks: float) -> float:
     """Returns the extra learning rate factor of a parameter that batches use with `probability`.
 
     DDP takes a full normalized step if any rank has a gradient, but the mean of the replicas moves
@@ -288,7 +290,7 @@ def check_momentum(groups: Iterable[Hyperparameters], outer_momentum: float) -> 
 
 def local_hyperparameters(
     group: Hyperparameters,
-    ranks: int,
+    ranks: float,
     outer_momentum: float,
     is_decoupled: bool,
     boost: BoostStrength = 0.0,

@@ -37,9 +37,9 @@ class ReplicaHooks:
     """Called with a getter of each mean to which this rank has contributed."""
     momentum_limit: Callable[[Tensor], float] = lambda parameter: math.inf
     """Returns the largest outer momentum for a parameter."""
-    lr_scale: Callable[[], float | None] = lambda: None
-    """Returns the factor by which weighting by shard lengthens local steps. The drift that this
-    causes is no sign of divergence."""
+    lr_scale: Callable[[], float] = lambda: 1.0
+    """Returns the factor by which weighting by speed or by shard lengthens local steps. The drift
+    that this causes is no sign of divergence."""
     training_stage: Callable[[], object] = lambda: 0
     """Returns a value that changes when earlier drift is no longer comparable, for example when
     more layers are trained."""

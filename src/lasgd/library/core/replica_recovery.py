@@ -76,8 +76,8 @@ class Recovery:
             self.divergence.reset()
         views = entry.views
         drift = latest.drift(views)
-        # Weighting by shard lengthens the local steps on purpose.
-        drift /= max(1.0, self._hooks.lr_scale() or 1.0)
+        # Weighting by speed or by shard lengthens the local steps on purpose.
+        drift /= max(1.0, self._hooks.lr_scale())
         norm = partial(latest.norm, views)  # a pass over the fragment, which is rarely needed
         return self.divergence.has_diverged(views.fragment.index, drift, entry.sent_step, norm)
 

@@ -22,7 +22,7 @@ class RoundPace:
     def __init__(self, steps_per_round: float):
         self.steps_per_round = steps_per_round
         self.step_s = 0.0
-        """The seconds of a typical rank's local step; 0 until some rank has measured one."""
+        """The seconds of a local step of the fastest ranks; 0 until some rank has measured one."""
         self.round_interval_s = INITIAL_ROUND_INTERVAL_S
         """The target time in seconds between the starts of two consecutive rounds."""
         self.pause_s = 0.0

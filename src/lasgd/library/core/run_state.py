@@ -13,6 +13,7 @@ coordinator. A decision takes effect after the round that has led to it. This cl
 progress, and leaves each decision to one of its parts:
 
     membership     who takes part, recovers or leaves                  run_membership.py
+    speeds         how much each rank counts                           speed_weighting.py
     pace           when the next round is due                          round_pace.py
     round_format   its codec, and how much each rank sends             round_format.py
     surveys        whether it agrees on external writes instead        survey_plan.py
@@ -55,6 +56,7 @@ from lasgd.library.core.run_membership import RunMembership
 from lasgd.library.core.run_state_schema import RunStateDict
 from lasgd.library.core.sample_schedule import SampleSchedule, check_datasets
 from lasgd.library.core.shard_weighting import ShardWeighting
+from lasgd.library.core.speed_weighting import LocalScaling, SpeedWeighting
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
     NO_REPORT,
@@ -67,7 +69,7 @@ from lasgd.library.core.survey_plan import SurveyPlan
 
 __all__ = ["PARTS", "EndReason", "SharedRunState"]
 
-PARTS = ("milestones", "pace", "round_format", "membership", "surveys", "end_plan")
+PARTS = ("milestones", "pace", "round_format", "membership", "speeds", "surveys", "end_plan")
 """The attributes that hold the parts. `load_state_dict` loads `end_plan` last, because other
 threads act on it."""
 
@@ -102,6 +104,7 @@ class SharedRunState:
         is_local: bool = False,
         members: Sequence[int] | None = None,
         sample_schedule: SampleSchedule | None = None,
+        weights_by_speed: bool = False,
     ):
         """Creates the state of a run that has not started yet.
 
@@ -122,6 +125,8 @@ class SharedRunState:
             is_local: Whether all ranks share a host, in which case the link is not probed.
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
             sample_schedule: The schedule of a shared dataset, if it is known already.
+            weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
+                their `local_scaling`.
         """
         self.budget = RunBudget(samples, seconds)
         self.round = 0
@@ -138,6 +143,7 @@ class SharedRunState:
         """The ranks' learning rate factors, if they may have different data."""
 
         self.membership = RunMembership(members or range(world_size))
+        self.speeds = SpeedWeighting(is_enabled=weights_by_speed)
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(
             CommunicationController(wire, fragments, min_fragments, *model_size),
@@ -196,6 +202,8 @@ class SharedRunState:
 
         # First, record what the table says about the ranks and the link.
         self._update_progress(table)
+        is_by_shard = is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
+        self.speeds.update(self.members, table, is_suspended=is_by_shard)
         self._update_pace(table, finished_codec, some_lacked_mean)
         interval_s = self.pace.round_interval_s
         self.round_format.update_shares(table, self.members, interval_s, self.elapsed_s)
@@ -241,7 +249,7 @@ class SharedRunState:
         self, table: np.ndarray, finished_codec: Codec | None, some_lacked_mean: bool
     ) -> None:
         """Adapts the format to the link, and decides when the next round is due."""
-        step_s = status_table.typical_step_s(table)
+        step_s = self.speeds.step_s(self.members, table)
         round_s = status_table.previous_round_s(table)
         self.round_format.adapt_to_link(
             table, finished_codec, some_lacked_mean, round_s, step_s, self.pace.steps_per_round
@@ -295,6 +303,11 @@ class SharedRunState:
     def world_size(self) -> int:
         """The current number of ranks."""
         return len(self.members)
+
+    @property
+    def effective_ranks(self) -> float:
+        """The combined speed of the ranks in units of the fastest, if they are weighted by it."""
+        return self.speeds.effective_ranks(self.members)
 
     @property
     def pause_s(self) -> float:
@@ -412,11 +425,13 @@ class SharedRunState:
         self.shard_weighting = ShardWeighting(is_active=is_active)
         return self.shard_weighting
 
-    def lr_scale(self, rank: int) -> float | None:
-        """Returns the factor of a rank's learning rate, or None without weighting by shard."""
-        if self.shard_weighting is None:
-            return None
-        return self.shard_weighting.scale(rank)
+    def local_scaling(self, rank: int) -> LocalScaling:
+        """Returns what the hyperparameters of a rank's local steps depend on. Thread-safe."""
+        if self.shard_weighting is not None:
+            lr_scale = self.shard_weighting.scale(rank)
+            if lr_scale is not None:
+                return LocalScaling(self.world_size, lr_scale)
+        return LocalScaling(self.effective_ranks, self.speeds.lr_scale(rank))
 
     # Resuming, joining and membership changes
 

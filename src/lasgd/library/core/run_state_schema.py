@@ -45,6 +45,8 @@ class RunStateDict(TypedDict):
     changes: list[tuple[Count, list[Rank], list[Rank]]]
     controller: ControllerState
     shares: list[tuple[Rank, Annotated[int, Meta(ge=1, le=MAX_PERIOD)], Seconds]]
+    recent_steps: list[tuple[Rank, Amount, Amount]]
+    speeds: list[tuple[Rank, Annotated[float, Meta(ge=1e-9, le=1)]]]
     unhealthy: list[Rank]
     leaving: list[Rank]
     treatment: TreatmentState

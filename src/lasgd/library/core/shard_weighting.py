@@ -12,12 +12,12 @@ drift equally far from the mean.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
 
 from lasgd.library.core.rank_counters import RankRequestFlags
+from lasgd.library.core.recent_steps import RecentSteps
 from lasgd.library.core.status_header import RankStatusField
 
 WINDOW_STEPS = 50
@@ -47,8 +47,7 @@ class ShardWeighting:
         """How many times more recent steps the fastest rank has taken than the slowest."""
         self.steps_per_round = 0.0
         """The moving average of a rank's steps per round, each multiplied by its factor."""
-        self._totals: dict[int, float] = {}
-        self._recent: dict[int, float] = {}
+        self._recent = RecentSteps(WINDOW_STEPS)
         self._scales: dict[int, float] = {}
 
     def scale(self, rank: int) -> float | None:
@@ -76,7 +75,7 @@ class ShardWeighting:
                 totals[rank] = steps
         if not totals:
             return
-        new_steps = self._count_steps(totals)
+        new_steps = self._recent.update(totals)
         self._update_scales()
 
         scaled_steps = sum(self._scales[rank] * steps for rank, steps in new_steps.items())
@@ -84,26 +83,11 @@ class ShardWeighting:
         smoothing = STEPS_SMOOTHING if self.steps_per_round else 1.0
         self.steps_per_round += (mean_steps - self.steps_per_round) * smoothing
 
-    def _count_steps(self, totals: dict[int, float]) -> dict[int, float]:
-        """Updates the recent steps from each rank's total, and returns those of this round."""
-        new_steps = {}
-        for rank, total in totals.items():
-            new_steps[rank] = max(0.0, total - self._totals.get(rank, total))
-        decay = math.exp(-sum(new_steps.values()) / (len(new_steps) * WINDOW_STEPS))
-        # A new member starts with the average of the others.
-        typical = sum(self._recent.values()) / max(1, len(self._recent))
-        self._totals = totals
-        self._recent = {
-            rank: decay * self._recent.get(rank, typical) + steps
-            for rank, steps in new_steps.items()
-        }
-        return new_steps
-
     def _update_scales(self) -> None:
         # A rank reads its factor just before a step, when its count is half a step below its
         # average.
-        floor = max(self._recent.values()) / MAX_SPEED_RATIO
-        counts = {rank: max(steps + 0.5, floor) for rank, steps in self._recent.items()}
+        floor = max(self._recent.counts.values()) / MAX_SPEED_RATIO
+        counts = {rank: max(steps + 0.5, floor) for rank, steps in self._recent.counts.items()}
         target = min(sum(counts.values()) / len(counts), MAX_SCALE * min(counts.values()))
         # The dict is replaced instead of modified, because other threads read it.
         self._scales = {rank: target / steps for rank, steps in counts.items()}

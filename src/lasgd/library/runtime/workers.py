@@ -79,7 +79,8 @@ class RankWorkers:
         self._drift_correction: DriftCorrection | None = None
 
         self.context = self._create_context(batch_sizes, tensors_in_use)
-        callbacks = LoopCallbacks(self._set_loop_members, reset_optimizers)
+        self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self.warn)
+        callbacks = LoopCallbacks(self.min_ranks.set_members, reset_optimizers)
         self.sync = plan.role.create_sync(self.context, callbacks)
         self._unamplified = self.context.run_state.surveys.treatment.unamplified
         self._create_rounds()
@@ -109,7 +110,7 @@ class RankWorkers:
             tensors_in_use=tensors_in_use,
             on_mean=self._add_drift,
             momentum_limit=self._momentum_limit,
-            lr_scale=self._lr_scale,
+            lr_scale=lambda: self.sync.local_scaling().lr_scale,
             training_stage=self._training_stage,
         )
         replica = _create_replica(
@@ -236,7 +237,6 @@ class RankWorkers:
             warn=self._plan.warn,
         )
         self.components += [self.metrics_logger, context.scalars]
-        self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self.warn)
         if config.keep_mean:
             context.means.keep()
 
@@ -245,13 +245,12 @@ class RankWorkers:
         parameters = plan.role.model.named_parameters()
         self.override = HyperparameterOverride(
             self.optimizers,
-            plan.group.world_size,
+            self.sync.local_scaling,
             plan.algorithm.outer_momentum,
             plan.algorithm.boost,
             limits_momentum="outer_momentum" not in (plan.config.algorithm_settings or {}),
             low_precision=plan.low_precision,
             local=[parameter for name, parameter in parameters if name in plan.layout.local],
-            lr_scale=self.sync.lr_scale,
         )
         self.components.append(self.override)
 
@@ -372,11 +371,6 @@ class RankWorkers:
         if self._extension is not None:
             self._extension.set_members(members)
 
-    def _set_loop_members(self, members: Sequence[int]) -> None:
-        self.min_ranks.set_members(members)
-        if self.override is not None:
-            self.override.set_members(members)
-
     def _set_layout(self, layout: FlatLayout) -> None:
         self.averager.follow_replica()
         self.context.means.set_layout(layout)
@@ -389,11 +383,6 @@ class RankWorkers:
         if self.override is None:
             return math.inf
         return self.override.outer_momentum_of(self._plan.role.trained_tensor(parameter))
-
-    def _lr_scale(self) -> float | None:
-        if self.override is None:
-            return None
-        return self.sync.lr_scale()
 
     def _training_stage(self) -> tuple[int, int]:
         trained_parameters = sum(len(optimizer.state) for optimizer in self.optimizers)
@@ -418,6 +407,7 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         is_local=plan.group.is_local,
         members=plan.group.members,
         sample_schedule=sample_schedule,
+        weights_by_speed=plan.adapts_steps and plan.can_weight and plan.algorithm.weights_by_speed,
     )
 
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from lasgd.library.core.outer_momentum import ADAM_LR_EXPONENT
+from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 
 RANKS = 2 ** (1 / ADAM_LR_EXPONENT)
@@ -48,7 +49,7 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(
 ):
     weight, optimizer = made(kind, **users)
     before = copy.deepcopy({name: optimizer.param_groups[0][name] for name in users})
-    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
+    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
     reference = stepped(*made(kind, **ranks_own))
     assert torch.allclose(stepped(weight, optimizer), reference, rtol=1e-6)
     assert {name: optimizer.param_groups[0][name] for name in users} == before
@@ -57,7 +58,7 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(
 def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
     # 2 * 0.5: the learning rate stays
-    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.5)
+    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.5)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     lengths = []
     for _ in range(3):
@@ -72,7 +73,7 @@ def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
 
 def test_users_get_their_hyperparameters_back_after_a_step_that_failed():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
+    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
 
     def closure():
         raise RuntimeError("the loss is gone")
@@ -91,7 +92,7 @@ def test_a_closure_sees_and_sets_the_users_learning_rate_and_the_step_adapts_it(
         made(torch.optim.Adam, lr=0.2),
     )
     for each in (optimizer, plain):
-        HyperparameterOverride([each], ranks=RANKS, outer_momentum=0.8)
+        HyperparameterOverride([each], lambda: LocalScaling(RANKS), outer_momentum=0.8)
 
     def closure():
         assert optimizer.param_groups[0]["lr"] == 0.1
@@ -107,7 +108,7 @@ def test_a_closure_sees_and_sets_the_users_learning_rate_and_the_step_adapts_it(
 def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
     rate = torch.tensor(0.1)
     weight, optimizer = made(torch.optim.AdamW, lr=rate, foreach=False, capturable=False)
-    HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
+    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
     stepped(weight, optimizer)
     assert optimizer.param_groups[0]["lr"] is rate
     assert rate == 0.1
@@ -115,7 +116,7 @@ def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
 
 def test_closed_it_leaves_the_optimizer_alone():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    steps = HyperparameterOverride([optimizer], ranks=RANKS, outer_momentum=0.8)
+    steps = HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
     steps.close()
     steps.close()
     assert torch.equal(

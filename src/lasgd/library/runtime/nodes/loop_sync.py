@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from lasgd.library.core.flat_layout import ModelFragment
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import NodeHealth
+from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 
@@ -37,9 +38,9 @@ class LoopSync(RuntimeComponent):
         self._context = context
         self._callbacks = callbacks
 
-    def lr_scale(self) -> float | None:
-        """Returns the factor of the learning rate if ranks are weighted by shard, or None."""
-        return self._context.run_state.lr_scale(self._context.group.rank)
+    def local_scaling(self) -> LocalScaling:
+        """Returns what the hyperparameters of this rank's next local step depend on."""
+        return self._context.run_state.local_scaling(self._context.group.rank)
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
         """Returns whether the corrections of these fragments may be applied now."""

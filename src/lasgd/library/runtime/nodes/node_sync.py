@@ -29,6 +29,7 @@ from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
 from lasgd.library.core.flat_layout import ModelFragment, memory_key
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import NodeHealth
+from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks, LoopSync
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
@@ -86,7 +87,7 @@ class NodeSync(LoopSync):
         self.loop_state = copy.deepcopy(context.run_state)
         self._node = node
         self._replica = context.replica
-        self._lr_scale: float | None = None
+        self._scaling = LocalScaling(context.group.world_size)
         self._wants_leave = False
         self._has_recovered = False
         self._applied: dict[str, None] = {}  # the tensors that changed since the latest exchange
@@ -95,9 +96,9 @@ class NodeSync(LoopSync):
         self._steps_until_exchange = 1
         self._interval = NodeSyncIntervalTuner()
 
-    def lr_scale(self) -> float | None:
-        """Returns the factor that local rank 0 has announced."""
-        return self._lr_scale
+    def local_scaling(self) -> LocalScaling:
+        """Returns the values that local rank 0 has announced."""
+        return self._scaling
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
         """Returns True only during an exchange, which distributes the changes at once."""
@@ -170,7 +171,7 @@ class NodeSync(LoopSync):
         self._applied = {}
         self._has_recovered = False
 
-        self._lr_scale = statuses[0]["lr_scale"]
+        self._scaling = LocalScaling(*statuses[0]["scaling"])
         self.loop_state.load_state_dict(statuses[0]["run"])
         self._callbacks.set_members(self.loop_state.members)
         for status in statuses:
@@ -194,7 +195,7 @@ class NodeSync(LoopSync):
         }
         if self._node.local_rank == 0:
             status["run"] = self._context.run_state.state_dict()
-            status["lr_scale"] = self._context.run_state.lr_scale(counters.rank)
+            status["scaling"] = list(self._context.run_state.local_scaling(counters.rank))
             status["applied"] = list(self._applied)
             status["scalars"] = self._context.scalars.state()
         return status

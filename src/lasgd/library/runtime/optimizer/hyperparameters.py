@@ -30,6 +30,7 @@ from lasgd.library.core.outer_momentum import (
     sparse_lr_scale,
     with_precisions,
 )
+from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.optimizer.optimizer_hooks import register_step_hooks, wrap_closure
 
@@ -68,25 +69,23 @@ class HyperparameterOverride(RuntimeComponent):
     def __init__(
         self,
         optimizers: Sequence[Optimizer],
-        ranks: int,
+        scaling: Callable[[], LocalScaling],
         outer_momentum: float,
         boost: BoostStrength = 0.0,
         limits_momentum: bool = False,
         local: Iterable[Tensor] = (),
-        lr_scale: Callable[[], float | None] = lambda: None,
         low_precision: Sequence[bool] = (),
     ):
-        """With `limits_momentum`, a group's outer momentum may be lower.
+        """`scaling` is called before every step.
 
-        `local` parameters keep the user's values. `lr_scale` returns the factor of this rank's
-        learning rate if ranks are weighted by shard, and otherwise None. `low_precision` says for
-        each group of the `optimizers` whether the run treats it as having 16 bits.
+        With `limits_momentum`, a group's outer momentum may be lower. `local` parameters keep the
+        user's values. `low_precision` says for each group of the `optimizers` whether the run
+        treats it as having 16 bits.
         """
-        self._ranks = ranks
+        self._scaling = scaling
         self._outer_momentum = outer_momentum
         self._limits_momentum = limits_momentum
         self._boost: BoostStrength = boost
-        self._weighting_lr_scale = lr_scale
         self._bypassed_steps = 0
         # The user's values in each group, while they are overridden.
         self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
@@ -107,6 +106,10 @@ class HyperparameterOverride(RuntimeComponent):
         self._handles: list[RemovableHandle] = []
         self._choose_initial_momenta(optimizers, low_precision)
         self.set_optimizers(optimizers)
+
+    @property
+    def _ranks(self) -> float:
+        return self._scaling().ranks
 
     def _choose_initial_momenta(
         self, optimizers: Sequence[Optimizer], low_precision: Sequence[bool]
@@ -162,10 +165,6 @@ class HyperparameterOverride(RuntimeComponent):
         if boost:
             changes.append(f"boost {boost:g}")
         return f"{type(optimizer).__name__} with {', '.join(changes)}"
-
-    def set_members(self, members: Sequence[int]) -> None:
-        """Updates the world size by which hyperparameters are scaled, from the next step on."""
-        self._ranks = len(members)
 
     def set_unamplified(self, parameters: Iterable[Tensor]) -> None:
         """Gives a full step size to the parameters that no longer get outer momentum."""
@@ -246,11 +245,11 @@ class HyperparameterOverride(RuntimeComponent):
     def _weighted_values(
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
     ) -> dict[str, Any]:
-        """Returns the local values, with this rank's factor if ranks are weighted by shard."""
+        """Returns the local values, with this rank's factor of the learning rate."""
         values = self._local_values(optimizer, group, momentum)
-        weight = self._weighting_lr_scale()
-        if weight is not None:
-            values["lr"] = values.get("lr", group["lr"]) * weight
+        lr_scale = self._scaling().lr_scale
+        if lr_scale != 1.0:
+            values["lr"] = values.get("lr", group["lr"]) * lr_scale
         return values
 
     def _split_group(
