@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from shared import converged_tables, slow_link_tables
+from shared import converged_tables, development_tables, slow_link_tables
 from shared.reporting import Result, format_value
 
 COSTS = {
@@ -133,6 +133,12 @@ TABLES = {
     "pretrained_accuracy": partial(_rows_table, converged_tables.pretrained_rows),
     "pretrained_tuning": partial(
         _rows_table, partial(converged_tables.tuning_rows, name="converged_pretrained")
+    ),
+    "losses_above_ddp": partial(
+        _rows_table, partial(development_tables.loss_rows, reference="DDP")
+    ),
+    "losses_above_alone": partial(
+        _rows_table, partial(development_tables.loss_rows, reference="the fastest machine alone")
     ),
     "sample_efficiency": sample_efficiency,
     "unchanged_metrics": unchanged_metrics,

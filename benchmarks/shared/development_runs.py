@@ -1,0 +1,125 @@
+"""Trains a task of development_tasks.py on a simulated cluster of unequal ranks, or in one process.
+
+All runs take as long as the task's steps on the fastest rank.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import nn
+
+from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.simulation import SimulationConfig
+from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.library.algorithms import registry
+from lasgd.library.core.outer_momentum import default_outer_settings
+from shared.development_tasks import Task, lr_factor
+from shared.virtual_training import TrainingLoop, train_simulated
+
+STEP_S = 0.1
+"""The duration of the fastest rank's local step."""
+JITTER = 0.05
+"""The standard deviation of the logarithm of a step's duration. Without it, the steps of different
+ranks would keep ending at the same moment."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The ranks and the link of a run."""
+
+    speeds: tuple[float, ...]
+    """The speed of each rank, relative to the fastest."""
+    delay: float = 1.0
+    """The duration of an fp32 all-reduce of the model, in local steps of the fastest rank."""
+    swaps: bool = False
+    """Whether the ranks have the speeds in reverse order during the second half of the run."""
+
+
+@dataclass(frozen=True)
+class _StepTimes:
+    cluster: Cluster
+    run_s: float
+    seed: int
+
+    def durations(self, rank: int) -> Iterator[float]:
+        generator = torch.Generator().manual_seed(1000 * self.seed + rank)
+        elapsed_s = 0.0
+        for _ in itertools.count():
+            speeds = self.cluster.speeds
+            if self.cluster.swaps and elapsed_s > self.run_s / 2:
+                speeds = speeds[::-1]
+            jitter = math.exp(JITTER * float(torch.randn((), generator=generator)))
+            duration_s = STEP_S / speeds[rank] * jitter
+            elapsed_s += duration_s
+            yield duration_s
+
+
+def _create_loop(
+    task: Task, model: nn.Module, lr: float, batch_size: int, data_seed: int
+) -> TrainingLoop:
+    generator = torch.Generator().manual_seed(data_seed)
+    next_loss = partial(_training_loss, task, generator, batch_size)
+    optimizers = task.optimizers(model, lr)
+    return TrainingLoop(model, optimizers, next_loss, lr_factor, task.max_gradient_norm)
+
+
+def _training_loss(
+    task: Task, generator: torch.Generator, batch_size: int, model: nn.Module
+) -> torch.Tensor:
+    return task.loss(model, generator, batch_size, False)
+
+
+def _initial_model(task: Task, seed: int) -> nn.Module:
+    torch.manual_seed(seed)
+    return task.model()
+
+
+def train_synchronously(task: Task, total_speed: float, lr: float, seed: int) -> float:
+    """Returns the held-out loss of DDP on a free link, with batches in proportion to the speeds.
+
+    One process computes the same with the sum of those batches. A `total_speed` of 1 is the fastest
+    machine alone.
+    """
+    batch_size = round(task.batch_size * total_speed)
+    loop = _create_loop(task, _initial_model(task, seed), lr, batch_size, 1000 * seed)
+    for step in range(task.steps):
+        loop.gradient()
+        loop.update(step / task.steps)
+    return task.held_out_loss(loop.model)
+
+
+def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
+    """Returns the held-out loss with the defaults of `lasgd.attach`, or infinity if it diverges."""
+    ranks = len(cluster.speeds)
+    model = _initial_model(task, seed)
+    loops = []
+    for rank in range(ranks):
+        replica = copy.deepcopy(model)
+        loops.append(_create_loop(task, replica, lr, task.batch_size, 1000 * seed + rank))
+
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    vector = ModelSize(sum(parameter.numel() for parameter in trained))
+    all_reduced_bytes = 2 * (ranks - 1) / ranks * vector.nbytes
+    settings = default_outer_settings(loops[0].param_groups, ranks, "auto")
+    simulation = SimulationConfig(
+        registry.find("lasgd", settings),
+        ranks,
+        _StepTimes(cluster, task.steps * STEP_S, seed),
+        NetworkModel(ranks, all_reduced_bytes / (cluster.delay * STEP_S)),
+        vector,
+        samples=round(task.steps * task.batch_size * sum(cluster.speeds)),
+        batch_size=task.batch_size,
+        wire="auto",
+        adapts_steps=True,
+    )
+    mean = train_simulated(simulation, loops)
+    if mean is None:
+        return math.inf
+    return task.held_out_loss(mean)
