@@ -31,6 +31,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from lasgd.library.common.errors import format_count
 from shared import small_images, stored_runs
 from shared.development_runs import Cluster, train_lasgd, train_synchronously
 from shared.development_tasks import IMAGE_TASKS, NAMES, TUNED_ON, Task, find_task
@@ -166,15 +167,15 @@ def _comparisons(runs: Runs, task: str, label: str) -> Iterator[tuple[str, str, 
 
 
 def bars(runs: Runs) -> Iterator[Bar]:
-    """Yields the bars of all tasks. Those without all seeds are not measured."""
+    """Yields the bars of the stored runs, each with the mean over the seeds that it has."""
     for task in NAMES:
         for label in UNEQUAL | THIN:
             for description, reference, limit in _comparisons(runs, task, label):
                 changes = percent_above(runs, task, label, reference)
-                what = f"{task}, {label}: loss above {description}"
-                if len(changes) < len(SEEDS):
-                    yield Bar(what, None, at_most=limit, unit=" %")
+                if not changes:
                     continue
+                seeds = format_count(len(changes), "seed")
+                what = f"{task} ({seeds}), {label}: loss above {description}"
                 extremes = min(changes), max(changes)
                 yield Bar(what, statistics.fmean(changes), None, limit, " %", extremes)
 
@@ -186,10 +187,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--data", type=Path, help="CIFAR-10, without which image tasks are skipped")
     parser.add_argument("--tasks", nargs="+", choices=NAMES, default=NAMES)
     parser.add_argument("--groups", nargs="+", choices=GROUPS, default=list(GROUPS))
+    parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
     arguments = parser.parse_args(argv)
     names = [name for name in arguments.tasks if arguments.data or name not in IMAGE_TASKS]
     clusters = {label: c for group in arguments.groups for label, c in GROUPS[group].items()}
-    seeds = SEEDS[:1] if arguments.quick else SEEDS
+    seeds = SEEDS[:1] if arguments.quick else arguments.seeds
     card = run_card({"quick": arguments.quick, "tuned_on": TUNED_ON}, seeds)
     stored = StoredRuns("development_set", arguments, card, bars)
 
