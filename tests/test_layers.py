@@ -33,7 +33,7 @@ def imports_of_lasgd(path: Path) -> set[str]:
     types too.
     """
     found = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -59,16 +59,20 @@ def test_no_module_branches_on_the_kind_of_policy_rendezvous_or_transport():
     pattern = re.compile(
         r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b"
     )
-    assert [name for name, path in MODULES.items() if pattern.search(path.read_text())] == [
-        "library.communication.rendezvous.membership_policy"
-    ]
+    assert [
+        name for name, path in MODULES.items() if pattern.search(path.read_text(encoding="utf-8"))
+    ] == ["library.communication.rendezvous.membership_policy"]
 
 
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():
     assignment = re.compile(
         r"(counters|replica|run_state|store|entry|context|runtime|workers)(\.\w+)+ [-+|&]?= "
     )
-    assert [name for name, path in MODULES.items() if assignment.search(path.read_text())] == []
+    assert [
+        name
+        for name, path in MODULES.items()
+        if assignment.search(path.read_text(encoding="utf-8"))
+    ] == []
 
 
 def test_no_two_modules_need_each_other():
@@ -102,7 +106,7 @@ def test_drivers_know_no_algorithm_by_name(package):
     # attach's default value is an option like any other; no code may depend on it.
     names = set(registry.names())
     for path in (ROOT / package).rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Compare):
                 constants = {c.value for c in ast.walk(node) if isinstance(c, ast.Constant)}
                 assert not constants & names, f"{path}:{node.lineno}"
@@ -122,7 +126,7 @@ assert not heavy, heavy
 def test_the_cluster_description_needs_no_torch():
     for name, path in MODULES.items():
         assert not name.startswith("emulation.cluster.") or not re.search(
-            r"(import|from) torch", path.read_text()
+            r"(import|from) torch", path.read_text(encoding="utf-8")
         ), name
 
 

@@ -102,6 +102,7 @@ def fingerprints(out: Path, changes: dict[str, object]) -> dict[str, str]:
     }
 
 
+@pytest.mark.linux  # the stored fingerprints are those of PyTorch's build for Linux
 @pytest.mark.skipif(
     torch.backends.cpu.get_cpu_capability() == "DEFAULT",
     reason=(

@@ -20,7 +20,9 @@ from lasgd.__main__ import main
 from lasgd.library.common.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
-PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text())["project"]
+PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text(encoding="utf-8"))[
+    "project"
+]
 CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "zmq"}
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
@@ -70,7 +72,7 @@ def test_every_package_that_is_imported_is_in_the_core_or_in_an_extra():
     for path in SOURCES.rglob("*.py"):
         if path.name == "win32.py":  # it imports the many modules of pywin32
             continue
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom):

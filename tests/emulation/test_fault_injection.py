@@ -1,5 +1,4 @@
 import json
-import signal
 
 import pytest
 import torch
@@ -16,6 +15,7 @@ from lasgd.emulation.fault_injection import (
 )
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.step_log import read_steps
+from lasgd.library.system.signals import SIGCONT, SIGKILL, SIGSTOP
 
 
 class FakeRanks:
@@ -86,7 +86,7 @@ def test_a_kill_waits_for_its_round_and_happens_once(trial):
     assert run.happened == [(None, None)]
     run.at(2.0, rounds=6)
     run.at(3.0, rounds=7)
-    assert run.ranks.got == [(2, signal.SIGKILL)]
+    assert run.ranks.got == [(2, SIGKILL)]
     assert run.happened == [(2.0, 6)]
 
 
@@ -94,9 +94,9 @@ def test_a_hang_ends_after_its_time(trial):
     run = trial("hang=1@2s:3s")
     run.at(2.0)
     run.at(4.9)
-    assert run.ranks.got == [(1, signal.SIGSTOP)]
+    assert run.ranks.got == [(1, SIGSTOP)]
     run.at(5.0)
-    assert run.ranks.got == [(1, signal.SIGSTOP), (1, signal.SIGCONT)]
+    assert run.ranks.got == [(1, SIGSTOP), (1, SIGCONT)]
 
 
 def test_a_cut_is_healed_after_its_time(trial):
@@ -121,7 +121,7 @@ def test_faults_wait_in_turn_until_they_leave_enough_ranks(trial):
     run.at(1.0, members=[0, 1, 2])
     run.at(2.0, members=[0, 1, 2])  # no rank has noticed yet that rank 0 is gone
     run.at(5.0, members=[1, 2])  # the joining rank, rank 3, is not in yet
-    assert [number for number in run.ranks.got if number[1]] == [(0, signal.SIGKILL)]
+    assert [number for number in run.ranks.got if number[1]] == [(0, SIGKILL)]
     run.at(9.0, members=[1, 2, 3])
     run.at(12.0, members=[1, 2, 3])  # rank 3 goes on, but may still have to find its way back
     assert [at for at, _ in run.happened] == [1.0, 2.0, 9.0, None, None]
@@ -194,5 +194,6 @@ def test_a_rank_makes_its_own_parameters_nan_at_the_first_boundary_after_the_tri
     ]
     [(rank, steps)] = read_steps(tmp_path).items()
     assert (rank, [(step.samples, step.round) for step in steps]) == (1, [(32, 2), (64, 4)])
+    del own  # its log is open, which on Windows would prevent the deletion
     clear_fault_logs(tmp_path)
     assert read_steps(tmp_path) == {}

@@ -21,7 +21,7 @@ FAKE_RANK = """
 import json, os, signal, socket, sys, time
 from pathlib import Path
 from lasgd.library.common.errors import ConfigurationError, DataError, PeerError
-from lasgd.library.common.rank_state_file import STATE_FILE, announce_process
+from lasgd.library.common.rank_state_file import announce_process
 from portable_processes import kill_as_the_task_manager_does
 
 rank, lines = os.environ["RANK"], []
@@ -62,7 +62,7 @@ if behaviour == "raise after the blame":
         time.sleep(0.01)
     raise ValueError("boom")
 if behaviour == "killed":
-    if STATE_FILE in os.environ:
+    if "LASGD_LIGHTHOUSE" in os.environ:
         announce_process()  # as `attach` does, or on Windows this would count as a failure
     kill_as_the_task_manager_does(os.getpid())
 if behaviour == "code":

@@ -13,6 +13,7 @@ import pytest
 from lasgd.lab.compare.child_run import last_line, run_child
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import InterruptCounter
+from portable_processes import wait_gone
 
 PATIENT = """
 import signal, time
@@ -71,6 +72,7 @@ def test_exit_code_and_output_are_kept(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.posix
 def test_a_signal_is_its_number_below_zero(tmp_path):
     assert (
         run_child(
@@ -87,6 +89,7 @@ def test_a_command_that_is_not_there_raises_lasgd_error(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
+@pytest.mark.posix
 def test_ctrl_c_reaches_the_child_which_ends_cleanly(tmp_path):
     log, interrupts = tmp_path / "log", InterruptCounter()
     with interrupts.install():
@@ -96,6 +99,7 @@ def test_ctrl_c_reaches_the_child_which_ends_cleanly(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
+@pytest.mark.posix
 def test_under_nohup_a_termination_still_ends_the_child_cleanly(tmp_path):
     log, interrupts = tmp_path / "log", InterruptCounter()
     # as a shell does for what it runs in the background
@@ -112,6 +116,7 @@ def test_under_nohup_a_termination_still_ends_the_child_cleanly(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(40)
+@pytest.mark.posix
 def test_a_child_that_ignores_sigint_is_killed_at_the_third_interrupt(tmp_path):
     log, interrupts = tmp_path / "log", InterruptCounter()
     with interrupts.install():
@@ -122,6 +127,7 @@ def test_a_child_that_ignores_sigint_is_killed_at_the_third_interrupt(tmp_path):
 @pytest.mark.processes
 @pytest.mark.timeout(40)
 @pytest.mark.slow
+@pytest.mark.posix
 def test_a_run_over_its_limit_is_ended(tmp_path):
     log = tmp_path / "log"
     assert run_child(python(CLEAN), log, InterruptCounter(), limit_s=1.5) in (130, -signal.SIGINT)
@@ -145,11 +151,11 @@ def test_an_error_in_the_parent_leaves_no_child_behind(tmp_path):
             InterruptCounter(),
             watch,
         )
-    with pytest.raises(ProcessLookupError):
-        os.kill(seen[0], 0)
+    wait_gone(seen)
 
 
 @pytest.mark.processes
+@pytest.mark.posix
 def test_a_terminals_ctrl_c_does_not_reach_the_child_by_itself(tmp_path):
     run_child(
         python("import os; print(os.getsid(0), os.getpid())"), tmp_path / "log", InterruptCounter()
@@ -168,6 +174,7 @@ def test_the_child_does_not_inherit_torchrun_variables(tmp_path, monkeypatch):
 
 
 @pytest.mark.processes
+@pytest.mark.posix
 def test_descriptors_are_kept_open(tmp_path):
     with open(tmp_path / "lock", "w") as lock:
         code = f"import os; os.fstat({lock.fileno()})"
