@@ -11,10 +11,12 @@ PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python benchmarks/shared/wine.py
 # Python starts slowly under Wine, and on Windows a test that times out ends its whole process.
 WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal --timeout 300 -o faulthandler_timeout=280
-# What depends most on the system. The runs of Linux with Windows are among the slow tests.
-# The other end-to-end tests use DataLoader workers, and have not passed under Wine yet.
-WINE_TESTS := $(addprefix tests/library/,system checkpoint/test_checkpointer.py run_folder/test_lock.py) \
-	tests/endtoend/test_windows_and_macos.py::test_ctrl_c_leaves_a_checkpoint_from_which_the_same_command_resumes
+# The part of `make test-wine` that `make test-all` runs. Of the library it leaves out the runtime, which is slow there,
+# and the relay's contract, whose throughput under Wine is too low on a busy machine.
+# The runs of Linux with Windows are among the slow tests.
+WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
+	$(addprefix tests/library/,algorithms checkpoint common communication core recording run_folder system) \
+	--deselect tests/library/communication/transport/test_contract.py::TestZmqRelayed
 
 .PHONY: install windows train test test-all test-wine check docs wheel
 
@@ -37,7 +39,7 @@ test-all: test install .venv/vision windows  ## also frameworks, network namespa
 	$(PYTEST) tests/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
 	@$(WINE_PYTEST) -m "not slow or windows" $(WINE_TESTS)
 
-test-wine: windows  ## the tests of `make test`, with Windows' Python
+test-wine: windows  ## the tests of `make test` and those marked `windows`, with Windows' Python
 	@$(WINE_PYTEST) -m "not slow or windows"
 
 check: install
