@@ -62,7 +62,7 @@ if behaviour == "raise after the blame":
         time.sleep(0.01)
     raise ValueError("boom")
 if behaviour == "killed":
-    if "LASGD_LIGHTHOUSE" in os.environ:
+    if os.environ.get("LASGD_LIGHTHOUSE"):
         announce_process()  # as `attach` does, or on Windows this would count as a failure
     kill_as_the_task_manager_does(os.getpid())
 if behaviour == "code":
