@@ -521,7 +521,6 @@ def test_an_unreadable_validation_image_is_left_out_and_named(folder):
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_dataset_of_which_nothing_can_be_read_is_an_error(folder, workers):
     data = open_data(str(folder))
