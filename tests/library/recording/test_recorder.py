@@ -15,6 +15,7 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.progress import PROGRESS_FILE, read_progress
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.library.run_folder.timeline import read_chrome_trace
+from lasgd.library.system import files
 
 
 def test_the_final_model_may_be_evaluated_after_the_end(tmp_path):
@@ -179,3 +180,18 @@ def test_a_failed_exchange_at_the_end_keeps_the_other_results(
     )
     assert {event["pid"] for event in read_chrome_trace(tmp_path / "timeline.json.gz")} == {0}
     assert (tmp_path / "model.safetensors").exists()
+
+
+def test_a_model_file_that_cannot_be_replaced_does_not_cost_the_model(tmp_path, monkeypatch):
+    replace = files.replace
+
+    def refuse_model(source: Path, target: Path) -> None:
+        if target.name == "model.safetensors":
+            raise PermissionError(13, "Access is denied")
+        replace(source, target)
+
+    monkeypatch.setattr(files, "replace", refuse_model)
+    raise_any(run_attached(1, "lasgd", until_finished, samples=4, run=tmp_path))
+    [saved] = tmp_path.glob("model-*.safetensors")
+    assert safetensors.torch.load(saved.read_bytes()).keys() == small_model().state_dict().keys()
+    assert any(f"The final model is in {saved.name}" in note for note in read_run(tmp_path).notes)

@@ -445,7 +445,17 @@ class Recorder(RuntimeComponent):
                 write_run(self.folder, record)
 
     def _save_model(self) -> None:
-        save_model(self.folder, self._model.state_dict())
+        state = self._model.state_dict()
+        try:
+            save_model(self.folder, state)
+        except LasgdError as error:
+            # Windows cannot replace the model of an earlier run while a program has it mapped.
+            name = f"model-{time.strftime('%Y%m%d-%H%M%S')}.safetensors"
+            with contextlib.suppress(LasgdError):
+                save_model(self.folder, state, name)
+            if not (self.folder / name).exists():
+                raise
+            raise LasgdError(f"{error} The final model is in {name} instead") from error
 
     @contextlib.contextmanager
     def _warn_on_error(self, prefix: str = "") -> Iterator[None]:
