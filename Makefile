@@ -12,7 +12,7 @@ WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python benchmarks/shar
 # Python starts slowly under Wine, and on Windows a test that times out ends its whole process.
 WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal --timeout 300 -o faulthandler_timeout=280
 # The part of `make test-wine` that `make test-all` runs. Of the library it leaves out the runtime, which is slow there,
-# and the relay's contract, whose throughput under Wine is too low on a busy machine.
+# and the relay's contract, because a ZeroMQ message takes 10 ms under Wine on a busy machine.
 # The runs of Linux with Windows are among the slow tests.
 WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
 	$(addprefix tests/library/,algorithms checkpoint common communication core recording run_folder system) \

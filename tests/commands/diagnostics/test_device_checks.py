@@ -112,7 +112,7 @@ device_processes._RankProcesses.wait_measurements = shorten_timeout
     assert code == 1
     assert "rank 0 has raised FileNotFoundError" in rows["exception"]
     assert "'.../missing' (device_rank.py:" in rows["exception"]
-    assert rows["hang"] == "**error** | it hangs: there is no result after 1 s |"
+    assert rows["hang"] == "**error** | no result after 1 s: it hangs, or the machine is busy |"
     assert rows["cpu"] == "**error** | not checked: arithmetic |"
 
 

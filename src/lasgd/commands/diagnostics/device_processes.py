@@ -25,7 +25,7 @@ from lasgd.library.communication.network.interfaces import LOOPBACK
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 
-TIMEOUT_S = 90.0
+TIMEOUT_S = 180.0
 """The time for one check. The first also imports PyTorch and initializes the device."""
 MAX_ABORTED_CHECKS = 2
 """After so many exceptions, crashes and timeouts, the other checks of a device are left out."""
@@ -114,7 +114,7 @@ class _RankProcesses:
             if None not in measurements:
                 return measurements  # type: ignore[return-value]
             time.sleep(POLL_INTERVAL_S)
-        raise _CheckAborted(f"it hangs: there is no result after {TIMEOUT_S:g} s")
+        raise _CheckAborted(f"no result after {TIMEOUT_S:g} s: it hangs, or the machine is busy")
 
     def _poll(self, check: str, rank: int) -> Measurements | None:
         exit_code = self._processes[rank].poll()  # first, since it may exit right after saving
