@@ -63,8 +63,11 @@ class _ScriptedTransport:
             raise EndOfInput
         return [value, content]
 
-    def wait_broadcast(self, tensor: torch.Tensor, source: int, timeout_s: float) -> None:
-        assert tensor.nbytes <= FREE_DISK_BYTES
+    def wait_all_to_all(self, header: Any, sent: Any, received: Any, timeout_s: float) -> None:
+        assert sum(row.nbytes for row in received) <= FREE_DISK_BYTES
+
+    def links(self) -> dict[int, Any]:
+        return {}
 
 
 def group_of(data: bytes) -> RankGroup:

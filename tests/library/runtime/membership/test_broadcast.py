@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import sys
 from collections import Counter
 
@@ -14,7 +15,8 @@ import lasgd
 from helpers import LIMIT_S, raise_any, train_step, values, wait_all
 from lasgd.library.checkpoint.transfer import wait_newest
 from lasgd.library.common.transfer_progress import TransferProgress
-from lasgd.library.runtime.membership.broadcast import PIECE_BYTES, wait_broadcast
+from lasgd.library.communication.network.messenger import LinkStatus
+from lasgd.library.runtime.membership.broadcast import PIECE_BYTES, Pieces, _cut, wait_broadcast
 from scripted_network import ScriptedNetwork, ScriptedTransport
 
 
@@ -24,12 +26,7 @@ def received(monkeypatch) -> Counter[int | str]:
     exchanges.
     """
     counts = Counter()
-    broadcast, all_to_all = ScriptedTransport.wait_broadcast, ScriptedTransport.wait_all_to_all
-    exchange = ScriptedTransport.wait_exchange
-
-    def counted_broadcast(self, tensor, source, timeout_s):
-        counts[self.rank] += tensor.nbytes * (self.rank != source)
-        return broadcast(self, tensor, source, timeout_s)
+    all_to_all, exchange = ScriptedTransport.wait_all_to_all, ScriptedTransport.wait_exchange
 
     def counted_all_to_all(self, header, chunks, rows, timeout_s):
         counts[self.rank] += sum(row.nbytes for row in rows)
@@ -39,7 +36,6 @@ def received(monkeypatch) -> Counter[int | str]:
         counts.update({"exchanges": 1, "exchanged": len(value)} if self.rank == 0 else {})
         return exchange(self, topic, value, timeout_s)
 
-    monkeypatch.setattr(ScriptedTransport, "wait_broadcast", counted_broadcast)
     monkeypatch.setattr(ScriptedTransport, "wait_all_to_all", counted_all_to_all)
     monkeypatch.setattr(ScriptedTransport, "wait_exchange", counted_exchange)
     return counts
@@ -67,6 +63,61 @@ def test_each_rank_receives_only_the_pieces_that_it_lacks(received):
     on_all_ranks(4, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S, source=1))
     assert all(torch.equal(own[0], large) and torch.equal(own[1], small) for own in tensors)
     assert [received[rank] for rank in range(4)] == [PIECE_BYTES, 0, 0, PIECE_BYTES + small.nbytes]
+
+
+def sent_in_models(n: int, source: int) -> list[float]:
+    """Broadcasts 32 pieces and a few bytes, and returns how many copies each rank has sent."""
+    tensors = [torch.full((8 * PIECE_BYTES + 3,), -1.0) for _ in range(n)]
+    expected = tensors[source].uniform_().clone()
+
+    def rank(group: lasgd.RankGroup) -> float:
+        wait_broadcast(group, [tensors[group.rank]], LIMIT_S, source)
+        return group.bytes_sent / expected.nbytes
+
+    sent = on_all_ranks(n, rank)
+    assert all(torch.equal(tensor, expected) for tensor in tensors)
+    return sent
+
+
+@pytest.mark.parametrize("n", [2, 3, 8])
+def test_no_rank_sends_more_than_one_copy_however_many_receive_it(n):
+    # The last rank of the chain only receives. The tolerance is for the headers.
+    expected = [0] + [1] * (n - 1)
+    assert sorted(sent_in_models(n, source=1)) == pytest.approx(expected, abs=0.001)
+
+
+@pytest.mark.parametrize(
+    ("rates", "expected"),
+    [
+        pytest.param([9e6, 9e6, 1e5, 9e6], [1, 2, 0, 0], id="its predecessor sends instead"),
+        pytest.param([9e6, 1e5, 1e5, 1e5], [3, 0, 0, 0], id="only the source is fast"),
+        pytest.param([9e6, 9e6, 4e6, 9e6], [1, 1, 1, 0], id="a small difference"),
+        pytest.param([9e6, math.nan, -1, 9e6], [1, 1, 1, 0], id="absurd rates"),
+    ],
+)
+def test_a_receiver_with_a_thin_uplink_stops_forwarding(monkeypatch, rates, expected):
+    def links(self) -> dict[int, LinkStatus]:
+        status = LinkStatus(bytes_per_s=rates[self.rank])
+        return {peer: status for peer in range(4) if peer != self.rank}
+
+    monkeypatch.setattr(ScriptedTransport, "links", links)
+    # It forwards one of the 32 chunks before its rate is known.
+    assert sent_in_models(4, source=0) == pytest.approx(expected, abs=2.1 / 32)
+
+
+def test_chunks_have_equal_sizes_whatever_the_sizes_of_the_tensors():
+    chunks = _cut(range(4), [208, 208, 3, 400], chunk_bytes=256)
+    assert [sum(span.size for span in spans) for spans in chunks] == [256, 243, 256, 64]
+    assert all(span.begin % 16 == 0 for spans in chunks for span in spans)
+
+
+def test_a_piece_whose_transfer_is_interrupted_has_the_digest_of_what_it_holds():
+    tensor, wanted = torch.zeros(8), Pieces([torch.ones(8)])
+    pieces = Pieces([tensor])
+    assert pieces.digests != wanted.digests
+    pieces.write(0, wanted.views[0][:16], wanted.digests[0])
+    pieces.flush()
+    assert tensor.sum() == 4 and pieces.digests == Pieces([tensor]).digests
 
 
 def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_backward_pass():

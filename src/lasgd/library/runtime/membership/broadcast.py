@@ -1,8 +1,8 @@
 """Copies tensors from one rank to others, and sends each rank only the pieces that it lacks.
 
 The source lists the digests of its pieces, every rank answers which ones it lacks, and those travel
-in chunks. Timeouts apply to each chunk. A piece that has arrived stays, so a transfer that is
-repeated with another source continues.
+in chunks, which the receivers forward to each other (forwarding.py). Timeouts apply to each chunk.
+A piece that has arrived stays, so a transfer that is repeated with another source continues.
 
 Tensors travel in the precision of the source. A rank with another one converts them.
 """
@@ -13,10 +13,9 @@ import contextlib
 import functools
 import hashlib
 import math
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import numpy as np
 import torch
@@ -28,6 +27,7 @@ from lasgd.library.common.precision import INTERCHANGEABLE_DTYPES
 from lasgd.library.common.protocol import Count, Label, require
 from lasgd.library.common.transfer_progress import TransferProgress
 from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.runtime.membership.forwarding import wait_forwarded
 
 PIECE_BYTES = 2**18
 """Tensors are compared in pieces of at most this size."""
@@ -35,6 +35,12 @@ PIECE_BYTES = 2**18
 MIN_CHUNKS = 32
 MAX_CHUNK_BYTES = 2**22
 """A transfer has about this many chunks, to show its progress, or more if it is large."""
+
+STEP_COST_BYTES = 2**16
+"""A step of a transfer leaves a link idle for about as long as these bytes would take."""
+
+ALIGNMENT_BYTES = 16
+"""A chunk ends at a multiple of this within a piece, so that it divides no element."""
 
 LENGTH_BYTES = 4
 HASH_BYTES = 16
@@ -48,6 +54,14 @@ _END_OF_PRECISIONS = b"\0"
 _WRONG_SIZES = "they do not have the expected sizes"
 
 _Shapes = list[Annotated[list[Count], Meta(max_length=64)]]
+
+
+class _Span(NamedTuple):
+    """The bytes of one piece that are in one chunk."""
+
+    piece: int
+    begin: int
+    size: int
 
 
 def digest(data: bytes | memoryview) -> bytes:
@@ -77,6 +91,7 @@ class Pieces:
     def _split(self, precisions: bytes) -> None:
         self.views: list[Tensor] = []
         self._copies: list[tuple[Tensor, Tensor]] = []
+        self._incomplete: set[int] = set()
         vars(self).pop("digests", None)
         codes = iter(precisions)
         for memory in self._tensors:
@@ -105,10 +120,14 @@ class Pieces:
 
     @functools.cached_property
     def digests(self) -> list[bytes]:
-        """The digest of each piece. Only `write` updates it."""
+        """The digest of each piece. Only `write` and `flush` update it."""
+        return [self.current_digest(index) for index in range(len(self.views))]
+
+    def current_digest(self, index: int) -> bytes:
+        """Hashes one piece."""
         # A copy, because `numpy` would make the tensor's storage unresizable, and observers resize
         # their buffers.
-        return [digest(view.to("cpu", copy=True).numpy().data) for view in self.views]
+        return digest(self.views[index].to("cpu", copy=True).numpy().data)
 
     @property
     def listing(self) -> bytes:
@@ -120,13 +139,21 @@ class Pieces:
         """One digest of all pieces."""
         return digest(b"".join(self.digests))[LENGTH_BYTES:].hex()
 
-    def write(self, index: int, values: Tensor, its_digest: bytes) -> None:
-        """Overwrites a piece. `flush` must follow."""
-        self.views[index].copy_(values)
-        self.digests[index] = its_digest
+    def write(self, index: int, values: Tensor, its_digest: bytes, begin: int = 0) -> None:
+        """Overwrites a piece, whose parts may come one after the other. `flush` must follow."""
+        view = self.views[index]
+        view[begin : begin + len(values)].copy_(values)
+        if begin + len(values) == len(view):
+            self.digests[index] = its_digest
+            self._incomplete.discard(index)
+        else:
+            self._incomplete.add(index)
 
     def flush(self) -> None:
-        """Updates the tensors whose pieces are copies."""
+        """Updates the tensors whose pieces are copies, and the digests of partly written pieces."""
+        while self._incomplete:
+            index = self._incomplete.pop()
+            self.digests[index] = self.current_digest(index)
         for tensor, copy in self._copies:
             tensor.copy_(copy)
 
@@ -224,20 +251,16 @@ def wait_copied(
         stack.callback(progress.close)
 
         origin = group.members.index(source)
-        for is_receiver, indices in _chunks(table, sizes):
-            receives = lacks[indices[0]]  # the same ranks lack all pieces of a chunk
-            if is_source:
-                chunk = torch.cat([pieces.views[index].cpu() for index in indices])
-            else:
-                chunk_bytes = int(sizes[indices].sum()) if receives else 0
-                chunk = torch.empty(chunk_bytes, dtype=torch.uint8, device="cpu")
-            _wait_chunk(group, chunk, origin, is_receiver, timeout_s)
-            if receives:
-                parts = chunk.split(sizes[indices].tolist())
-                for index, values in zip(indices, parts, strict=True):
-                    pieces.write(index, values, digests[index])
-            progress.advance(chunk.nbytes)
-            group.record_progress(time.perf_counter())
+        for receivers, chunks in _plan_chunks(table, sizes):
+            chunk_sizes = [sum(span.size for span in spans) for spans in chunks]
+            read = functools.partial(_read_chunk, pieces, chunks)
+            chain = [origin, *receivers]
+            for number, chunk in wait_forwarded(group, chain, chunk_sizes, read, timeout_s):
+                if not is_source:
+                    parts = chunk.split([span.size for span in chunks[number]])
+                    for span, values in zip(chunks[number], parts, strict=True):
+                        pieces.write(span.piece, values, digests[span.piece], span.begin)
+                progress.advance(chunk.nbytes)
 
 
 def _wait_listing(
@@ -288,39 +311,46 @@ def _wait_lacking(
     return np.stack(rows)
 
 
-def _chunks(table: np.ndarray, sizes: np.ndarray) -> Iterator[tuple[Sequence[int], list[int]]]:
-    """Groups pieces that the same ranks lack into chunks.
+def _plan_chunks(
+    table: np.ndarray, sizes: np.ndarray
+) -> Iterator[tuple[Sequence[int], list[list[_Span]]]]:
+    """Cuts the pieces that the same ranks lack into chunks of equal size.
 
-    Yields their column of `table` (members, pieces) and their indices.
+    Yields the rows of those ranks in `table` (members, pieces), and their chunks.
     """
     is_needed = table.any(0)
-    chunk_bytes = min(MAX_CHUNK_BYTES, max(PIECE_BYTES, sizes[is_needed].sum() // MIN_CHUNKS))
+    total_bytes = int(sizes[is_needed].sum())
+    all_sizes = sizes.tolist()
     by_receivers: dict[tuple[int, ...], list[int]] = defaultdict(list)
     for index in np.flatnonzero(is_needed).tolist():
-        by_receivers[tuple(table[:, index].tolist())].append(index)
+        by_receivers[tuple(np.flatnonzero(table[:, index]).tolist())].append(index)
     for receivers, indices in by_receivers.items():
-        # A piece belongs to the chunk that contains its last byte.
-        chunk_numbers = (sizes[indices].cumsum() - 1) // chunk_bytes
-        boundaries = np.flatnonzero(np.diff(chunk_numbers)) + 1
-        for part in np.split(indices, boundaries):
-            yield receivers, part.tolist()
+        chunk_bytes = min(MAX_CHUNK_BYTES, total_bytes // MIN_CHUNKS)
+        if hops := len(receivers) - 1:
+            # Each hop delays the end by one chunk, and each chunk by the cost of one step. This
+            # size minimizes the sum.
+            chunk_bytes = min(chunk_bytes, math.isqrt(total_bytes * STEP_COST_BYTES // hops))
+        chunk_bytes = max(PIECE_BYTES, chunk_bytes)
+        yield receivers, _cut(indices, all_sizes, chunk_bytes)
 
 
-def _wait_chunk(
-    group: RankGroup, chunk: Tensor, origin: int, is_receiver: Sequence[int], timeout_s: float
-) -> None:
-    """Copies `chunk` from the member with index `origin` to those marked in `is_receiver`."""
-    if sum(is_receiver) == group.world_size - 1:
-        group.wait_broadcast(chunk, group.members[origin], timeout_s)
-        return
-    # The other ranks take part with empty rows. Otherwise they would time out in their next
-    # collective.
-    sent = [chunk[:0]] * group.world_size
-    received = list(sent)
-    if group.members[origin] == group.rank:
-        for index in np.flatnonzero(is_receiver):
-            sent[index] = chunk
-    else:
-        received[origin] = chunk  # which is empty unless this rank lacks it
-    header = torch.zeros(group.world_size, 1, device="cpu")
-    group.wait_all_to_all(header, sent, received, timeout_s)
+def _cut(indices: Sequence[int], sizes: Sequence[int], chunk_bytes: int) -> list[list[_Span]]:
+    """Returns the spans of each chunk, for the pieces with these `indices`."""
+    chunks: list[list[_Span]] = []
+    room_bytes = 0
+    for index in indices:
+        begin = 0
+        while begin < sizes[index]:
+            if room_bytes < ALIGNMENT_BYTES:
+                chunks.append([])
+                room_bytes = chunk_bytes
+            size = min(sizes[index] - begin, room_bytes - room_bytes % ALIGNMENT_BYTES)
+            chunks[-1].append(_Span(index, begin, size))
+            begin += size
+            room_bytes -= size
+    return chunks
+
+
+def _read_chunk(pieces: Pieces, chunks: Sequence[list[_Span]], number: int) -> Tensor:
+    parts = [pieces.views[span.piece].narrow(0, span.begin, span.size) for span in chunks[number]]
+    return torch.cat([part.cpu() for part in parts])
