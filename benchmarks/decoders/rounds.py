@@ -38,7 +38,7 @@ from lasgd.library.core.status_header import (
 )
 from lasgd.library.runtime.membership import mean_transfer
 from lasgd.library.runtime.membership.broadcast import Pieces
-from lasgd.library.runtime.membership.manager import MemberReport, decode_reports
+from lasgd.library.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.monitoring.stats import _rank_stats
 
@@ -121,17 +121,16 @@ def status_header_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def member_status() -> Process:
-    """The input is the report of the rank whose run state this one adopts after a membership
-    change.
-    """
+    """The messages are the report and the run state of the source of a membership change."""
     table = np.array([honest_row(9, has_schedule=False)] * 2)
     with_sampler = np.array([honest_row(9, has_schedule=True)] * 2)
 
     def process(data: bytes) -> None:
-        [report] = decode_reports([data], [1])
+        content, *states = messages_of(data)
+        [report] = decode_reports([content], [1])
         plan_transition([report.status])
         run_state = new_run_state(has_schedule=False)
-        run_state.load_state_dict(report.run_state)
+        run_state.load_state_dict(decode_run_state(b"".join(states), "rank 1"))
         run_state.set_members((0, 1), some_lack_mean=False)
         for _ in range(2):  # the duration of a round counts in the next one
             run_round(run_state, with_sampler if run_state.sample_schedule else table)
@@ -148,8 +147,9 @@ def member_status_seeds() -> list[bytes]:
             run_round(run_state, np.array([honest_row(number, has_schedule)] * 2))
         run_state.set_members((1, 2), some_lack_mean=True)
         status = asdict(MemberSyncState(rank=1, generation="g", round=rounds))
-        report = MemberReport(status, (4, 1), run_state.state_dict(), 0, 1e6, {"bias": True}, False)
-        seeds.append(encode(report))
+        state = encode(run_state.state_dict())
+        report = MemberReport(status, (4, 1), len(state), 0, 1e6, {"bias": True}, False)
+        seeds.append(sequence(encode(report), state))
     return seeds
 
 

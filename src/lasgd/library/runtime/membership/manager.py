@@ -9,7 +9,7 @@ Members change only between two rounds. One change goes through these steps on e
    fail on others, and a rank may be new or have been disconnected.
 4. Each passes the same reports to `plan_transition`, and so chooses the same source: the rank whose
    model holds the most training.
-5. Ranks that have missed rounds adopt the source's run state. They take part in the next rounds
+5. Ranks that have missed rounds receive the source's run state. They take part in the next rounds
    with weight 0, until they have received the mean of every fragment.
 
 If another rank is lost meanwhile, the others return to step 2. All of this runs on the communicator
@@ -22,12 +22,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import torch
+from msgspec import Meta
 
 from lasgd.library.common.errors import PeerError
-from lasgd.library.common.protocol import Amount, Count, decode_all, encode, require
+from lasgd.library.common.protocol import (
+    MAX_JSON_BYTES,
+    Amount,
+    Count,
+    decode,
+    decode_all,
+    encode,
+    require,
+)
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
 from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
@@ -49,6 +58,7 @@ from lasgd.library.core.status_table import is_requested
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
+from lasgd.library.runtime.membership.forwarding import wait_scattered
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 
 EXCHANGE_TIMEOUT_S = 10.0
@@ -56,11 +66,14 @@ EXCHANGE_TIMEOUT_S = 10.0
 
 
 class MemberReport(NamedTuple):
-    """What each member sends to all others after a membership change."""
+    """What each member sends to all others after a membership change.
+
+    Its size must not grow with the number of ranks, as that of the run state does.
+    """
 
     status: MemberSyncState  # what `plan_transition` decides on
     position: tuple[FragmentCount, Count]  # its `Replica.cycle_position`
-    run_state: RunStateDict
+    run_state_bytes: Annotated[int, Meta(ge=1, le=MAX_JSON_BYTES)]  # the size of its run state
     final_offset: Count  # the number of elements of the final average that it has
     bytes_per_s: Amount  # the rate of its fastest link
     added: dict[str, bool]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
@@ -233,8 +246,9 @@ class MembershipManager:
         group = self._group
         run_state = self._run_state
 
-        # This is the only communication, so a failure leaves the replica and run state unchanged.
-        own_report = _encode_report(self._own_report(final_offset))
+        # All communication comes first, so a failure leaves the replica and run state unchanged.
+        own_state = encode(run_state.state_dict())
+        own_report = _encode_report(self._own_report(final_offset, len(own_state)))
         payloads = group.wait_exchange("member status", own_report, EXCHANGE_TIMEOUT_S)
         reports = decode_reports(payloads, group.members)
 
@@ -242,7 +256,8 @@ class MembershipManager:
         if transition is None:
             raise PeerError(MODEL_LOST_MESSAGE)
         source = reports[group.members.index(transition.source)]
-        self._follow_source(source, transition)
+        source_state = self._wait_run_state(source, transition, own_state)
+        self._follow_source(source, transition, source_state)
 
         # The change may have interrupted the final average, of which members have different parts.
         final_offsets = []
@@ -259,7 +274,7 @@ class MembershipManager:
             self._mean_transfer.begin(senders, receivers)
         self._on_members(group.members)
 
-    def _own_report(self, final_offset: int) -> MemberReport:
+    def _own_report(self, final_offset: int, run_state_bytes: int) -> MemberReport:
         replica = self._replica
         run_state = self._run_state
         health = replica.health
@@ -282,20 +297,39 @@ class MembershipManager:
         return MemberReport(
             status=status,
             position=replica.cycle_position,
-            run_state=run_state.state_dict(),  # type: ignore[arg-type]
+            run_state_bytes=run_state_bytes,
             final_offset=final_offset,
             bytes_per_s=max(rates, default=0.0),
             added=replica.layout.added,
             lacks_mean=replica.store.lacks_mean,
         )
 
-    def _follow_source(self, source: MemberReport, transition: MembershipTransition) -> None:
-        """Adopts the source's layout, its next fragment and, if necessary, its run state."""
+    def _wait_run_state(
+        self, source: MemberReport, transition: MembershipTransition, own_state: bytes
+    ) -> RunStateDict | None:
+        """Returns the source's run state if this rank has missed rounds. Collective."""
+        group = self._group
+        if not transition.rejoining:
+            return None
+        if group.rank == transition.source:
+            data = torch.frombuffer(bytearray(own_state), dtype=torch.uint8)
+        else:
+            data = torch.empty(source.run_state_bytes, dtype=torch.uint8, device="cpu")
+        receivers = sorted(transition.rejoining)
+        wait_scattered(group, data, transition.source, receivers, EXCHANGE_TIMEOUT_S)
+        if group.rank not in receivers:
+            return None
+        return decode_run_state(data.numpy().tobytes(), f"rank {transition.source}")
+
+    def _follow_source(
+        self, source: MemberReport, transition: MembershipTransition, state: RunStateDict | None
+    ) -> None:
+        """Adopts the source's layout, its next fragment and, if it is given, its run `state`."""
         rank = self._group.rank
         # The layout comes first, because the source's position refers to its fragments.
         self._extend(source.added)
-        if rank in transition.rejoining:
-            self._adopt_run_state(source.run_state)
+        if state is not None:
+            self._adopt_run_state(state)
 
         if rank in transition.health:
             # The weights themselves arrive in the following rounds.
@@ -423,5 +457,11 @@ def decode_reports(payloads: Sequence[bytes], members: Sequence[int]) -> list[Me
     for rank, report in zip(members, reports, strict=True):
         sender = f"rank {rank}"
         require(report.status.rank == rank, sender, "member status", "it is that of another rank")
-        check_run_state(report.run_state, sender)
     return reports
+
+
+def decode_run_state(payload: bytes, sender: str) -> RunStateDict:
+    """Returns the run state that the source has sent. Raises MalformedMessageError."""
+    state = decode(payload, sender, "the run state", schema=RunStateDict)
+    check_run_state(state, sender)
+    return state
