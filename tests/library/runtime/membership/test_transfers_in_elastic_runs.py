@@ -9,6 +9,7 @@ import math
 import shutil
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -28,6 +29,7 @@ from lasgd.library.core.algorithm_requests import FailedResponse
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.membership import broadcast
+from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from lasgd.library.runtime.membership.frozen_weights import _wait_responsive
 from lasgd.library.runtime.membership.manager import MembershipManager
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
@@ -151,18 +153,18 @@ def lose_first_sender(monkeypatch, run: Run, after_chunks: int) -> list[int]:
 
     Returns the sizes of all chunks that were sent.
     """
-    sizes, wait_chunk = [], broadcast._wait_chunk
+    sizes = []
 
-    def failing(group, chunk, origin, *arguments):
-        if group.members[origin] == group.rank:
-            if len(sizes) == after_chunks:
-                sizes.append(0)
-                run.ranks[group.rank].group.leave()
-                raise PeerError("killed")
-            sizes.append(chunk.nbytes)
-        wait_chunk(group, chunk, origin, *arguments)
+    def failing(group, chain, *arguments):
+        for number, chunk in wait_forwarded(group, chain, *arguments):
+            if group.members[chain[0]] == group.rank:
+                sizes.append(chunk.nbytes)
+                if len(sizes) == after_chunks:
+                    run.ranks[group.rank].group.leave()
+                    raise PeerError("killed")
+            yield number, chunk
 
-    monkeypatch.setattr(broadcast, "_wait_chunk", failing)
+    monkeypatch.setattr(broadcast, "wait_forwarded", failing)
     return sizes
 
 
@@ -172,13 +174,13 @@ def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders
 ):
     sent, send_pieces = [], MeanTransfer._send_pieces
 
-    def failing(self, peer, missing, round_bytes):
+    def failing(self, peer, exchange, round_bytes):
         # A member that has missed the round in which the first sender was lost gets pieces too.
         if peer == 3:
-            sent.append(len(missing))
+            sent.append(len(exchange.missing))
             if len(sent) == 5:
                 self._group.leave()
-        send_pieces(self, peer, missing, 0)
+        send_pieces(self, peer, exchange, 0)
 
     monkeypatch.setattr(MeanTransfer, "_send_pieces", failing)
     monkeypatch.setattr("lasgd.library.runtime.membership.mean_transfer.SHARE_OF_LINK", 0.0)
@@ -210,7 +212,35 @@ def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(mo
         [first, _] = run.finish()
     assert "the mean that it has assembled differs from that of rank 0" in caplog.text
     again = sum(sizes) - first.averaging.runtime.replica.latest_mean.view().nbytes
-    assert 0 < again <= 5 * 2**14, "that piece, and the fragment of the round that it has abandoned"
+    assert 0 < again <= 2**14, "only that piece"
+
+
+def test_a_joining_rank_has_one_mean_and_no_round_waits_for_all_of_it_to_be_hashed(monkeypatch):
+    hashed, means = Counter(), []
+    wait_updated, current_digest = MeanTransfer.wait_updated, broadcast.Pieces.current_digest
+
+    def recording(self, *arguments):
+        if self._is_receiving:
+            means.append((self._all_reduce.latest, self._replica.latest_mean.values))
+        return wait_updated(self, *arguments)
+
+    def counting(self, index):
+        averagings = [rank.averaging for rank in run.ranks[:1] if rank.averaging]
+        for runtime in (averaging.runtime for averaging in averagings):
+            if self is runtime.workers.communicator._membership._mean_transfer._pieces:
+                hashed[runtime.run_state.round] += 1
+        return current_digest(self, index)
+
+    monkeypatch.setattr(MeanTransfer, "wait_updated", recording)
+    monkeypatch.setattr(broadcast.Pieces, "current_digest", counting)
+    monkeypatch.setattr("lasgd.library.runtime.membership.mean_transfer.MIN_COMPARED_BYTES", 0)
+    with elastic_run(monkeypatch, 1) as run:
+        run.start(0)[0].wait_training()
+        run.start(0)[0].wait_training()
+        run.finish()
+    assert means and all(updated is own for updated, own in means)
+    assert sum(hashed.values()) == 2 * 9, "each piece before and after its transfer"
+    assert max(hashed.values()) == 2
 
 
 @pytest.mark.slow
@@ -229,7 +259,7 @@ def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_it
     monkeypatch.setattr(
         MeanTransfer,
         "_send_pieces",
-        lambda *each: (counts.append(len(each[2])), send_pieces(*each)),
+        lambda *each: (counts.append(len(each[2].missing)), send_pieces(*each)),
     )
     monkeypatch.setattr("lasgd.library.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
     monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)

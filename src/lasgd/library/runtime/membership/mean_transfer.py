@@ -2,18 +2,16 @@
 
 A compressed round transmits an update of the latest mean, the reference, so a rank without the
 reference learns nothing from it. Such a rank takes part with weight 0, and applies every update to
-a copy of its outdated reference:
+its outdated reference. A piece of it that equals that of another member therefore stays equal:
 
- 1. At the membership change, it and one other member compare the digests of their references, piece
-    by piece.
- 2. After each update, the member sends a few of the pieces that differed. They travel beside the
-    next round.
- 3. The rank writes them into its copy just before its next update, so from then on they equal the
-    member's.
- 4. The last pieces come with the digest of the whole reference. Only if it matches does the rank
-    use the means.
+ 1. After each update, the two exchange the digests of some pieces, to find those that differ.
+ 2. The member sends a few of the pieces that have differed. Both messages travel beside the next
+    round, and their sizes bound the time for which that round waits.
+ 3. The rank writes the pieces just before its next update, and they are compared again after it.
+ 4. Only when the digests of all pieces have matched does the rank use the means.
 
-The copy outlives a membership change, so step 1 lets another member continue.
+A returning rank does this with a copy, because it measures its progress from its old reference. The
+pieces outlive a membership change, so step 1 lets another member continue.
 
 On a link that needs sparse rounds, those pieces would take hundreds of steps. So every member keeps
 the latest few sparse updates, and sends a rank those that it has missed before step 1. Usually no
@@ -22,12 +20,14 @@ piece differs afterwards.
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 import struct
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NoReturn
 
 import torch
@@ -40,12 +40,18 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
 from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, add_update, scales_within
 from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.membership.broadcast import Pieces, split_digests
 
 MIN_PIECE_BYTES = 2**14
 MAX_PIECES = 1024
 """The reference is cut into about this many pieces, unless they would be smaller than that."""
+
+MIN_COMPARED_BYTES = 2**23
+COMPARISON_ROUNDS = 16
+"""The first comparison of all pieces is spread over this many rounds, unless that leaves fewer
+bytes for each."""
 
 SHARE_OF_ROUND = 0.5
 SHARE_OF_LINK = 0.3
@@ -59,6 +65,32 @@ MAX_REPLAYED_ROUNDS = 8
 
 # This precedes the codes of a sparse update: its offset, its elements and its index bits.
 _UPDATE = struct.Struct("<3q")
+
+
+@dataclass
+class _Exchange:
+    """The progress of the transfer between two ranks. Pieces are given by their indices.
+
+    Both ranks compute the same lists, so digests and pieces can travel without their indices.
+    """
+
+    unseen: list[int]
+    """The pieces that have not been compared yet."""
+    digests: dict[int, bytes] = field(default_factory=dict)
+    """This rank's digests of the pieces that are being compared."""
+    missing: list[int] = field(default_factory=list)
+    """The pieces that have differed."""
+    transferred: list[int] = field(default_factory=list)
+    """The pieces of the latest message, which are compared after the next update."""
+    repeated: set[int] = field(default_factory=set)
+    """The pieces whose comparison is not their first."""
+    sent_s: float | None = None
+    """When pieces were last sent."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the digests of all pieces have matched."""
+        return not (self.unseen or self.digests or self.missing or self.transferred)
 
 
 class MeanTransfer:
@@ -78,11 +110,11 @@ class MeanTransfer:
         self._group = group
         self._replica = replica
         self._run_state = run_state
-        # On a receiver, the replica's latest mean, while `all_reduce` updates a copy. Else None.
+        self._is_receiving = False
+        self._awaits_replay = False
+        # On a returning rank, the replica's latest mean, while `all_reduce` updates a copy.
         self._replica_mean: Tensor | None = None
-        # The pieces that are left to transfer to or from each peer, or None before step 1.
-        self._missing: dict[int, list[int] | None] = {}
-        self._sent_s: dict[int, float] = {}  # when pieces were last sent to each peer
+        self._exchanges: dict[int, _Exchange] = {}  # by peer
         # The latest sparse updates, each with the number of its round.
         self._updates: deque[tuple[int, bytes]] = deque(maxlen=MAX_REPLAYED_ROUNDS)
         self._pieces = Pieces([])
@@ -109,19 +141,26 @@ class MeanTransfer:
         if not peers:
             return
 
-        self._missing = dict.fromkeys(peers)
+        self._is_receiving = receives
+        self._awaits_replay = receives
         self._scales = self._current_scales()
         self._channel = f"mean/{group.rendezvous.generation}"
         with self._replica.fences.side_stream():
-            if receives and self._replica_mean is None:
+            is_returning = receives and self._replica.health is Health.RETURNING
+            if is_returning and self._replica_mean is None:
                 self._replica_mean = self._all_reduce.latest
                 self._all_reduce.replace_mean(self._replica_mean.clone())
             latest = self._all_reduce.latest
             self._pieces = Pieces([latest], max(MIN_PIECE_BYTES, latest.nbytes // MAX_PIECES))
-            if not receives:
-                for peer in peers:
+            for peer in peers:
+                self._exchanges[peer] = _Exchange(unseen=list(range(len(self._pieces.views))))
+                if not receives:
                     self._send_missed_updates(peer, completed_rounds=receivers[peer])
-                    self._send(peer, b"".join(self._pieces.digests))
+            if receives:
+                label = f"rank {group.rank} receives the averaged weights from rank {peers[0]}"
+                self._progress = TransferProgress(label, latest.nbytes)
+            else:
+                self._send_digests()
 
     def _current_scales(self) -> list[tuple[int, int, float]]:
         # Only a survey changes the scales, and no rounds are replayed if one of them was a survey.
@@ -143,7 +182,7 @@ class MeanTransfer:
     def end(self, keeps_copy: bool = False) -> None:
         """Abandons the transfers, and lets `all_reduce` update the replica's latest mean again.
 
-        With `keeps_copy`, a receiver continues to update its copy instead.
+        With `keeps_copy`, a returning rank continues to update its copy instead.
         """
         if self._channel and self._group.rendezvous.messenger:
             self._group.rendezvous.messenger.close_channel(self._channel)
@@ -151,8 +190,9 @@ class MeanTransfer:
             self._all_reduce.replace_mean(self._replica_mean)
             self._replica_mean = None
         self._progress.close()
-        self._missing = {}
-        self._sent_s = {}
+        self._is_receiving = False
+        self._awaits_replay = False
+        self._exchanges = {}
         self._pieces = Pieces([])
         self._channel = ""
 
@@ -168,21 +208,30 @@ class MeanTransfer:
         if self._is_receiving and not self._replica.health.is_joining:
             self.end()  # it has received the mean of every fragment, so both references are equal
 
-        # Pieces were sent after the previous update, so they must be written before this one.
-        for peer, missing in self._missing.items():
-            if missing is None:
-                self._wait_compared(peer, timeout_s)
-            elif missing and self._is_receiving:
-                self._wait_pieces(peer, missing, timeout_s)
+        # The messages describe the reference after the previous update, so they come first.
+        for peer, exchange in self._exchanges.items():
+            if self._awaits_replay:
+                self._wait_replayed(peer, timeout_s)
+                self._send_digests()  # the sender has sent its first ones in `begin`
+            if self._is_receiving and exchange.missing:
+                self._wait_pieces(peer, exchange, timeout_s)
+            if exchange.digests:
+                self._wait_compared(peer, exchange, timeout_s)
         mean = update()
 
-        if self._replica_mean is None:
-            for peer, missing in self._missing.items():
-                if missing:
-                    self._send_pieces(peer, missing, round_bytes // len(self._missing))
-            return mean
-        if any(self._missing.values()):
+        # Only pieces that were sent before this update are compared after it.
+        for exchange in self._exchanges.values():
+            exchange.repeated = set(exchange.transferred)
+            exchange.transferred = []
+        for peer, exchange in self._exchanges.items():
+            if exchange.missing and not self._is_receiving:
+                self._send_pieces(peer, exchange, round_bytes // len(self._exchanges))
+        self._send_digests()
+
+        if self._is_receiving and not self._is_complete:
             return None
+        if self._replica_mean is None:
+            return mean
         # The replica's latest mean changes only now, because a returning rank measures its progress
         # from it.
         return self._replica_mean[begin : begin + mean.numel()].copy_(mean)
@@ -190,12 +239,11 @@ class MeanTransfer:
     @property
     def is_active(self) -> bool:
         """Whether pieces of the reference may still be sent or received."""
-        has_pieces = any(missing is None or missing for missing in self._missing.values())
-        return has_pieces or self._is_receiving
+        return self._is_receiving or not self._is_complete
 
     @property
-    def _is_receiving(self) -> bool:
-        return self._replica_mean is not None
+    def _is_complete(self) -> bool:
+        return all(exchange.is_complete for exchange in self._exchanges.values())
 
     # Before step 1: missed sparse updates
 
@@ -208,7 +256,8 @@ class MeanTransfer:
         self._send(peer, b"")  # marks the end
 
     def _wait_replayed(self, peer: int, timeout_s: float) -> None:
-        """Applies the sparse updates that this rank has missed to its copy."""
+        """Applies the sparse updates that this rank has missed to its reference."""
+        self._awaits_replay = False
         self._updates.clear()
         sender = f"rank {peer}"
         for _ in range(MAX_REPLAYED_ROUNDS + 1):
@@ -220,62 +269,61 @@ class MeanTransfer:
 
     # Step 1
 
-    def _wait_compared(self, peer: int, timeout_s: float) -> None:
-        """Finds the pieces in which the references of this rank and `peer` differ."""
-        if self._is_receiving:  # the sender has sent its digests in `begin`
-            self._wait_replayed(peer, timeout_s)
-            self._send(peer, b"".join(self._pieces.digests))
+    def _send_digests(self) -> None:
+        """Sends each peer the digests of the pieces that are compared next."""
+        # Peers are usually at the same pieces, which are then hashed once.
+        digest_of = functools.cache(self._pieces.current_digest)
+        for peer, exchange in self._exchanges.items():
+            views = self._pieces.views
+            count = max(MIN_COMPARED_BYTES // views[0].nbytes, len(views) / COMPARISON_ROUNDS)
+            indices = [*sorted(exchange.repeated), *exchange.unseen[: math.ceil(count)]]
+            del exchange.unseen[: math.ceil(count)]
+            exchange.digests = {index: digest_of(index) for index in indices}
+            if indices:
+                self._send(peer, b"".join(exchange.digests.values()))
+
+    def _wait_compared(self, peer: int, exchange: _Exchange, timeout_s: float) -> None:
+        """Finds the pieces whose digests differ between this rank and `peer`."""
         digests = split_digests(self._wait_message(peer, timeout_s))
-        is_valid = len(digests) == len(self._pieces.views)
+        is_valid = len(digests) == len(exchange.digests)
         require(is_valid, f"rank {peer}", "digests of the mean", "their number is wrong")
-
-        # Both ranks compute the same list, so the pieces can travel without their indices.
-        missing = [index for index, own in enumerate(self._pieces.digests) if own != digests[index]]
-        self._missing[peer] = missing
+        pairs = zip(exchange.digests.items(), digests, strict=True)
+        differing = [index for (index, own), other in pairs if own != other]
         if self._is_receiving:
-            label = f"rank {self._group.rank} receives the averaged weights from rank {peer}"
-            total_bytes = sum(self._pieces.views[index].nbytes for index in missing)
-            self._progress = TransferProgress(label, total_bytes)
+            # A piece is done when its digests match, whether or not it had to travel.
+            equal = exchange.digests.keys() - differing
+            self._progress.advance(sum(self._pieces.views[index].nbytes for index in equal))
+            if exchange.repeated.intersection(differing):
+                logging.getLogger("lasgd").warning(
+                    f"rank {self._group.rank}: the mean that it has assembled differs from that of "
+                    f"rank {peer}. Those pieces are sent again. If this recurs, test both "
+                    "machines' memory"
+                )
+        exchange.missing += differing
+        exchange.digests = {}
 
-    # Steps 2 to 4
+    # Steps 2 and 3
 
-    def _send_pieces(self, peer: int, missing: list[int], round_bytes: int) -> None:
+    def _send_pieces(self, peer: int, exchange: _Exchange, round_bytes: int) -> None:
         rendezvous = self._group.rendezvous
         views = self._pieces.views
         now_s = time.perf_counter()
         assert rendezvous.messenger is not None
         bytes_per_s = rendezvous.messenger.link(rendezvous.contacts[peer].name).bytes_per_s
-        capacity_bytes = bytes_per_s * (now_s - self._sent_s.get(peer, now_s))
-        self._sent_s[peer] = now_s
+        capacity_bytes = bytes_per_s * (now_s - (exchange.sent_s or now_s))
+        exchange.sent_s = now_s
 
         # The next round waits for these pieces, so their size bounds the delay of all ranks.
         allowed_bytes = max(SHARE_OF_ROUND * round_bytes, SHARE_OF_LINK * capacity_bytes)
         count = max(1, round(allowed_bytes / views[0].nbytes))
-        values = torch.cat([views[index] for index in missing[:count]])
-        self._send(peer, values.cpu().numpy().data)
-        del missing[:count]
-        if not missing:
-            self._send(peer, self._reference_digest())
+        exchange.transferred = exchange.missing[:count]
+        del exchange.missing[:count]
+        values = torch.cat([views[index].cpu() for index in exchange.transferred])
+        self._send(peer, values.numpy().data)
 
-    def _wait_pieces(self, peer: int, missing: list[int], timeout_s: float) -> None:
+    def _wait_pieces(self, peer: int, exchange: _Exchange, timeout_s: float) -> None:
         message = self._wait_message(peer, timeout_s)
-        write_pieces(message, self._pieces, missing, f"rank {peer}")
-        self._progress.advance(len(message))
-        if missing:
-            return
-        if self._wait_message(peer, timeout_s) != self._reference_digest():
-            problem = (
-                f"rank {self._group.rank}: the mean that it has assembled differs from that of "
-                f"rank {peer}"
-            )
-            logging.getLogger("lasgd").warning(
-                f"{problem}. It starts again. If this recurs, test both machines' memory"
-            )
-            self._fail(problem)
-
-    def _reference_digest(self) -> bytes:
-        # `self._pieces` caches the digests from step 1, which later rounds have made outdated.
-        return Pieces([self._all_reduce.latest]).summary.encode()
+        exchange.transferred = write_pieces(message, self._pieces, exchange.missing, f"rank {peer}")
 
     # Messages
 
@@ -344,16 +392,19 @@ def replay_update(
         add_update(codec, rows, mean[begin:end], scales_within(scales, begin, elements))
 
 
-def write_pieces(message: bytes, pieces: Pieces, missing: list[int], sender: str) -> None:
-    """Fills the first `missing` pieces from `message`, and removes them from the list.
+def write_pieces(message: bytes, pieces: Pieces, missing: list[int], sender: str) -> list[int]:
+    """Fills the first `missing` pieces from `message`, and moves them to the returned list.
 
     Raises MalformedMessageError.
     """
     require(message, sender, "pieces of the mean", "it is empty")
     values = torch.frombuffer(bytearray(message), dtype=torch.uint8)
+    written = []
     while len(values):
         is_valid = missing and len(values) >= len(pieces.views[missing[0]])
         require(is_valid, sender, "pieces of the mean", "it does not end with a requested piece")
-        view = pieces.views[missing.pop(0)]
+        written.append(missing.pop(0))
+        view = pieces.views[written[-1]]
         view.copy_(values[: len(view)])
         values = values[len(view) :]
+    return written
