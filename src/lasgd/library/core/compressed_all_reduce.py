@@ -176,9 +176,16 @@ class CompressedAllReduce:
         """Makes the following rounds encode against `latest`, and update it in place."""
         self.latest = latest
 
-    def store_mean(self, mean: Tensor, begin: int) -> Tensor:
-        """Stores an uncompressed `mean` at offset `begin` of the latest mean; returns that view."""
-        return self.latest[begin : begin + mean.numel()].copy_(mean)
+    def store_mean(self, total: Tensor, begin: int, weight: float = 1.0) -> Tensor:
+        """Stores `total` / `weight` at offset `begin` of the latest mean, and returns that view.
+
+        `total` is on the CPU, and may be overwritten.
+        """
+        mean = self.latest[begin : begin + total.numel()]
+        if mean.is_cpu:
+            return torch.div(total, weight, out=mean)
+        # A GPU may round the quotient differently, and the mean must be equal on all ranks.
+        return mean.copy_(total.div_(weight))
 
 
 class MessageRows(NamedTuple):

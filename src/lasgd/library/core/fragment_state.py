@@ -159,6 +159,13 @@ class FragmentState:
         for group in self.views.groups:
             is_buffer = bool(group.floors)
             for index, (rows, residual) in enumerate(zip(group.rows, group.residual, strict=True)):
+                is_plain = not is_buffer and rows.slot.name not in constrained
+                if is_plain and rows.live().device == residual.device:
+                    if self.state is ResidualState.EMPTY:
+                        residual.copy_(rows.live())
+                    else:
+                        residual.add_(rows.live())
+                    continue
                 # The send buffer may be in use, so each tensor gets a temporary copy.
                 values = rows.live().to(residual, copy=True)
                 if not is_buffer:

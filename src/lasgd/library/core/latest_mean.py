@@ -141,8 +141,13 @@ class LatestMean:
         if self.is_known(views):
             previous = self.previous(views)
             for run, beta in _momentum_runs(momenta):
-                update = torch.sub(mean[run], previous[run], out=views.sent[run])
-                views.residual_parameters[run].add_(update, alpha=beta)
+                vectors = (mean[run], previous[run], views.residual_parameters[run])
+                # On a CPU, the update of a chunk stays in the cache, which saves two passes.
+                length = CPU_CHUNK_SIZE if mean.is_cpu else len(mean)
+                chunks = [vector.split(length) for vector in vectors]
+                for new, old, residual in zip(*chunks, strict=True):
+                    update = torch.sub(new, old, out=views.sent[: len(new)])
+                    residual.add_(update, alpha=beta)
         # An averager that shares the storage has stored the mean itself.
         if self._previous is None:
             self._values[views.fragment.begin : views.fragment.end].copy_(mean)

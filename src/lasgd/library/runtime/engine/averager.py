@@ -9,6 +9,7 @@ import itertools
 import logging
 import math
 import statistics
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -34,7 +35,6 @@ from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.stream_fences import StagingBuffer
 from lasgd.library.core.upload_shares import RoundShares
-from lasgd.library.runtime.membership.broadcast import Pieces
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.library.runtime.monitoring.checksum import checksum_if_cheap
 
@@ -48,6 +48,9 @@ that keeps the link busy. With Gloo, it limits the temporary memory."""
 
 MIN_MEASURED_BYTES = 2**12
 """Smaller sparse messages say too little about the rate of an uplink."""
+
+CHECKSUM_ELEMENTS = 2**22
+"""The elements that are copied from a GPU at a time to compute their checksum."""
 
 MIN_BUFFER_BLOCK = 1024
 MAX_BUFFER_BLOCKS = 64
@@ -76,6 +79,15 @@ class Averager:
 
         Raises PeerError.
         """
+        total, weight, arrived_s = self._wait_weighted_sum(request, header, timeout_s)
+        if not weight:  # no rank has contributed
+            return AllReduceResult(None, header), arrived_s
+        return AllReduceResult(total.div_(weight), header), arrived_s
+
+    def _wait_weighted_sum(
+        self, request: AllReduceMean, header: Tensor, timeout_s: float
+    ) -> tuple[Tensor, float, float]:
+        """Returns the weighted sum of the ranks' values, its total weight and its arrival time."""
         sent = request.sent
         if sent.values.numel():
             # The all-reduce works in place, but the correction needs the sent values afterwards.
@@ -88,9 +100,7 @@ class Averager:
             vector.mul_(sent.weight)
         weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
         self.checksum = checksum_if_cheap([vector], header)
-        if not weight:  # no rank has contributed
-            return AllReduceResult(None, header), arrived_s
-        return AllReduceResult(vector.div_(weight), header), arrived_s
+        return vector, weight, arrived_s
 
     def _wait_sum(
         self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float
@@ -171,12 +181,14 @@ class CompressingAverager(Averager):
         self, request: AllReduceMean, header: Tensor, timeout_s: float
     ) -> tuple[AllReduceResult, float]:
         self._all_reduce.free_buffers()
-        mean, arrived_s = super().wait_mean(request, header, timeout_s)
-        if mean.values is None or request.exact:
-            return mean, arrived_s
+        if request.exact:
+            return super().wait_mean(request, header, timeout_s)
+        total, weight, arrived_s = self._wait_weighted_sum(request, header, timeout_s)
+        if not weight:
+            return AllReduceResult(None, header), arrived_s
         # Later rounds may be compressed, and then encode their differences from this mean.
         sent = request.sent
-        store = partial(self._all_reduce.store_mean, mean.values, sent.begin)
+        store = partial(self._all_reduce.store_mean, total, sent.begin, weight)
         values = self._transfer.wait_updated(store, sent.begin, sent.values.nbytes, timeout_s)
         return AllReduceResult(values, header), arrived_s
 
@@ -392,8 +404,7 @@ class CompressingAverager(Averager):
         group = self._group
         own_header = header.clone()
         latest = self._all_reduce.latest[sent.begin : sent.begin + sent.values.numel()]
-        summary = Pieces([latest]).summary.encode()
-        digest = torch.frombuffer(bytearray(summary), dtype=torch.uint8)
+        digest = torch.frombuffer(bytearray(_crc32(latest).to_bytes(4)), dtype=torch.uint8)
         digests = torch.empty(group.world_size, len(digest), dtype=torch.uint8)
         outgoing = digest.expand_as(digests).contiguous()
         _, arrived_s = group.wait_all_to_all(header, outgoing, digests, timeout_s)
@@ -453,6 +464,14 @@ class CompressingAverager(Averager):
 def _weights(header: Tensor) -> list[float]:
     """Returns the ranks' weights in the weighted mean, read from the all-reduced status header."""
     return header.numpy()[:, RankStatusField.WEIGHT].tolist()
+
+
+def _crc32(values: Tensor) -> int:
+    """Returns a checksum that detects accidental differences, several times as fast as SHA-256."""
+    checksum = 0
+    for part in values.split(CHECKSUM_ELEMENTS):
+        checksum = zlib.crc32(part.cpu().numpy().data, checksum)
+    return checksum
 
 
 def _placeholder_header(header: Tensor) -> Tensor:
