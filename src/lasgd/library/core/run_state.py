@@ -243,8 +243,12 @@ class SharedRunState:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = status_table.typical_step_s(table)
         round_s = status_table.previous_round_s(table)
+        # A rank that is catching up trains in vain, which costs more than its rounds do.
+        is_catching_up = table[:, RankStatusField.UNHEALTHY].any()
+        cpu_s = 0.0 if is_catching_up else status_table.round_cpu_s(table)
+        steps_per_round = self.pace.affordable_steps(step_s, cpu_s)
         self.round_format.adapt_to_link(
-            table, finished_codec, some_lacked_mean, round_s, step_s, self.pace.steps_per_round
+            table, finished_codec, some_lacked_mean, round_s, step_s, steps_per_round
         )
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a
@@ -258,7 +262,8 @@ class SharedRunState:
 
         samples_per_s = status_table.samples_per_s(table)
         milestone_s = self.milestones.seconds_to_next(self.samples, self.elapsed_s, samples_per_s)
-        self.pace.update(step_s, round_s, milestone_s, may_pause=not (is_measuring or is_urgent))
+        may_pause = not (is_measuring or is_urgent)
+        self.pace.update(step_s, round_s, milestone_s, may_pause, cpu_s)
 
     def _plan_survey(self, table: np.ndarray) -> None:
         # Ranks that are recovering or lack the latest mean need ordinary rounds first.

@@ -63,7 +63,10 @@ UPLOAD_COLUMN = SAMPLER_COLUMN + len(NO_SAMPLER)
 """The seconds in which a real rank could send an equal share of the quantized model, or 0 if that
 is unknown."""
 
-HEADER_COLUMNS = UPLOAD_COLUMN + 1
+CPU_COLUMN = UPLOAD_COLUMN + 1
+"""The CPU seconds that a real rank's previous round has taken from its training, or 0."""
+
+HEADER_COLUMNS = CPU_COLUMN + 1
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
@@ -105,6 +108,7 @@ _RANGES = {
     "step_s": _STEP_SECONDS,
     "paused_s": _Range(0, MAX_SECONDS),
     "UPLOAD_S": _Range(0, 1e40),
+    "CPU_S": _Range(0, MAX_SECONDS),
 }
 """The valid values of each column, in their order."""
 _LOWEST, _HIGHEST, _SMALLEST = np.array(list(_RANGES.values()), dtype=np.float64).T
@@ -160,6 +164,7 @@ class RoundReport(NamedTuple):
     scalar: tuple[int, float] = (0, 0.0)  # the key and the value
     sampler: tuple[float, ...] = ()  # empty without a sample schedule
     upload_s: float = 0.0
+    cpu_s: float = 0.0
 
 
 NO_REPORT = RoundReport()
@@ -173,7 +178,7 @@ def full_row(
     num_fragments: int,
     report: RoundReport = NO_REPORT,
 ) -> tuple[float, ...]:
-    """Returns a real rank's row: `header_row`, then the monitoring, sampler and upload columns."""
+    """Returns a real rank's row: `header_row`, then the monitoring, sampler and cost columns."""
     sampler = report.sampler or NO_SAMPLER
     statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
     return (
@@ -184,4 +189,5 @@ def full_row(
         *report.scalar,
         *sampler,
         report.upload_s,
+        report.cpu_s,
     )

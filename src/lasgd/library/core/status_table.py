@@ -15,6 +15,7 @@ from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.sample_schedule import SamplerReport
 from lasgd.library.core.status_header import (
+    CPU_COLUMN,
     SAMPLER_COLUMN,
     UPLOAD_COLUMN,
     RankStatusField,
@@ -85,6 +86,14 @@ def upload_times_s(table: np.ndarray, members: Sequence[int]) -> dict[int, float
     if table.shape[1] <= UPLOAD_COLUMN or not table[:, UPLOAD_COLUMN].all():
         return {}
     return dict(zip(members, table[:, UPLOAD_COLUMN].tolist(), strict=True))
+
+
+def round_cpu_s(table: np.ndarray) -> float:
+    """Returns the CPU seconds that a round takes from the training of a typical rank."""
+    if table.shape[1] <= CPU_COLUMN:  # the table of simulated ranks
+        return 0.0
+    # The lower median, so that a weak machine does not slow down the rounds of the others.
+    return statistics.median_low(table[:, CPU_COLUMN].tolist())
 
 
 def shared_datasets(table: np.ndarray, members: Sequence[int]) -> dict[str, tuple[int, int]]:
