@@ -18,6 +18,7 @@ from lasgd.library.core import end_plan, run_state
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedRound
 from lasgd.library.runtime.engine.averager import CompressingAverager
+from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport
 from shared.simulated_device import current_device
 from simulated_devices import also_on_devices
@@ -39,7 +40,6 @@ def dense(monkeypatch) -> list[int]:
     sizes = [0]
     collectives = [
         (ScriptedTransport, "wait_all_reduce", 1),
-        (ScriptedTransport, "wait_broadcast", 0),
         # The final average uses this one if some rank has had no update for the last rounds.
         (CompressingAverager, "_wait_sum_without_thin_ranks", 1),
     ]
@@ -50,6 +50,12 @@ def dense(monkeypatch) -> list[int]:
             return collective(self, *arguments)
 
         monkeypatch.setattr(owner, name, recorded)
+
+    def forwarded(group, chain, chunk_sizes, *arguments):
+        sizes.extend(chunk_sizes)
+        return wait_forwarded(group, chain, chunk_sizes, *arguments)
+
+    monkeypatch.setattr("lasgd.library.runtime.membership.broadcast.wait_forwarded", forwarded)
     return sizes
 
 
