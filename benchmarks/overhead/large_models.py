@@ -27,7 +27,7 @@ import lasgd
 from lasgd.library.core.fragment_store import FragmentStore
 from shared.peak_memory import PeakMemory
 from shared.rank_processes import fork_server, launch
-from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.reporting import Bar, Report, load_note, make_parser, result_path, run_card
 
 SHAPE = (1000, 4000)
 RANKS = 2
@@ -204,6 +204,7 @@ def main() -> int:
     has_trained = ranks[0]["initial_checksum"] not in checksums
     report.add(Bar("both ranks end with one trained model", len(checksums) == 1 and has_trained))
     report.notes.append(summarize(job, max(ranks, key=lambda rank: rank["peak_bytes"])))
+    report.notes.append(load_note())
     return report.finish(result_path(name, arguments, is_complete=arguments.transport == "auto"))
 
 

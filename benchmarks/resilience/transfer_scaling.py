@@ -12,6 +12,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -23,11 +24,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
 from lasgd.library.runtime.membership import broadcast
+from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from shared.counted_change import change_members
 from shared.emulated_runs import emulated_run
 from shared.peak_memory import PeakMemory
 from shared.rank_processes import fork_server, launch
-from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.reporting import Bar, Report, load_note, make_parser, result_path, run_card
 
 LINK_MBIT = 2
 START_BYTES = 60_000_000
@@ -52,21 +54,33 @@ def make_model(n_bytes: int, seed: int) -> nn.ParameterList:
 
 
 def start_rank(path: Path, barrier: Any, transport: str, n_bytes: int, seed: int) -> None:
-    """Writes the seconds until this rank can step, and the digest of its weights."""
+    """Writes the seconds until this rank can step, those of the transfer, and its checksum."""
     model = make_model(n_bytes, seed)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     config = lasgd.AveragingConfig(transport=transport)
+    transfers_s = []
+
+    def timed(*arguments: Any) -> Iterator[Any]:
+        start_s = time.perf_counter()
+        yield from wait_forwarded(*arguments)
+        transfers_s.append(time.perf_counter() - start_s)
+
+    broadcast.wait_forwarded = timed
     barrier.wait()
     begin_s = time.perf_counter()
     averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1, config=config)
     seconds = time.perf_counter() - begin_s
-    path.write_text(json.dumps([seconds, broadcast.Pieces(model).summary]))
+    path.write_text(
+        json.dumps([seconds, sum(transfers_s), sum(each.sum().item() for each in model)])
+    )
     barrier.wait()
     averaging.close()
 
 
-def measure_start(ranks: int, transport: str, n_bytes: int, seed: int, extra: str = "") -> float:
-    """Returns the time until all ranks can step, relative to that of the model on one link."""
+def measure_start(
+    ranks: int, transport: str, n_bytes: int, seed: int, extra: str = ""
+) -> tuple[float, float]:
+    """Returns the times of the start and of its transfer, relative to the model's on one link."""
     condition = f"link={LINK_MBIT}mbit{LATENCIES[transport]}{extra}"
     # An elastic run numbers its ranks as they arrive, so any link could be that of the source.
     is_elastic = transport == "zeromq" and not extra
@@ -79,9 +93,11 @@ def measure_start(ranks: int, transport: str, n_bytes: int, seed: int, extra: st
         for link, path in enumerate(paths):
             run.start(start_rank, path, barrier, transport, n_bytes, seed + link)
         run.wait_finished()
-        seconds, digests = zip(*(json.loads(path.read_text()) for path in paths), strict=True)
-    assert len(set(digests)) == 1, "the ranks start with different weights"
-    return max(seconds) / (8 * n_bytes / (LINK_MBIT * 1e6))
+        rows = [json.loads(path.read_text()) for path in paths]
+    starts_s, transfers_s, checksums = zip(*rows, strict=True)
+    assert len(set(checksums)) == 1, "the ranks start with different weights"
+    model_s = 8 * n_bytes / (LINK_MBIT * 1e6)
+    return max(starts_s) / model_s, max(transfers_s) / model_s
 
 
 def add_starts(report: Report, is_quick: bool, seed: int) -> None:
@@ -103,7 +119,12 @@ def add_starts(report: Report, is_quick: bool, seed: int) -> None:
             ratios.append(pool.submit(measure_start, *arguments))
             wait([ratios[-1]], timeout=STAGGER_S_PER_RANK * arguments[0])
     for (what, limit), ratio in zip(jobs, ratios, strict=True):
-        report.add(Bar(what, ratio.result(), at_most=limit))
+        report.add(Bar(what, ratio.result()[0], at_most=limit))
+    # The rest of a start needs the CPU, which all ranks share here.
+    transfers = [ratio.result()[1] for ratio in ratios]
+    report.figures["transfer_ratios"] = transfers
+    listed = ", ".join(f"{ratio:.2f}" for ratio in transfers)
+    report.notes.append(f"Of these starts, the transfers alone had the ratios {listed}.")
 
 
 # A membership change
@@ -203,6 +224,7 @@ def main() -> int:
         add_changes(report, arguments.quick)
     if arguments.only in (None, "join"):
         add_join(report, arguments.quick, arguments.seed)
+    report.notes.append(load_note())
     is_complete = arguments.only is None
     return report.finish(result_path("transfer_scaling", arguments, is_complete))
 

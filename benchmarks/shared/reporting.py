@@ -192,6 +192,12 @@ def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
     }
 
 
+def load_note() -> str:
+    """Returns a sentence about how busy the machine has been. POSIX only."""
+    _, five_minutes, _ = os.getloadavg()
+    return f"The load average was {five_minutes:.0f}, on {os.cpu_count()} cores."
+
+
 def spread(values: Sequence[float]) -> dict[str, Any]:
     """Returns the median, minimum and maximum of `values`, and the values themselves."""
     return {
