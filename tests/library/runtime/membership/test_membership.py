@@ -88,6 +88,7 @@ class FakeGroup:
 
     is_connected = property(lambda self: not self.has_failed)
     members = property(lambda self: self.hub.members)
+    world_size = property(lambda self: len(self.hub.members))
 
     def wait_next_generation(self) -> None:
         self.hub.enter_next(self.rank)
@@ -99,6 +100,12 @@ class FakeGroup:
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         return self.hub.all(self.rank, topic, value)
+
+    def wait_all_to_all(self, header: Any, sent: list, received: list, timeout_s: float) -> None:
+        self.rounds += 1
+        everything = self.hub.all(self.rank, f"rows {self.rounds}", [row.clone() for row in sent])
+        for row, rows_of_peer in zip(received, everything, strict=True):
+            row.copy_(rows_of_peer[self.members.index(self.rank)])
 
     def links(self) -> dict:
         return {}
