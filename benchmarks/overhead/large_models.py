@@ -4,7 +4,8 @@ python benchmarks/overhead/large_models.py                           352 M param
 python benchmarks/overhead/large_models.py --billion                 1 B in bfloat16; needs 27 GB
 python benchmarks/overhead/large_models.py --billion --spill FOLDER  the same with 11 GB and a disk
 
-A step applies one shared gradient to all parameters, and then sleeps.
+A step applies one shared gradient to some parameters in turn, and then sleeps. Updating all of them
+would leave two cores no time for averaging, whose cost does not depend on the values.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from shared.reporting import Bar, Report, load_note, make_parser, result_path, r
 
 SHAPE = (1000, 4000)
 RANKS = 2
+STEPS_PER_PASS = 8
 TIMEOUT_S = 600.0
 
 
@@ -48,7 +50,7 @@ class Job:
 
 
 LARGE = Job(millions=352, step_s=2.0, seconds=90.0)
-BILLION = Job(1000, step_s=4.0, seconds=80.0, dtype="bfloat16", momentum=0.0, fragments=16)
+BILLION = Job(1000, step_s=4.0, seconds=60.0, dtype="bfloat16", momentum=0.0, fragments=16)
 
 
 def spill_vectors(folder: Path) -> list[int]:
@@ -111,11 +113,14 @@ def train(job: Job, seed: int, spill: Path | None, path: Path) -> None:
         model, optimizer, seconds=job.seconds, batch_size=1, timeout_s=TIMEOUT_S, config=config
     ) as averaging:
         generator = torch.Generator().manual_seed(seed + 1 + averaging.rank)
-        model[0].grad.normal_(generator=generator)  # all parameters share it
+        gradient = torch.randn(SHAPE, generator=generator).to(model[0].dtype)
         begin_s = time.perf_counter()
         background_before_s = time.process_time() - time.thread_time()
         while not averaging.finished:
             until_s = time.perf_counter() + job.step_s
+            optimizer.zero_grad()
+            for parameter in list(model)[steps % STEPS_PER_PASS :: STEPS_PER_PASS]:
+                parameter.grad = gradient
             optimizer.step()
             steps += 1
             time.sleep(max(0.0, until_s - time.perf_counter()))
