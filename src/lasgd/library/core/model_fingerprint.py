@@ -12,7 +12,7 @@ permutation. Dynamic sparse training does both to a mask: it moves a few of its 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -27,6 +27,10 @@ MAX_COPIED_ELEMENTS = 512
 MAX_SAMPLED_ELEMENTS = 128
 """A tensor of up to the first size is its own fingerprint. Of a larger one, up to the second number
 is sampled."""
+
+MAX_CONVERTED_ELEMENTS = 2**17
+"""A CPU converts a tensor of another dtype before it reduces it. Converting whole tensors fragments
+the heap, by up to a float32 copy of the model."""
 
 
 class Fingerprinter:
@@ -69,7 +73,7 @@ class Fingerprinter:
             partial_sums.update()
         if self._summed:
             if self._is_on_cpu:
-                sums = [values.sum(dtype=self._dtype) for values in self._summed]
+                sums = [self._reduce(torch.sum, values) for values in self._summed]
             else:  # sums of magnitudes, which miss a change of sign but need few kernels
                 sums = torch._foreach_norm(self._summed, 1, self._dtype)
             torch.stack(sums, out=self._sums)
@@ -80,7 +84,19 @@ class Fingerprinter:
 
     def measure_norms(self, out: Tensor) -> Tensor:
         """Writes the L2 norm of each tensor's measured values into `out`, (T,), and returns it."""
-        return torch.stack(torch._foreach_norm(self._measured, 2, self._dtype), out=out)
+        if self._is_on_cpu:
+            norms = [self._reduce(torch.linalg.vector_norm, values) for values in self._measured]
+        else:
+            norms = torch._foreach_norm(self._measured, 2, self._dtype)
+        return torch.stack(norms, out=out)
+
+    def _reduce(self, reduction: Callable[..., Tensor], values: Tensor) -> Tensor:
+        """Returns the sum or the norm of `values` on a CPU, in the fingerprint's dtype."""
+        if values.dtype == self._dtype or values.numel() <= MAX_CONVERTED_ELEMENTS:
+            return reduction(values, dtype=self._dtype)
+        rows = max(1, MAX_CONVERTED_ELEMENTS * len(values) // values.numel())
+        results = [reduction(part, dtype=self._dtype) for part in values.split(rows)]
+        return reduction(torch.stack(results))
 
     def _read_addresses(self) -> list[int]:
         return [slot.tensor().data_ptr() for slot in self._slots]
