@@ -1,7 +1,7 @@
 """Measures how the transfers at the start and at membership changes grow with the number of ranks
-and with the model. Requires root.
+and with the model. `start` requires root.
 
-python benchmarks/resilience/transfer_scaling.py
+python benchmarks/resilience/transfer_scaling.py start|change|join
 """
 
 from __future__ import annotations
@@ -207,8 +207,8 @@ def add_join(report: Report, is_quick: bool, seed: int) -> None:
 
 def main() -> int:
     """Runs the benchmark and returns the exit code."""
-    parser = make_parser("transfer_scaling", __doc__)
-    parser.add_argument("--only", choices=("start", "change", "join"))
+    parser = make_parser("transfer_scaling_PART", __doc__)
+    parser.add_argument("part", choices=("start", "change", "join"))
     arguments = parser.parse_args()
     settings = {
         "link_mbit": LINK_MBIT,
@@ -217,16 +217,16 @@ def main() -> int:
         "mean_bytes": MEAN_BYTES,
         "quick": arguments.quick,
     }
-    report = Report("transfer_scaling", run_card(settings, [arguments.seed]))
-    if arguments.only in (None, "start"):
+    name = f"transfer_scaling_{arguments.part}"
+    report = Report(name, run_card(settings, [arguments.seed]))
+    if arguments.part == "start":
         add_starts(report, arguments.quick, arguments.seed)
-    if arguments.only in (None, "change"):
+        report.notes.append(load_note())
+    elif arguments.part == "change":
         add_changes(report, arguments.quick)
-    if arguments.only in (None, "join"):
+    else:
         add_join(report, arguments.quick, arguments.seed)
-    report.notes.append(load_note())
-    is_complete = arguments.only is None
-    return report.finish(result_path("transfer_scaling", arguments, is_complete))
+    return report.finish(result_path(name, arguments))
 
 
 if __name__ == "__main__":
