@@ -1,8 +1,8 @@
 """Measures the CPU time, the end and the memory of two ranks with a large model. Linux only.
 
 python benchmarks/overhead/large_models.py                           352 M parameters; needs 14 GB
-python benchmarks/overhead/large_models.py --billion                 1 B in bfloat16; needs 27 GB
-python benchmarks/overhead/large_models.py --billion --spill FOLDER  the same with 11 GB and a disk
+python benchmarks/overhead/large_models.py --billion                 1 B in bfloat16; needs 30 GB
+python benchmarks/overhead/large_models.py --billion --spill FOLDER  the same with 14 GB and a disk
 
 A step applies one shared gradient to some parameters in turn, and then sleeps. Updating all of them
 would leave two cores no time for averaging, whose cost does not depend on the values.
