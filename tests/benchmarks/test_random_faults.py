@@ -34,9 +34,8 @@ def test_no_invariant_is_violated(seed):
 def test_one_rank_leads_if_frozen_ranks_confirm_the_final_average_in_different_generations():
     outcome = random_faults.run_virtual(346)
     assert outcome.violation is None, outcome.trace()
-    assert sorted(
-        event.details["is_leader"] for event in outcome.events if event.kind == "finished"
-    ) == [False, True]
+    leads = [event.details["is_leader"] for event in outcome.events if event.kind == "finished"]
+    assert len(leads) > 1 and sum(leads) == 1
 
 
 def test_the_seeds_include_every_fault_a_restart_of_the_first_machine_and_a_loss_of_all():

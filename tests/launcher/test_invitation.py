@@ -232,3 +232,10 @@ def test_everything_after_the_script_belongs_to_it(tail):
         2,
         False,
     )
+
+
+def test_an_address_with_an_impossible_port_is_refused(monkeypatch):
+    invitation = SimpleNamespace(address="127.0.0.1:29600")
+    monkeypatch.setattr(Invitation, "read", lambda text, source: invitation)
+    with pytest.raises(ConfigurationError, match=r"--address .* has a port above 65535"):
+        Invitation.given("an invitation", "127.0.0.1:99999")

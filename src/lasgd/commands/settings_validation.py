@@ -45,7 +45,7 @@ def check_settings(
         from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 
         reason = namespaces_unavailable_reason(links)
-        if settings.condition.bandwidth_bytes_per_s is None:
+        if reason is None and settings.condition.bandwidth_bytes_per_s is None:
             reason = "the ranks share the loopback interface. Add --condition link=1gbit"
         if reason is not None:
             raise ConfigurationError(f"--faults: cut: there are no emulated links to cut: {reason}")

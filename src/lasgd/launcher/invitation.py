@@ -105,6 +105,10 @@ class Invitation(NamedTuple):
             address += f":{parse_address(invitation.address)[1]}"
         if not address:
             return invitation
+        try:
+            parse_address(address)
+        except ValueError as error:
+            raise ConfigurationError(f"--address should be HOST:PORT, but {error}") from None
         # At another address, WSL2's NAT is no obstacle any more, but the firewall of Windows is.
         system = invitation.system.replace(WSL_NAT, "windows")
         return invitation._replace(address=address, system=system)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -12,6 +12,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.library.arguments import AttachArguments, check_for_role, parse_arguments
+from lasgd.library.common import devices
+from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.common.rank_state_file import STATE_FILE
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
@@ -129,7 +131,7 @@ def wait_attached(arguments: AttachArguments, program: UnchangedProgram | None =
     """The steps of `attach`. Collective. If one fails, the other ranks learn why."""
     files = arguments.files
     close_previous_runs(arguments.optimizers)
-    with ExitStack() as cleanup:
+    with _explaining_out_of_memory(), ExitStack() as cleanup:
         # 1. Is this rank alone, or part of a multi-GPU node?
         role = wait_role(arguments.model, arguments.config)
         _on_error(cleanup, role.close)
@@ -208,6 +210,20 @@ def _link_to_launcher(runtime: RankRuntime) -> None:
         runtime.add_component(launcher)
         runtime.add_component(StopSignalHandler(runtime, launcher, saver))
         runtime.add_component(saver)
+
+
+@contextmanager
+def _explaining_out_of_memory() -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        if isinstance(error, LasgdError) or not devices.is_out_of_memory(error):
+            raise
+        raise ConfigurationError(
+            "the GPU has run out of memory while lasgd attached to the model. Set the environment "
+            "variable LASGD_AVERAGES_ON=host to keep averaging off the GPU. If that is not enough, "
+            "end other programs that use the GPU, or train fewer parameters"
+        ) from error
 
 
 def _on_error(stack: ExitStack, release: Callable[[str], None]) -> None:

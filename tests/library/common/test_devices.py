@@ -61,6 +61,9 @@ def test_a_missing_or_unknown_device_is_an_error_that_names_an_alternative(insta
         lasgd.select_device("cuda")
     with pytest.raises(lasgd.ConfigurationError, match="Did you mean 'cuda'"):
         lasgd.select_device("cude")
+    with pytest.raises(lasgd.ConfigurationError, match="'auto' chooses a GPU"):
+        lasgd.select_device("gpu")
+    assert lasgd.select_device(torch.device("cpu")) == torch.device("cpu")
 
 
 @pytest.mark.parametrize(

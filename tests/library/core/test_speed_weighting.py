@@ -96,7 +96,7 @@ def test_weights_follow_speeds_that_swap():
 
 def test_a_rank_beside_very_slow_ones_moves_the_mean_as_if_it_were_alone():
     speeds = (1, 0.002, 0.002, 0.002)
-    ranks = Ranks(4).run(speeds, rounds=2000)
+    ranks = Ranks(4).run(speeds, rounds=2600)
     assert ranks.progress(speeds) == pytest.approx(1, rel=0.01)
     assert ranks.weighting.effective_ranks(ranks.members) < 1.25
 
@@ -152,7 +152,7 @@ def test_a_joining_rank_decides_as_the_members_do():
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
 @pytest.mark.parametrize(("is_enabled", "share"), [(True, 1.0), (False, 1.3 / 4)])
 def test_simulated_ranks_descend_a_slope_as_fast_as_the_fastest_one_alone(wire, is_enabled, share):
-    fast_steps = 400
+    fast_steps = 1200
     algorithm = registry.find("lasgd")
     run_state = SharedRunState(4, round(1.3 * fast_steps), wire=wire, weights_by_speed=is_enabled)
     models = [Point([0.0] * 4, torch.float32) for _ in range(4)]

@@ -52,6 +52,8 @@ def resolve_device_type(name: str) -> str:
 
     Raises ConfigurationError if the name is unknown, or this machine has no such device.
     """
+    if name.lower() == "gpu":
+        raise ConfigurationError("the device 'gpu' is not known. 'auto' chooses a GPU of any kind")
     if name not in ("auto", *DEVICE_TYPES):
         raise unknown_name_error("device", name, ("auto", *DEVICE_TYPES))
     if name == "cpu":
@@ -65,7 +67,7 @@ def resolve_device_type(name: str) -> str:
     return available
 
 
-def select_device(name: str = "auto") -> torch.device:
+def select_device(name: str | torch.device = "auto") -> torch.device:
     """Returns the device on which this rank should train, and makes it the current one.
 
     With several GPUs, each local rank of `lasgd run` or `torchrun` gets another one.
@@ -77,7 +79,7 @@ def select_device(name: str = "auto") -> torch.device:
     Raises:
         ConfigurationError: The name is unknown, or this machine has no such device.
     """
-    device_type = resolve_device_type(name)
+    device_type = resolve_device_type(str(name))
     if device_type == "cpu":
         return CPU
     local_rank = int(os.environ.get("LOCAL_RANK", "0"))

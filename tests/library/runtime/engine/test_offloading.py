@@ -86,3 +86,9 @@ def test_running_out_of_memory_in_a_round_is_an_error_that_says_what_to_do(attac
 def test_averages_cannot_be_on_mps(attach):
     with pytest.raises(lasgd.ConfigurationError, match="not possible on mps"):
         attach(copies=50, averages_on="device")
+
+
+@on_devices("cuda", "mps")
+def test_running_out_of_memory_in_attach_is_an_error_that_says_what_to_do(attach):
+    with pytest.raises(lasgd.ConfigurationError, match=r"out of memory while lasgd attached"):
+        attach(copies=0.001)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 
+MAX_PORT = 65535
+
 
 def parse_address(address: str) -> tuple[str, int]:
     """Splits `HOST:PORT` and removes the brackets around an IPv6 address.
@@ -13,6 +15,8 @@ def parse_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host:
         raise ValueError(f"{address!r} has no port")
+    if not 0 <= int(port) <= MAX_PORT:
+        raise ValueError(f"{address!r} has a port above {MAX_PORT} or below 0")
     return host.strip("[]"), int(port)
 
 
