@@ -198,8 +198,11 @@ def test_a_rollback_that_ranks_make_at_different_moments_counts_once(wire, step_
         rank.model.weight.fill_(-100.0)
 
     model, warnings = train(epoch_done=roll_back, wire=wire, step_s=step_s)
-    assert_trained_from(model.weight, -100.0)
-    assert_trained_from(model.other, 1.0)
+    # The mean advances as fast as the fastest rank, which takes more than the average steps.
+    speeds = [min(step_s) / seconds for seconds in step_s]
+    bound = TRAINED * len(speeds) / sum(speeds)
+    assert_trained_from(model.weight, -100.0, bound)
+    assert_trained_from(model.other, 1.0, bound)
     assert not warnings
 
 
