@@ -16,6 +16,7 @@ import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core import speed_weighting
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
 from lasgd.library.core.outer_momentum import default_outer_settings
@@ -108,6 +109,8 @@ def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
         "add",
         lambda *given, **named: strengths.add(named["strength"]) or add(*given, **named),
     )
+    # Threads run at arbitrary speeds, and five unequal ranks count as fewer than five.
+    monkeypatch.setattr(speed_weighting, "EQUAL_SPEED", 0.0)
     network = ScriptedNetwork(5, deliver_at_once=True)
 
     def train(rank: int):
