@@ -96,7 +96,7 @@ def packets() -> Process:
 
 
 def packet_seeds() -> list[bytes]:
-    with mock.patch("time.monotonic_ns", return_value=1000):
+    with mock.patch("time.perf_counter_ns", return_value=1000):
         stream = MessageStream(OWN.name)
     for priority, content in (
         (Priority.CONTROL, b"status"),

@@ -150,7 +150,7 @@ class MessageStream:
         # The state of sending.
         self._is_flushing = False
         # This is above the numbers of any earlier stream from this process to the same peer.
-        self._oldest = time.monotonic_ns()
+        self._oldest = time.perf_counter_ns()
         self._in_flight: deque[tuple[bytes, bytes]] = deque()  # chunk header and content
         self._to_repeat: deque[tuple[bytes, bytes]] = deque()
         self._in_flight_bytes = 0
