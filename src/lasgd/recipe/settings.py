@@ -109,7 +109,7 @@ class TrainSettings(BaseModel):
     """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to
     20 by timing."""
     steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0
-    """Local steps between averaging rounds. lasgd counts the steps of the median rank and waits at
+    """Local steps between averaging rounds. lasgd counts those of the fastest ranks and waits at
     most 30 s."""
     outer_lr: Positive | None = None
     """Learning rate of the outer step. Default: 0.7 (diloco), 1 (sparseloco)."""
