@@ -85,6 +85,15 @@ def seeded_generators() -> None:
     torch.default_generator.manual_seed(0)
 
 
+@pytest.fixture
+def equal_speeds(monkeypatch) -> None:
+    """Makes all ranks in this process count as equally fast.
+
+    Threads run at arbitrary speeds, so a test of their weights or learning rates needs it.
+    """
+    monkeypatch.setattr("lasgd.library.core.speed_weighting.EQUAL_SPEED", 0.0)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop() -> None:
     gc.enable()

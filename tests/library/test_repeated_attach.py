@@ -15,6 +15,7 @@ OPTIONS = {"samples": 40, "batch_size": 1, "timeout_s": LIMIT_S}
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd"])
+@pytest.mark.usefixtures("equal_speeds")
 def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
     networks = [ScriptedNetwork(2, deliver_at_once=True) for _ in range(2)]
     models = [small_model(seed=rank) for rank in range(2)]

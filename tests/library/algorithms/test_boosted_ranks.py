@@ -16,7 +16,6 @@ import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core import speed_weighting
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
 from lasgd.library.core.outer_momentum import default_outer_settings
@@ -102,6 +101,7 @@ def test_ranks_that_share_one_mean_get_what_each_would_work_out_whoever_comes_fi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wire", ["fp32", "int8"])
+@pytest.mark.usefixtures("equal_speeds")
 def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
     strengths, add = set(), BoostPreconditioner.add
     monkeypatch.setattr(
@@ -109,8 +109,6 @@ def test_attach_boosts_five_ranks_which_keep_the_same_mean(wire, monkeypatch):
         "add",
         lambda *given, **named: strengths.add(named["strength"]) or add(*given, **named),
     )
-    # Threads run at arbitrary speeds, and five unequal ranks count as fewer than five.
-    monkeypatch.setattr(speed_weighting, "EQUAL_SPEED", 0.0)
     network = ScriptedNetwork(5, deliver_at_once=True)
 
     def train(rank: int):

@@ -16,16 +16,11 @@ from torch import nn
 import lasgd
 from helpers import raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core import speed_weighting
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from scripted_network import ScriptedNetwork
 from shared import optimizer_tasks as tasks
 
-
-@pytest.fixture(autouse=True)
-def equal_speeds(monkeypatch):
-    """Tests step the ranks one after the other, which a round must not take for unequal speeds."""
-    monkeypatch.setattr(speed_weighting, "EQUAL_SPEED", 0.0)
+pytestmark = pytest.mark.usefixtures("equal_speeds")
 
 
 @contextlib.contextmanager
