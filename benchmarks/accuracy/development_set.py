@@ -54,7 +54,13 @@ WITHOUT_SLOWEST = {
     if not cluster.swaps
 }
 THIN = {f"4 ranks, D = {delay:,}": Cluster((1,) * 4, delay) for delay in (400, 1600, 10_000)}
-GROUPS = {"speeds": UNEQUAL, "fewer": WITHOUT_SLOWEST, "links": THIN}
+UNEQUAL_AND_THIN = {
+    f"{name}, D = {delay:,}": replace(UNEQUAL[name], delay=delay)
+    for name in ("1, 1/4, 1/4, 1/4", "1, 1/10, 1/10, 1/10")
+    for delay in (400, 1600)
+}
+CLUSTERS = UNEQUAL | THIN | UNEQUAL_AND_THIN
+GROUPS = {"speeds": UNEQUAL, "fewer": WITHOUT_SLOWEST, "links": THIN, "both": UNEQUAL_AND_THIN}
 MAX_PERCENT_ABOVE_DDP = {
     **dict.fromkeys(UNEQUAL, 2.0),
     "4 ranks, D = 400": 3.5,
@@ -64,7 +70,7 @@ MAX_PERCENT_ABOVE_DDP = {
 
 def reference_speed(name: str) -> float:
     """Returns the total speed of the DDP run that gives a cluster its learning rate."""
-    cluster = (UNEQUAL | THIN)[name.removesuffix(" without the slowest")]
+    cluster = CLUSTERS[name.removesuffix(" without the slowest")]
     return round(sum(cluster.speeds), 6)
 
 
@@ -169,7 +175,7 @@ def _comparisons(runs: Runs, task: str, label: str) -> Iterator[tuple[str, str, 
 def bars(runs: Runs) -> Iterator[Bar]:
     """Yields the bars of the stored runs, each with the mean over the seeds that it has."""
     for task in NAMES:
-        for label in UNEQUAL | THIN:
+        for label in CLUSTERS:
             for description, reference, limit in _comparisons(runs, task, label):
                 changes = percent_above(runs, task, label, reference)
                 if not changes:

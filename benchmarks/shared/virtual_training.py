@@ -98,4 +98,4 @@ def train_simulated(
         error := missed_faults_error(match_fault_records(simulation.faults, cluster.fault_records))
     ) is not None:
         raise RuntimeError(error)
-    return loops[cluster.present[0].counters.rank].model
+    return loops[run_states[0].leader].model

@@ -281,7 +281,8 @@ class SimulatedRun:
         if self._trainers and not was_interrupted:
             consensus = self._consensus()
             digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
-            identical = len(digests) == 1
+            if not self.run_states[0].keeps_replicas:
+                identical = len(digests) == 1
         status = "interrupted" if was_interrupted else "finished"
         record = build_record(
             self._reports(),
@@ -299,9 +300,7 @@ class SimulatedRun:
         )
         models = []
         if self._trainers:
-            # Rank 0 may have been lost, so the model is that of the first remaining member.
-            first_member = self.cluster.present[0].counters.rank
-            models.append(self._trainers[first_member].model)
+            models.append(self._trainers[self.run_states[0].leader].model)
         data = self.workload.data
         averaged_s = result.virtual_s + self.cluster.average_s
         writer = ResultWriter(

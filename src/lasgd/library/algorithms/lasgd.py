@@ -33,7 +33,7 @@ Each is described below where it is used, and in detail in docs/explanation/algo
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lasgd.library.algorithms.common import background_final_average, weighted_by_speed
 from lasgd.library.algorithms.external_writes import survey, wait_for_writes
@@ -122,9 +122,12 @@ def communicate(
         if isinstance(response, StopResponse):
             return
 
-        # The first two cases are rare (external_writes.py). An external write is a change of x_i
-        # that no optimizer has made, such as loading weights, and must not be amplified.
-        if run_state.surveys.is_due:
+        # The first three cases are rare. An external write is a change of x_i that no optimizer
+        # has made, such as loading weights, and must not be amplified (external_writes.py).
+        if run_state.benefit.has_stopped:
+            # The link is too slow for averaging to help (core/averaging_benefit.py).
+            yield from _round_without_updates(replica, run_state)
+        elif run_state.surveys.is_due:
             # A survey is a round in which the ranks agree on the tensors that need special
             # handling: those that were written, and those that must be rescaled for compression.
             yield from survey(replica, run_state)
@@ -149,10 +152,13 @@ def average_fragment(
     # surveys have found: which tensors are rescaled, and which get no outer momentum or boost.
     sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, run_state.surveys.treatment)
     sent = weighted_by_speed(sent, replica, run_state)
+    if settings.outer_momentum:  # without it, the mean conserves every local step exactly
+        decay = run_state.round_format.decay(run_state.codec, run_state.pace.steps_per_round)
+        sent = replace(sent, decay=decay)
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
     # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
-    # adding outer momentum (core/compressed_all_reduce.py).
+    # adding outer momentum. What it leaves out decays slowly (core/compressed_all_reduce.py).
     outcome = yield AllReduceMean(sent)
     if isinstance(outcome, FailedResponse):
         # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either
@@ -174,6 +180,15 @@ def average_fragment(
         treatment=run_state.surveys.treatment,
         updating_share=run_state.round_format.updating_share,
     )
+
+
+def _round_without_updates(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Runs a round that changes no healthy replica, but lets ranks join, leave and recover."""
+    fragment = replica.next_fragment(run_state.fragments)
+    sent = replica.snapshot_of_mean(fragment)
+    outcome = yield AllReduceMean(sent)
+    run_state.agree(outcome)
+    replica.correct(fragment, sent, outcome)
 
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:

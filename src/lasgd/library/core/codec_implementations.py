@@ -124,7 +124,8 @@ class SparseCodec:
     # With a small model, the number of operations decides the cost, and each is quicker without
     # autograd's tracking of views.
     @torch.inference_mode()
-    def encode(self, values: Tensor, codes: Tensor) -> None:
+    def encode(self, values: Tensor, codes: Tensor, decay: float = 0.0) -> None:
+        """Also leaves the share `decay` of the unselected elements in `values`, as if sent."""
         tables = _sparse_tables(self._entry_bits, values.device)
         for blocks, rows in _tiles(values, codes, self.block, tile_size(values) // self.block):
             matrices = self._as_matrices(blocks)  # (blocks, s, columns)
@@ -148,7 +149,11 @@ class SparseCodec:
             self._pack(entries.squeeze(1), rows, tables)
 
             decoded = largest.sign_().mul_(is_sent).mul_(scales)
-            matrices.zero_().scatter_(1, selected, decoded)
+            if decay:
+                matrices.mul_(decay)
+            else:
+                matrices.zero_()
+            matrices.scatter_(1, selected, decoded)
             self._write_back(matrices, blocks)
 
     @torch.inference_mode()

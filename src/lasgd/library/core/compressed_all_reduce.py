@@ -24,6 +24,9 @@ momentum beta, which amplifies every update of the mean as much in the course of
 feedback already spreads an update over several rounds. Only the owner applies the gain, so the
 ranks need not agree on it.
 
+With a `decay` d, the sparse codec counts the share d of what it leaves out as sent. That share is
+lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`).
+
 A rank with a thin uplink owns no chunk, and its q_j is zero outside the part that it sends. The
 rest stays on the rank like a compression error, and grows until its turn. Counting such a rank as
 standing still would slow down the mean and cancel outer momentum. So the other ranks, whose weights
@@ -52,7 +55,7 @@ from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
 from lasgd.library.core.algorithm_requests import AllReduceInput
-from lasgd.library.core.codec_implementations import ceil_div, tile_size
+from lasgd.library.core.codec_implementations import SparseCodec, ceil_div, tile_size
 from lasgd.library.core.codecs import Codec
 from lasgd.library.core.stream_fences import StreamFences
 from lasgd.library.core.upload_shares import RoundShares
@@ -292,17 +295,24 @@ class CompressedRound:
 
         own_chunk = self._chunks[self._position]
         if own_chunk is None:
-            self._codec.encode(self._values, rows)
+            self._encode(self._values, rows)
         elif self._fences.is_on_host:
             begin = own_chunk * len(self.blocks)
             end = begin + len(self.blocks)
-            self._codec.encode(self._values[: begin * block], rows[:begin])
-            self._codec.encode(self._values[end * block :], rows[end:])
+            self._encode(self._values[: begin * block], rows[:begin])
+            self._encode(self._values[end * block :], rows[end:])
         else:  # for a GPU, restoring one chunk is cheaper than launching all kernels twice
             own_values = self._chunk(self._position, self.blocks)
             unchanged = own_values.clone()
-            self._codec.encode(self._values, rows)
+            self._encode(self._values, rows)
             own_values.copy_(unchanged)
+
+    def _encode(self, values: Tensor, rows: Tensor) -> None:
+        """Encodes `values`, and overwrites them with what counts as sent."""
+        if isinstance(self._codec, SparseCodec):
+            self._codec.encode(values, rows, self._sent.decay)
+        else:
+            self._codec.encode(values, rows)
 
     def reduce(self, weights: Sequence[float], blocks: range) -> None:
         """Averages the incoming rows of `blocks`, and encodes the update of the mean.
@@ -331,7 +341,7 @@ class CompressedRound:
         encoded = self._encoded[own_chunk, part]
         for run, gain in gains:
             run.mul_(gain)
-        self._codec.encode(total, encoded)
+        self._encode(total, encoded)
         for run, gain in gains:
             run.div_(gain)
 

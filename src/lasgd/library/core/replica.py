@@ -175,6 +175,15 @@ class Replica:
             return self._create_input(entry.views, momentum, treatment, has_update)
 
     @torch.no_grad()
+    def snapshot_of_mean(self, fragment: ModelFragment) -> AllReduceInput:
+        """Like `snapshot_of_copy`, but always without an update, so that x gets no correction."""
+        entry = self.store.states[fragment.index]
+        self._copy_schedule.count_round()
+        with self.fences.side_stream():
+            entry.read_mean(self.store.latest_mean_of(fragment), self.counters.local_steps)
+            return self._create_input(entry.views, 0.0, UNIFORM, has_update=self.is_recovering)
+
+    @torch.no_grad()
     def snapshot(
         self, fragment: ModelFragment, momentum: float = 0.0, treatment: TensorTreatment = UNIFORM
     ) -> AllReduceInput:

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from lasgd.library.core.codec_implementations import SparseCodec
 from lasgd.library.core.codecs import Codec, find_codec
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS, CommunicationController
 from lasgd.library.core.rank_counters import RankRequestFlags
@@ -30,6 +31,11 @@ BUFFER_SHARE = 0.2
 MIN_BUFFER_COST_ROUNDS = 3
 """Buffers take two more collectives, so even small ones count as the payload of this many
 rounds."""
+
+UNSENT_LIFETIME_STEPS = 250.0
+MAX_DECAY_PER_TURN = 1.5
+"""Progress that sparse rounds have not sent decays by 1 / e in this many local steps, but no faster
+than this while an average element waits for its turn (docs/design/0056-thin-links.md)."""
 
 # The two periods with a special meaning; see `RoundFormat.periods`.
 OWNS_CHUNK = 0
@@ -124,6 +130,22 @@ class RoundFormat:
         controller = self.controller
         load = controller.size_ratio(codec) / controller.fragments
         return controller.fragments * controller.times.duration(load) * step_s
+
+    def decay(self, codec: Codec | None, steps_per_round: float) -> float:
+        """Returns the share of its unsent progress that a rank discards in a round with `codec`."""
+        if not isinstance(codec, SparseCodec) or self.controller.is_probing:
+            return 0.0
+        cycle_steps = max(self.controller.fragments * steps_per_round, self.cycle_s(codec, 1.0))
+        return min(cycle_steps / UNSENT_LIFETIME_STEPS, MAX_DECAY_PER_TURN / codec.sparsity)
+
+    def transfer_s(self, step_s: float) -> float | None:
+        """Returns the seconds in which the link carries the uncompressed model.
+
+        Returns None within one host, and while the link is still being probed.
+        """
+        if self._is_local or self.controller.is_probing or not step_s:
+            return None
+        return max(1.0, self.controller.times.transfer) * step_s
 
     # After a round
 

@@ -16,6 +16,7 @@ progress, and leaves each decision to one of its parts:
     speeds         how much each rank counts                           speed_weighting.py
     pace           when the next round is due                          round_pace.py
     round_format   its codec, and how much each rank sends             round_format.py
+    benefit        whether the link is worth averaging over            averaging_benefit.py
     surveys        whether it agrees on external writes instead        survey_plan.py
     milestones     when to save a checkpoint or evaluate               milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
@@ -32,7 +33,6 @@ status_header.py defines the columns, and status_table.py has the functions that
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
@@ -42,6 +42,7 @@ from torch import Tensor
 
 from lasgd.library.core import status_table
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
+from lasgd.library.core.averaging_benefit import AveragingBenefit
 from lasgd.library.core.codecs import Codec
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.end_plan import EndPlan, EndReason
@@ -69,7 +70,16 @@ from lasgd.library.core.survey_plan import SurveyPlan
 
 __all__ = ["PARTS", "EndReason", "SharedRunState"]
 
-PARTS = ("milestones", "pace", "round_format", "membership", "speeds", "surveys", "end_plan")
+PARTS = (
+    "milestones",
+    "pace",
+    "round_format",
+    "membership",
+    "speeds",
+    "benefit",
+    "surveys",
+    "end_plan",
+)
 """The attributes that hold the parts. `load_state_dict` loads `end_plan` last, because other
 threads act on it."""
 
@@ -126,7 +136,7 @@ class SharedRunState:
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
             sample_schedule: The schedule of a shared dataset, if it is known already.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
-                their `local_scaling`.
+                their `local_scaling`, which also lets them stop averaging.
         """
         self.budget = RunBudget(samples, seconds)
         self.round = 0
@@ -150,6 +160,7 @@ class SharedRunState:
             may_compress=wire != "fp32",
             is_local=is_local or world_size == 1,
         )
+        self.benefit = AveragingBenefit(may_keep_replicas=wire == "auto", may_stop=weights_by_speed)
         self.surveys = SurveyPlan()
         self.milestones = Milestones(self.budget, checkpoints, evaluations, checkpoint_every_s)
         self.end_plan = EndPlan()
@@ -199,6 +210,7 @@ class SharedRunState:
         # These two describe the round that has just ended. The steps below change them.
         finished_codec = self.codec
         some_lacked_mean = self.membership.some_lack_mean
+        previous_elapsed_s = self.elapsed_s
 
         # First, record what the table says about the ranks and the link.
         self._update_progress(table)
@@ -213,6 +225,7 @@ class SharedRunState:
 
         # Then decide what follows from that.
         self.milestones.update(self.samples, self.elapsed_s)
+        self._update_benefit(table, self.elapsed_s - previous_elapsed_s)
         self._plan_survey(table)
         self._plan_end(table)
         self.membership.plan_changes(
@@ -273,9 +286,22 @@ class SharedRunState:
         may_pause = not (is_measuring or is_urgent)
         self.pace.update(step_s, round_s, milestone_s, may_pause, cpu_s)
 
+    def _update_benefit(self, table: np.ndarray, interval_s: float) -> None:
+        if self.end is not None:  # the kind of end and its leader are final
+            return
+        self.benefit.update_ranks(self.members, table)
+        transfer_s = self.round_format.transfer_s(self.pace.step_s)
+        if transfer_s is None:
+            self.benefit.skip_link()
+            return
+        progress = None if self.budget.is_unlimited else self.progress
+        self.benefit.update_link(transfer_s, interval_s, self.elapsed_s, progress)
+
     def _plan_survey(self, table: np.ndarray) -> None:
-        # Ranks that are recovering or lack the latest mean need ordinary rounds first.
-        if self.membership.unhealthy or self.membership.some_lack_mean:
+        # Ranks that are recovering or lack the latest mean need ordinary rounds first. Those that
+        # have stopped averaging keep their writes to themselves.
+        membership = self.membership
+        if membership.unhealthy or membership.some_lack_mean or self.benefit.has_stopped:
             self.surveys.resume_ordinary_rounds()
         else:
             is_compressed = self.round_format.controller.codec is not None
@@ -365,21 +391,6 @@ class SharedRunState:
         return round(self.samples / self.progress)
 
     @property
-    def expected_transfers(self) -> float:
-        """How often the link could carry the uncompressed model during the whole run.
-
-        It is infinite while that is unknown, and unless rounds are sparse.
-        """
-        controller = self.round_format.controller
-        transfer_s = controller.times.transfer * self.pace.step_s
-        if self.wire != "sparse" or controller.is_probing or not transfer_s:
-            return math.inf
-        if not self.progress or self.budget.is_unlimited:
-            return math.inf
-        run_s = self.elapsed_s / self.progress
-        return run_s / transfer_s
-
-    @property
     def checkpoint(self) -> int:
         """The number of the newest checkpoint that is due; 0 before the first."""
         return self.milestones.checkpoint
@@ -398,6 +409,29 @@ class SharedRunState:
     def has_final_average(self) -> bool:
         """Whether the run has ended in a way after which all ranks compute the final average."""
         return self.end_plan.has_final_average
+
+    @property
+    def keeps_replicas(self) -> bool:
+        """Whether the run has finished on a link that is too slow for any final average."""
+        return self.has_final_average and self.benefit.keeps_replicas
+
+    @property
+    def speedup(self) -> float | None:
+        """The `expected_speedup` of a run that has finished with an average over several machines.
+
+        It is None for any other run.
+        """
+        if self.world_size == 1 or not self.has_final_average or self.keeps_replicas:
+            return None
+        return self.benefit.speedup
+
+    @property
+    def leader(self) -> int:
+        """The lowest member, or the one with the best model if the run `keeps_replicas`."""
+        members = self.members
+        if self.keeps_replicas and self.benefit.best_rank in members:
+            return self.benefit.best_rank
+        return members[0]
 
     def update_locally(self, counters: RankCounters) -> None:
         """Replaces `agree` in a run whose ranks never communicate."""
@@ -432,6 +466,8 @@ class SharedRunState:
 
     def local_scaling(self, rank: int) -> LocalScaling:
         """Returns what the hyperparameters of a rank's local steps depend on. Thread-safe."""
+        if self.benefit.has_stopped:
+            return LocalScaling(1, is_averaged=False)
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(rank)
             if lr_scale is not None:

@@ -71,13 +71,21 @@ def previous_round_s(table: np.ndarray) -> float:
     return min(_measured_values(table[:, RankStatusField.ROUND_S]), default=0.0)
 
 
-def samples_per_s(table: np.ndarray) -> float:
-    """Returns the combined throughput of the ranks that are still training."""
+def samples_per_s_by_rank(table: np.ndarray) -> np.ndarray:
+    """Returns each rank's throughput during its steps, or 0 if it has not measured one."""
     steps = table[:, RankStatusField.LOCAL_STEPS]
     step_s = table[:, RankStatusField.STEP_S]
-    is_training = (steps > 0) & (step_s > 0) & (table[:, RankStatusField.LEFT] == 0)
-    samples_per_step = table[is_training, RankStatusField.SAMPLES] / steps[is_training]
-    return float((samples_per_step / step_s[is_training]).sum())
+    is_known = (steps > 0) & (step_s > 0)
+    throughputs = np.zeros(len(table))
+    samples_per_step = table[is_known, RankStatusField.SAMPLES] / steps[is_known]
+    throughputs[is_known] = samples_per_step / step_s[is_known]
+    return throughputs
+
+
+def samples_per_s(table: np.ndarray) -> float:
+    """Returns the combined throughput of the ranks that are still training."""
+    is_training = table[:, RankStatusField.LEFT] == 0
+    return float(samples_per_s_by_rank(table)[is_training].sum())
 
 
 def upload_times_s(table: np.ndarray, members: Sequence[int]) -> dict[int, float]:

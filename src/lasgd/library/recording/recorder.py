@@ -213,7 +213,7 @@ class Recorder(RuntimeComponent):
             dtypes = sorted({str(slot.dtype) for slot in layout.slots})
             digest = " ".join([*dtypes, layout.content_digest()]).encode()
             digests = self._group.wait_exchange("final digest", digest, timeout_s)
-            if not was_stopped:  # a stopped run need not end with equal replicas
+            if not was_stopped and not runtime.run_state.keeps_replicas:  # they need not be equal
                 are_identical = _are_identical(digests)
 
         with self._warn_on_error("could not gather the reports of all ranks: "):

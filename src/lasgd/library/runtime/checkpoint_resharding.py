@@ -174,6 +174,8 @@ def reshard(
             # There is nothing to average.
             progress = _reshard_counters(counters, rank, world_size)
             return {**shard, "averaging": {**averaging, **progress}}
+        if template is not None and averaging.get("has_stopped_averaging"):
+            continue  # the mean of separately trained models is worse than any of them
         if not average.add_if_healthy(shard):
             continue
         if template is None or number == rank % saved_world_size:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from pathlib import Path
 
+from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import announce_process
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -32,7 +34,14 @@ class LauncherLink(RuntimeComponent):
 
     def wait_finalized(self) -> None:
         """Reports the leader and the end of training, after which no rank is replaced."""
-        self._report("finished", leader=self._runtime.run_state.members[0])
+        run_state = self._runtime.run_state
+        self._report("finished", leader=run_state.leader)
+        speedup = run_state.speedup
+        if speedup is not None and self._runtime.rank == run_state.leader:
+            logging.getLogger("lasgd.speedup").warning(
+                f"{format_count(run_state.world_size, 'rank')} have learned an estimated "
+                f"{speedup:.1f} times as fast as the fastest one would alone"
+            )
 
     def close(self) -> None:
         """Reports that the rank has left the run on purpose, if it has."""

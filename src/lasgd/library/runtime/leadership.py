@@ -16,7 +16,8 @@ class Leadership:
     """The leader is the lowest member of the run. Any thread may call the methods; none blocks.
 
     All members have the same list of members, so no election is needed. Only a rank that has lost
-    contact or has left can have an outdated list, and the lighthouse decides for it.
+    contact or has left can have an outdated list, and the lighthouse decides for it. If the ranks
+    end with different models, the one with the best model becomes the leader at the end.
     """
 
     def __init__(
@@ -37,13 +38,15 @@ class Leadership:
         rendezvous = group.rendezvous
         if self._role.local_rank > 0:
             return False
-        is_lowest = not self.lower_ranks()
+        is_first = not self.lower_ranks()
+        if self._run_state.keeps_replicas:
+            is_first = group.rank == self._run_state.leader
         are_members_final = rendezvous.is_complete or not group.policy.survives_lost_rank
         if are_members_final or len(self._run_state.members) == 1:
-            return is_lowest and not rendezvous.has_other_leader
+            return is_first and not rendezvous.has_other_leader
         if not group.is_open:
             return rendezvous.was_last_to_leave
-        return is_lowest and rendezvous.is_member(group.is_connected)
+        return is_first and rendezvous.is_member(group.is_connected)
 
     def answer_script(self) -> bool:
         """Returns `is_leader()`, and remembers whether the script has asked after training."""

@@ -474,8 +474,9 @@ class RankRuntime:
     def wait_end(self) -> None:
         """Waits until all ranks have finished and applies the final average, without closing.
 
-        All replicas are then identical, unless the run was stopped early. Raises PeerError if a
-        round times out, and warns if all loops ended before the budget was used.
+        All replicas are then identical, unless the run was stopped early or `keeps_replicas`.
+        Raises PeerError if a round times out, and warns if all loops ended before the budget was
+        used.
         """
         self._hooks.end_step()
         self.ending.wait_finished()

@@ -42,6 +42,7 @@ class _Scalars(TypedDict, total=False):
     evaluation: Count
     epochs_done: Count
     is_within_epoch: bool
+    has_stopped_averaging: bool
 
 
 class _Position(TypedDict, total=False):
@@ -82,6 +83,7 @@ class AveragingState(TypedDict):
     added: dict[str, bool]
     is_recovering: bool
     written: list[str]
+    has_stopped_averaging: NotRequired[bool]
     residual: NotRequired[Tensor]
     latest_mean: NotRequired[Tensor]
 
@@ -152,6 +154,7 @@ class AveragingStateSaver:
             "added": self._replica.layout.added,
             "loader_ranks": len(members),
             "is_recovering": not self._replica.is_healthy,
+            "has_stopped_averaging": run_state.benefit.has_stopped,
         }
 
     def _copy_buffers(self, copies: HostCopies) -> dict[str, Any]:
@@ -177,6 +180,7 @@ class AveragingStateSaver:
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
         """Restores this rank's state, and agrees on the run's progress. Collective."""
+        state = {"has_stopped_averaging": False, **state}  # earlier versions did not save it
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {}
@@ -199,6 +203,9 @@ class AveragingStateSaver:
         self._run_state.resume(
             agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s
         )
+        if agreed["has_stopped_averaging"]:
+            # Outer momentum would amplify the steps that the ranks have taken alone.
+            self._run_state.benefit.stop()
 
     def _wait_common_mean(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns `state` with the first rank's latest mean, if the run keeps one. Collective.

@@ -5,14 +5,15 @@ from __future__ import annotations
 import logging
 
 from lasgd.library.common.errors import format_count
+from lasgd.library.core.averaging_benefit import MIN_SPEEDUP
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 
-MIN_TRANSFERS = 0.15
 ROUNDS_BEFORE_WARNING = 10
-"""One machine alone tends to learn more if the link carries less than this part of the model during
-the whole run. That limit is an estimate. A warning is logged once it has been the forecast for this
-many rounds in a row."""
+"""A run that keeps averaging is warned once it has looked slower than one machine for this many
+rounds in a row."""
+
+_ADVICE = "Train for longer, train fewer parameters (as with LoRA), or use one machine"
 
 
 class RoundWarnings:
@@ -22,12 +23,16 @@ class RoundWarnings:
         self._rank = rank
         self._run_state = run_state
         self._lifecycle = lifecycle
-        self._low_forecasts = 0  # consecutive rounds that have predicted too few transfers
+        self._low_forecasts = 0  # consecutive rounds that have predicted no speedup
+        self._has_reported_stop = False
         self._reported_writes: set[str] = set()
 
     def check(self) -> None:
         """Checks the run state after a round."""
-        self._warn_if_link_too_slow()
+        if self._run_state.benefit.has_stopped:
+            self._report_stop()
+        else:
+            self._warn_if_link_too_slow()
         self._warn_of_partial_writes()
 
     def _warn_of_partial_writes(self) -> None:
@@ -46,19 +51,34 @@ class RoundWarnings:
             "the end of an epoch"
         )
 
+    def _report_stop(self) -> None:
+        if self._has_reported_stop:
+            return
+        self._has_reported_stop = True
+        # Every rank logs this, because it concerns the model on every machine.
+        logging.getLogger("lasgd").warning(
+            f"{self._lifecycle.where}: the ranks have stopped averaging, because the link is so "
+            "slow that the fastest one learns more alone. Each rank now trains its own model with "
+            f"the script's hyperparameters, also after resuming. {_ADVICE}. To keep averaging, "
+            'start a new run with wire="sparse"'
+        )
+
     def _warn_if_link_too_slow(self) -> None:
         if self._low_forecasts >= ROUNDS_BEFORE_WARNING:  # the warning has been logged
             return
-        transfers = self._run_state.expected_transfers
-        if transfers >= MIN_TRANSFERS:
+        run_state = self._run_state
+        benefit = run_state.benefit
+        # Without a budget, the run may still become long enough.
+        is_known = run_state.wire == "sparse" and not run_state.budget.is_unlimited
+        if not is_known or benefit.speedup is None or benefit.speedup >= MIN_SPEEDUP:
             self._low_forecasts = 0
             return
         self._low_forecasts += 1
         if self._low_forecasts == ROUNDS_BEFORE_WARNING:
             self._warn_on_lowest_rank(
-                f"the links can carry only {transfers:.0%} of the model's bytes during this run, "
-                "so the final model may be worse than that of one machine alone. Train for longer, "
-                "train fewer parameters (as with LoRA), or use one machine"
+                f"the links can carry only {benefit.transfers:.0%} of the model's bytes during "
+                f"this run, so the final model may be worse than that of one machine alone. "
+                f"{_ADVICE}"
             )
 
     def _warn_on_lowest_rank(self, message: str) -> None:

@@ -246,10 +246,12 @@ class HyperparameterOverride(RuntimeComponent):
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
     ) -> dict[str, Any]:
         """Returns the local values, with this rank's factor of the learning rate."""
+        scaling = self._scaling()
+        if not scaling.is_averaged:
+            return {}
         values = self._local_values(optimizer, group, momentum)
-        lr_scale = self._scaling().lr_scale
-        if lr_scale != 1.0:
-            values["lr"] = values.get("lr", group["lr"]) * lr_scale
+        if scaling.lr_scale != 1.0:
+            values["lr"] = values.get("lr", group["lr"]) * scaling.lr_scale
         return values
 
     def _split_group(
