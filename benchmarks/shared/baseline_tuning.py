@@ -23,6 +23,7 @@ from lasgd.library.communication.transport.cost import ring_bytes_sent
 from peers.torchft_diloco import split_model
 from shared import paced_baselines
 from shared.char_lm import CharTask
+from shared.paced_baselines import averages_senders
 from shared.paced_runs import RANKS, PacedRank, Plan, parameter_count
 
 Settings = dict[str, Any]
@@ -160,7 +161,7 @@ def simulate_sparseloco(task: CharTask, settings: Settings, seed: int) -> nn.Mod
                 torch.stack([_flat(model) for model in models])
             )
             messages = {rank: codec.take(error, theta) for rank, error in enumerate(errors)}
-            codec.outer_step(theta, messages, settings["outer_lr"])
+            codec.outer_step(theta, messages, settings["outer_lr"], averages_senders(settings))
             for model in models:
                 vector_to_parameters(theta.clone(), model.parameters())
     return models[0]
@@ -231,6 +232,7 @@ VALUES: Mapping[str, Sequence[float]] = {
     "error_decay": (0.5, 0.8, 0.9, 0.95, 1.0),
     "outer_lr": (0.3, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0, 5.6, 8.0),
     "outer_momentum": (0.0, 0.3, 0.6, 0.9),
+    "senders": (1,),
     "fragments": (1, 3, 6),
     "alpha": (0.0, 0.25, 0.5, 0.75, 1.0),
     "overlap": (0.0, 0.5, 1.0),
@@ -267,6 +269,21 @@ BASELINES = {
             "error_decay": 0.95,
             "outer_lr": 1.0,
             "beta1": 0.9,
+        },
+    ),
+    "sparseloco_senders": Baseline(
+        paced_baselines.train_sparseloco,
+        fit_sparseloco,
+        simulate_sparseloco,
+        # The search starts from the best settings of "sparseloco", with a smaller outer step.
+        {
+            "outer_lr": 1.0,
+            "lr": 0.009,
+            "sync_every": 8,
+            "top_k": 32,
+            "error_decay": 0.95,
+            "beta1": 0.9,
+            "senders": 1,
         },
     ),
     "diloco": Baseline(

@@ -244,7 +244,7 @@ def _sgd(model: nn.Module, lr: float) -> list[Optimizer]:
     return [torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=5e-4, fused=True)]
 
 
-TUNED_ON = ("transformer", "convnet")
+TUNED_ON = ("transformer", "convnet", "gpt")
 IMAGE_TASKS = ("convnet",)
 NAMES = ("transformer", "convnet", "gpt", "gpt-muon", "lora", "words")
 

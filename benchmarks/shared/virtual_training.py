@@ -89,8 +89,8 @@ def train_simulated(
         replicas.append(replica)
     cluster, run_states = build_cluster(simulation, replicas, loops)
     if simulation.adapts_steps:
-        for rank, loop in enumerate(loops):
-            adapt_optimizers(loop.optimizers, rank, run_states[0], simulation.algorithm)
+        for loop, replica in zip(loops, replicas, strict=True):
+            adapt_optimizers(loop.optimizers, replica, run_states[0], simulation.algorithm)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None

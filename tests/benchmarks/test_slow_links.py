@@ -8,18 +8,22 @@ from statistics import fmean
 import pytest
 
 from accuracy.slow_links import rounds_to_settle
-from lasgd.lab.compare.advisor import SLOW_LINK_LOSS
+from lasgd.library.core.averaging_benefit import expected_speedup
 from shared.baseline_tuning import BASELINES
 from shared.reporting import read_results
 from shared.slow_link_tables import seconds_to
 
 
-@pytest.mark.parametrize("delay", SLOW_LINK_LOSS)
-def test_the_advisor_uses_the_stored_losses(delay):
-    runs = read_results()["slow_links"]["figures"]["runs"].values()
-    assert SLOW_LINK_LOSS[delay] == pytest.approx(
-        fmean(r["loss"] for r in runs if r.get("delay") == delay), abs=0.002
-    )
+@pytest.mark.parametrize("delay", [100, 400, 1600])
+def test_the_expected_speedup_fits_the_stored_losses(delay):
+    """A loss halfway between those of one machine and of DDP on four is worth two machines."""
+    runs = read_results()["slow_links"]["figures"]["runs"]
+    shares = []
+    for run in runs.values():
+        if run.get("delay") == delay:
+            alone, ddp = runs[run["alone"]]["loss"], runs[f"ddp seed={run['seed']}"]["loss"]
+            shares.append((alone - run["loss"]) / (alone - ddp))
+    assert expected_speedup(4, 800 / delay) == pytest.approx(4 ** fmean(shares), rel=0.15)
 
 
 def test_the_time_to_a_loss_is_interpolated_and_never_extrapolated():

@@ -49,6 +49,14 @@ def test_buffers_become_the_mean_of_the_ranks_whatever_they_were_before():
     assert theta.tolist() == [0, 0, 1.5]
 
 
+def test_by_default_a_coordinate_is_averaged_over_the_ranks_that_have_sent_it():
+    codec, theta = TopKCodec(3, 0, 1), torch.zeros(3)
+    updates = torch.tensor([[2.0, 0.0, 1.0], [4.0, 0.0, 1.0], [1.0, 8.0, 1.0]])
+    messages = {rank: codec.take(update, theta) for rank, update in enumerate(updates)}
+    codec.outer_step(theta, messages, 1.0)
+    assert theta.tolist() == [-3, -8, 0]
+
+
 def test_a_message_of_the_wrong_length_names_its_sender():
     with pytest.raises(PeerError, match="rank 2"):
         TopKCodec(5, 0, 2).outer_step(torch.zeros(5), {2: torch.zeros(3, dtype=torch.uint8)}, 1.0)
@@ -56,7 +64,7 @@ def test_a_message_of_the_wrong_length_names_its_sender():
 
 def test_the_iterates_are_those_of_the_papers_equations():
     targets = torch.tensor([[4.0, -1.0, 2.5], [0.5, 3.0, -2.0]], dtype=torch.float64)
-    settings = {"top_k": 1, "error_decay": 0.5, "outer_lr": 0.75}
+    settings = {"top_k": 1, "error_decay": 0.5, "outer_lr": 0.75, "averages_senders": False}
     ended = Run(
         "sparseloco", targets.tolist(), steps=20, lr=0.25, steps_per_round=2, settings=settings
     )

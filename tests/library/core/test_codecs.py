@@ -32,6 +32,17 @@ def encoded(name: str, values: Tensor) -> tuple[Tensor, Tensor]:
     return codes, values
 
 
+def test_a_decay_counts_a_share_of_the_unsent_values_as_sent_and_changes_no_code():
+    values = randn(1000)
+    codes, sent = encoded("sparse3", values)
+    decayed_codes, counted = torch.zeros_like(codes), values.clone()
+    codec_implementations.SparseCodec(3).encode(counted, decayed_codes, decay=0.25)
+    assert torch.equal(decayed_codes, codes)
+    assert torch.equal(counted[sent != 0], sent[sent != 0])
+    is_decayed = counted == 0.25 * values
+    assert is_decayed.sum() == 1000 - math.ceil(1000 / 7)
+
+
 @pytest.mark.parametrize("name", FORMATS)
 @pytest.mark.parametrize("size", [1, 2, 223, 224, 225, BLOCK, 3 * BLOCK + 7, 50_000])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])

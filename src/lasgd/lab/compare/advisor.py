@@ -30,6 +30,7 @@ from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.algorithms.sparseloco import BLOCK
 from lasgd.library.common.errors import format_ranks
+from lasgd.library.core.averaging_benefit import expected_speedup
 from lasgd.recipe.display.live import widen_table
 
 SAMPLE_EFFICIENCY: dict[int, dict[float, float]] = {
@@ -44,12 +45,9 @@ Keyed by ranks and by the duration of an fp32 all-reduce in local steps (small C
 docs/results/accuracy.md).
 """
 
-SLOW_LINK_LOSS = {100: 1.446, 400: 1.465, 1600: 1.55, 10_000: 1.996}
-SYNCHRONOUS_LOSS = 1.435
-ALONE_LOSS = 1.702
-"""The loss of `lasgd` on four ranks by the duration of an fp32 all-reduce in local steps, and that
-of synchronous SGD and of one machine, after about 800 steps (small transformer,
-docs/results/slow_links.md)."""
+ASSUMED_RUN_STEPS = 800
+"""The length of a run is unknown here, so slow links are judged by a run of this many steps. A
+longer one loses less."""
 
 MIN_GAIN = 1.2
 """One machine is recommended if all together are predicted to learn less than this many times as
@@ -222,22 +220,17 @@ def sample_efficiency(ranks: int, delay_steps: float, latency_steps: float = 0.0
 
     It is at most 1, and is interpolated between measurements on logarithmic axes. `delay_steps` is
     the duration of an fp32 all-reduce, and `latency_steps` the part of it that compression cannot
-    shorten. On slow links, a loss halfway between those of synchronous SGD and of one machine
-    counts as the samples of the square root of `ranks` machines.
+    shorten. On slow links, it is limited by the `expected_speedup` that runs themselves report.
     """
     dense_steps = max(SAMPLE_EFFICIENCY[max(SAMPLE_EFFICIENCY)])
     log_delay = math.log(max(1.0, delay_steps))
-    loss = np.interp(
-        log_delay,
-        np.log([dense_steps, *SLOW_LINK_LOSS]),
-        [SYNCHRONOUS_LOSS, *SLOW_LINK_LOSS.values()],
-    )
-    if ranks == 1 or loss >= ALONE_LOSS:
+    limit = 1.0
+    if delay_steps > dense_steps:
+        limit = expected_speedup(ranks, ASSUMED_RUN_STEPS / delay_steps) / ranks
+    if limit <= 1 / ranks:
         return 1 / ranks
     if ranks > max(SAMPLE_EFFICIENCY) or latency_steps > dense_steps:
         return None
-    # The slow-link losses give an upper limit, and the measurements with many ranks the estimate.
-    limit = ranks ** -max(0.0, (loss - SYNCHRONOUS_LOSS) / (ALONE_LOSS - SYNCHRONOUS_LOSS))
     by_ranks = [
         np.interp(log_delay, np.log(list(row)), list(row.values()))
         for row in SAMPLE_EFFICIENCY.values()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from torch.optim import Optimizer
 
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.run_state import SharedRunState
@@ -29,8 +31,14 @@ def optimizer_hooks(optimizers: Sequence[Optimizer], counters: RankCounters) -> 
 
 
 def adapt_optimizers(
-    optimizers: Sequence[Optimizer], rank: int, run_state: SharedRunState, algorithm: Algorithm
+    optimizers: Sequence[Optimizer],
+    replica: Replica,
+    run_state: SharedRunState,
+    algorithm: Algorithm,
 ) -> None:
     """Makes a rank's optimizers step with the local hyperparameters of `algorithm`."""
-    scaling = partial(run_state.local_scaling, rank)
-    HyperparameterOverride(optimizers, scaling, algorithm.outer_momentum, algorithm.boost)
+    scaling = partial(run_state.local_scaling, replica.counters.rank)
+    override = HyperparameterOverride(
+        optimizers, scaling, algorithm.outer_momentum, algorithm.boost
+    )
+    replica.hooks = replace(replica.hooks, extra_gain=override.extra_gain)

@@ -179,9 +179,9 @@ class SimulatedRun:
             means=means,
         )
         if self.simulation.adapts_steps:
-            for rank, trainer in enumerate(self._trainers):
+            for trainer, rank in zip(self._trainers, self.cluster.ranks, strict=False):
                 adapt_optimizers(
-                    [trainer.optimizer], rank, self.run_states[0], self.simulation.algorithm
+                    [trainer.optimizer], rank.replica, self.run_states[0], self.simulation.algorithm
                 )
 
     def _vectors_per_rank(self) -> int:

@@ -6,9 +6,11 @@ with SparseLoCo" (2025), arXiv 2508.15706, algorithm 1.
     local step   x_i <- optimizer(x_i, g_i)                  H times, from x_i = theta
     accumulate   e_i <- beta e_i + (theta - x_i)
     compress     d_i = Q(top_k(e_i)) ;  e_i <- e_i - d_i     k entries of every block of 4,096
-    outer step   theta <- theta - alpha (1/n) sum_j d_j      all-gather; every rank waits for it
+    outer step   theta <- theta - alpha (1/c) sum_j d_j      all-gather; every rank waits for it
                  x_i <- theta
 
+c counts the ranks that have sent an entry for a coordinate, as in the authors' code
+(one-covenant/templar). With `averages_senders=False` it is the number of ranks, as in the paper.
 alpha is `outer_lr`, beta `error_decay`, k `top_k`, H `run_state.local_steps_between_rounds`.
 Differences from the paper: blocks are consecutive values, not 64 x 64 tiles; Q has two magnitudes
 per block; an index takes 12 bits, without entropy coding; error feedback begins with the first
@@ -61,6 +63,7 @@ class AlgorithmSettings:
     outer_lr: float = 1.0  # alpha, above 0
     error_decay: float = 0.95  # beta, 0 to 1
     top_k: int = 64  # k, 1 to 4,096
+    averages_senders: bool = True
 
     def __post_init__(self) -> None:
         is_valid = (
@@ -107,7 +110,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
         healthy = {message.source: message.values for message in messages if message.weight}
         if healthy:
-            codec.outer_step(theta, healthy, settings.outer_lr)
+            codec.outer_step(theta, healthy, settings.outer_lr, settings.averages_senders)
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()
         replica.counters.count_exchange()
@@ -172,12 +175,16 @@ class TopKCodec:
         message = torch.cat([part.cpu().flatten().view(torch.uint8) for part in parts])
 
         # Subtracting the decoded message leaves the quantization error in `e` as well.
-        self._add(e, message, -1.0)
+        indices, values, _ = self._decode(message, e)
+        e.index_add_(0, indices, values, alpha=-1.0)
         return message
 
-    def outer_step(self, theta: Any, messages: dict[int, Any], alpha: float) -> None:
+    def outer_step(
+        self, theta: Any, messages: dict[int, Any], alpha: float, averages_senders: bool = True
+    ) -> None:
         """Subtracts `alpha` times the mean of the ranks' entries from `theta`, in place.
 
+        That mean is over the ranks that have an entry if it `averages_senders`, or else over all.
         The buffers in `theta` are set to their mean. Raises PeerError for a malformed message.
         """
         if not isinstance(theta, Tensor):  # a simulation without gradients has only sizes
@@ -188,13 +195,19 @@ class TopKCodec:
                 raise PeerError(
                     f"sparseloco: the message of rank {rank} does not have {self.nbytes:,} bytes"
                 )
-        buffers = []
-        for message in messages.values():
-            buffers.append(self._add(theta, message, -alpha / len(messages)))
+        decoded = [self._decode(message, theta) for message in messages.values()]
+        all_indices, all_values, buffers = zip(*decoded, strict=True)
+        if averages_senders:
+            senders = torch.bincount(torch.cat(all_indices), minlength=self._size)
+            all_values = [values / senders[indices] for indices, values, _ in decoded]
+        else:
+            alpha /= len(messages)
+        for indices, values in zip(all_indices, all_values, strict=True):
+            theta.index_add_(0, indices, values, alpha=-alpha)
         theta[self._size :] = sum(buffers) / len(buffers)
 
-    def _add(self, target: Tensor, message: Tensor, alpha: float) -> Tensor:
-        """Adds `alpha` times the entries of `message` to `target`, and returns its buffers."""
+    def _decode(self, message: Tensor, like: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Returns the indices and the values of the entries of `message`, and its buffers."""
         # The copies are aligned, which a view with a wider dtype requires.
         buffers, magnitudes, packed = (part.clone() for part in message.split(self._parts))
         magnitudes = magnitudes.view(torch.bfloat16).view(-1, 2)
@@ -204,10 +217,11 @@ class TopKCodec:
         values = magnitudes.gather(1, entries & 1) * signs
         indices = entries // 4 + BLOCK * torch.arange(self._blocks)[:, None]
         is_value = indices < self._size  # and not the padding of the last block
-        target.index_add_(
-            0, indices[is_value].to(target.device), values[is_value].to(target), alpha=alpha
+        return (
+            indices[is_value].to(like.device),
+            values[is_value].to(like),
+            buffers.view(torch.float32).to(like),
         )
-        return buffers.view(torch.float32).to(target)
 
 
 def _masked_row_means(values: Tensor, mask: Tensor) -> Tensor:

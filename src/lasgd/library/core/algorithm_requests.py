@@ -84,6 +84,8 @@ class AllReduceInput:
     has_update: bool = True
     """False if the values are the latest mean, because this rank has no new weights to send."""
     purpose: RoundPurpose = RoundPurpose.ORDINARY
+    extra_gain: float = 1.0
+    """A further factor of a sparse round's gain, for the parameters with outer momentum."""
     decay: float = 0.0
     """The share of the values that a sparse round discards among those that it does not send."""
 

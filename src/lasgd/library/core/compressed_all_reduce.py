@@ -21,8 +21,9 @@ weight 0, so the error of a chunk that it owns is lost.)
 
 The gain g is 1 with a dense codec. With the sparse one it is 1 / (1 - beta), and replaces outer
 momentum beta, which amplifies every update of the mean as much in the course of later rounds. Error
-feedback already spreads an update over several rounds. Only the owner applies the gain, so the
-ranks need not agree on it.
+feedback already spreads an update over several rounds. With Adam the gain is higher, and local
+steps are shorter (outer_momentum.py). Only the owner applies the gain, so the ranks need not agree
+on it.
 
 With a `decay` d, the sparse codec counts the share d of what it leaves out as sent. That share is
 lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`).
@@ -436,7 +437,8 @@ class CompressedRound:
         begin = 0
         for end, beta in self._sent.momenta:
             run = chunk[max(0, begin - offset) : max(0, end - offset)]
-            gains.append((run, 1 / (1 - beta)))
+            if beta:
+                gains.append((run, self._sent.extra_gain / (1 - beta)))
             begin = end
         return gains
 

@@ -36,6 +36,10 @@ steps too, but keeps its momentum, because orthogonalizing a noisier gradient lo
 signal. A parameter that gets a gradient in only some steps needs a still higher learning rate
 (`sparse_lr_scale`).
 
+In sparse rounds the ranks drift apart for much longer, and a learning rate that suits n ranks can
+be unstable on one. With Adam, the gain of the mean is then raised to n + 1, at most 5, and local
+steps are as much shorter (`extra_sparse_gain`). Muon does not benefit from that.
+
 Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the
 terms, and its step counts 1 / n in the mean, so the square-root rule holds once a sum has many
 terms.
@@ -70,6 +74,10 @@ chosen with small language models, in experiments that are no longer stored."""
 RARE_ROWS_LR_EXPONENT = 1 / 4
 """The learning rate of a table whose rows few batches touch is additionally multiplied by n to this
 power."""
+
+MAX_SPARSE_GAIN = 5.0
+"""`extra_sparse_gain` raises the gain of sparse rounds to at most this. A higher one overshoots in
+the directions in which all ranks have converged."""
 
 MIN_FRAGMENTS = 4
 """The minimum fragment count with outer momentum. With fewer, a cycle takes one to three local
@@ -187,6 +195,16 @@ def max_outer_momentum(group: Hyperparameters, ranks: float) -> float:
     return round(1 - (1 - momentum) / (1 - local_momentum), 9)
 
 
+def extra_sparse_gain(ranks: float, outer_momentum: float) -> float:
+    """Returns the factor that moves from Adam's local learning rate to the gain of sparse rounds.
+
+    >>> [round(extra_sparse_gain(ranks, 0.65), 2) for ranks in (1, 2, 4, 16)]
+    [1.0, 1.05, 1.75, 1.75]
+    """
+    gain = min(ranks + 1, MAX_SPARSE_GAIN)
+    return max(1.0, gain * (1 - outer_momentum))
+
+
 def with_precisions(
     groups: Sequence[Hyperparameters], low_precision: Sequence[bool]
 ) -> list[Hyperparameters]:
@@ -216,8 +234,16 @@ def is_normalized(group: Hyperparameters) -> bool:
     """Returns whether a group's step size barely depends on the gradient, as with Adam and Muon."""
     if "betas" in group:
         return True
-    is_muon = "ns_steps" in group or bool(group.get("use_muon"))
-    return is_muon and "momentum" in group
+    return _is_muon(group) and "momentum" in group
+
+
+def is_adam(group: Hyperparameters) -> bool:
+    """Returns whether a group's optimizer is Adam or one of its variants."""
+    return "betas" in group and not _is_muon(group)
+
+
+def _is_muon(group: Hyperparameters) -> bool:
+    return "ns_steps" in group or bool(group.get("use_muon"))
 
 
 def is_adaptive(group: Hyperparameters) -> bool:

@@ -240,6 +240,7 @@ class Replica:
             momenta=treatment.momenta(views.fragment, momentum, self.hooks.momentum_limit),
             scales=treatment.scales(views.fragment),
             has_update=has_update,
+            extra_gain=self.hooks.extra_gain(),
         )
 
     # 2. Correct

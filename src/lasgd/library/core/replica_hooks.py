@@ -37,6 +37,8 @@ class ReplicaHooks:
     """Called with a getter of each mean to which this rank has contributed."""
     momentum_limit: Callable[[Tensor], float] = lambda parameter: math.inf
     """Returns the largest outer momentum for a parameter."""
+    extra_gain: Callable[[], float] = lambda: 1.0
+    """Returns the factor by which a sparse round makes up for shorter local steps."""
     lr_scale: Callable[[], float] = lambda: 1.0
     """Returns the factor by which weighting by speed or by shard lengthens local steps. The drift
     that this causes is no sign of divergence."""

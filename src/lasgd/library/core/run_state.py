@@ -472,7 +472,8 @@ class SharedRunState:
             lr_scale = self.shard_weighting.scale(rank)
             if lr_scale is not None:
                 return LocalScaling(self.world_size, lr_scale)
-        return LocalScaling(self.effective_ranks, self.speeds.lr_scale(rank))
+        is_sparse = self.round_format.controller.wire == "sparse"
+        return LocalScaling(self.effective_ranks, self.speeds.lr_scale(rank), is_sparse)
 
     # Resuming, joining and membership changes
 

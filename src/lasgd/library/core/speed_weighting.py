@@ -59,6 +59,8 @@ class LocalScaling(NamedTuple):
     """The effective number of ranks."""
     lr_scale: float = 1.0
     """A further factor of the learning rate."""
+    is_sparse: bool = False
+    """Whether the rounds are sparse."""
     is_averaged: bool = True
     """If False, the rank trains alone, with the user's hyperparameters."""
 

@@ -110,6 +110,7 @@ class RankWorkers:
             tensors_in_use=tensors_in_use,
             on_mean=self._add_drift,
             momentum_limit=self._momentum_limit,
+            extra_gain=self._extra_gain,
             lr_scale=lambda: self.sync.local_scaling().lr_scale,
             training_stage=self._training_stage,
         )
@@ -383,6 +384,9 @@ class RankWorkers:
         if self.override is None:
             return math.inf
         return self.override.outer_momentum_of(self._plan.role.trained_tensor(parameter))
+
+    def _extra_gain(self) -> float:
+        return 1.0 if self.override is None else self.override.extra_gain()
 
     def _training_stage(self) -> tuple[int, int]:
         trained_parameters = sum(len(optimizer.state) for optimizer in self.optimizers)

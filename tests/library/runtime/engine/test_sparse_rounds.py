@@ -212,12 +212,3 @@ def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypa
     resumed = raise_any(train(models, lambda _, averaging: averaging.stop(), **options))
     assert resumed[0].runtime.run_state.resumed_samples > 0
     assert max(dense) < 3000
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("limit", "warnings"), [(0.0, 0), (math.inf, 1)])
-def test_a_run_that_is_too_short_for_its_link_warns_once(monkeypatch, caplog, limit, warnings):
-    monkeypatch.setattr("lasgd.library.runtime.monitoring.round_warnings.MIN_TRANSFERS", limit)
-    monkeypatch.setattr(run_state.SharedRunState, "expected_transfers", 0.1)
-    raise_any(train([create_model() for _ in range(RANKS)]))
-    assert caplog.text.count("can carry only 10% of the model's bytes") == warnings

@@ -21,6 +21,9 @@ from lasgd.library.core.outer_momentum import (
     BoostStrength,
     Hyperparameters,
     boost_strength,
+    extra_sparse_gain,
+    has_low_precision,
+    is_adam,
     is_adaptive,
     is_normalized,
     local_hyperparameters,
@@ -102,6 +105,8 @@ class HyperparameterOverride(RuntimeComponent):
         # The recent numbers of steps between a parameter's gradients. The last is still growing.
         self._intervals: dict[int, deque[int]] = {}
 
+        self._has_low_precision = False
+        self._uses_only_adam = False
         self._has_stepped: set[Optimizer] = set()
         self._handles: list[RemovableHandle] = []
         self._choose_initial_momenta(optimizers, low_precision)
@@ -119,6 +124,7 @@ class HyperparameterOverride(RuntimeComponent):
             for index, group in enumerate(optimizer.param_groups):
                 groups[optimizer, index] = group
         marked = with_precisions(list(groups.values()), low_precision)
+        self._has_low_precision = any(map(has_low_precision, marked))
         for key, group in zip(groups, marked, strict=True):
             # The impossible count makes `_group_momentum` fill `_momenta`.
             self._group_momenta[key] = self._choose_momentum(group), -1
@@ -136,6 +142,8 @@ class HyperparameterOverride(RuntimeComponent):
             if optimizer not in optimizers:
                 del self._group_momenta[optimizer, index]
         self._has_stepped.intersection_update(optimizers)
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        self._uses_only_adam = all(map(is_adam, groups))
         for optimizer in optimizers:
             # The communicator may ask for the outer momenta before the first step.
             for index in range(len(optimizer.param_groups)):
@@ -150,6 +158,17 @@ class HyperparameterOverride(RuntimeComponent):
         if momentum is None:
             return self._momenta.get(memory_key(parameter), 0.0)
         return momentum
+
+    def extra_gain(self) -> float:
+        """Returns the factor by which local steps are shorter in sparse rounds. Thread-safe.
+
+        Those rounds must multiply their gain by it. It concerns the parameters with outer momentum.
+        """
+        scaling = self._scaling()
+        # Shorter steps would round to nothing in 16 bits.
+        if not scaling.is_sparse or not self._uses_only_adam or self._has_low_precision:
+            return 1.0
+        return extra_sparse_gain(scaling.ranks, self._outer_momentum)
 
     def describe(self, optimizer: Optimizer, index: int) -> str:
         """Describes a group's local values, with the learning rate as a factor of the user's."""
@@ -250,8 +269,11 @@ class HyperparameterOverride(RuntimeComponent):
         if not scaling.is_averaged:
             return {}
         values = self._local_values(optimizer, group, momentum)
-        if scaling.lr_scale != 1.0:
-            values["lr"] = values.get("lr", group["lr"]) * scaling.lr_scale
+        lr_scale = scaling.lr_scale
+        if momentum:
+            lr_scale /= self.extra_gain()
+        if lr_scale != 1.0:
+            values["lr"] = values.get("lr", group["lr"]) * lr_scale
         return values
 
     def _split_group(

@@ -1,0 +1,90 @@
+"""Averaging stops only if the link is too slow for the whole run and for these ranks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import pytest
+
+from lasgd.library.core.averaging_benefit import AveragingBenefit, expected_speedup
+from lasgd.library.core.replica_health import Health
+from lasgd.library.core.status_header import RankStatusField
+
+RUN_S = 100
+
+
+def status(speeds: Sequence[float], elapsed_s: float) -> np.ndarray:
+    table = np.zeros((len(speeds), len(RankStatusField)))
+    table[:, RankStatusField.LOCAL_STEPS] = np.multiply(speeds, 10 * elapsed_s)
+    table[:, RankStatusField.SAMPLES] = table[:, RankStatusField.LOCAL_STEPS]
+    table[:, RankStatusField.STEP_S] = np.divide(0.1, speeds)
+    return table
+
+
+def run(
+    transfer_s: Callable[[int], float],
+    speeds: Sequence[float] = (1, 1, 1, 1),
+    run_s: int = RUN_S,
+    has_budget: bool = True,
+    is_auto: bool = True,
+) -> AveragingBenefit:
+    """Runs one round per second. `transfer_s` maps the time to the speed of the link."""
+    benefit = AveragingBenefit(may_keep_replicas=is_auto, may_stop=True)
+    for second in range(1, run_s + 1):
+        benefit.update_ranks(range(len(speeds)), status(speeds, second))
+        progress = second / run_s if has_budget else None
+        benefit.update_link(transfer_s(second), 1.0, second, progress)
+    return benefit
+
+
+def test_the_speedup_grows_with_the_transfers_up_to_the_combined_speed():
+    speedups = [expected_speedup(4, transfers) for transfers in (0, 0.1, 1, 10, 1e9)]
+    assert speedups == sorted(speedups)
+    assert speedups[0] < 1e-6 and speedups[-1] == pytest.approx(4)
+
+
+def test_weak_peers_need_a_faster_link_than_equal_ones():
+    assert not run(lambda _: 200).keeps_replicas
+    assert run(lambda _: 200, speeds=(1, 0.1, 0.1)).has_stopped
+
+
+def test_a_longer_run_averages_on_the_same_link():
+    assert run(lambda _: 1000).has_stopped
+    assert not run(lambda _: 1000, run_s=10 * RUN_S).keeps_replicas
+
+
+def test_a_temporary_drop_of_the_link_decides_nothing():
+    assert not run(lambda second: 5000 if 10 < second < 45 else 40).keeps_replicas
+
+
+def test_a_short_run_of_a_small_model_ends_with_an_average():
+    assert not run(lambda _: 20, run_s=8, speeds=(1, 0.01)).keeps_replicas
+
+
+def test_a_fixed_wire_format_always_averages():
+    assert not run(lambda _: 1000, is_auto=False).keeps_replicas
+
+
+def test_a_run_without_a_budget_keeps_its_replicas_only_if_it_ends_early():
+    short = run(lambda _: 1000, has_budget=False)
+    assert short.keeps_replicas and not short.has_stopped
+    assert not run(lambda _: 1000, has_budget=False, run_s=3 * RUN_S).keeps_replicas
+
+
+def test_the_best_rank_has_the_most_steps_among_the_healthy_ones():
+    benefit = AveragingBenefit(may_keep_replicas=True, may_stop=True)
+    table = status((0.2, 1, 0.5), 10)
+    benefit.update_ranks([3, 4, 7], table)
+    assert benefit.best_rank == 4 and benefit.combined_speed == pytest.approx(1.7)
+    table[1, RankStatusField.UNHEALTHY] = Health.NOT_FINITE
+    benefit.update_ranks([3, 4, 7], table)
+    assert benefit.best_rank == 7
+
+
+def test_a_joining_rank_learns_that_averaging_has_stopped():
+    member = run(lambda _: 1000)
+    joining = AveragingBenefit(may_keep_replicas=True, may_stop=True)
+    joining.load_state_dict(json.loads(json.dumps(member.state_dict())))
+    assert vars(joining) == vars(member)
