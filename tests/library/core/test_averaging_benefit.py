@@ -7,10 +7,13 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import pytest
+import torch
 
-from lasgd.library.core.averaging_benefit import AveragingBenefit, expected_speedup
+from lasgd.library.core.algorithm_requests import AllReduceResult
+from lasgd.library.core.averaging_benefit import AveragingBenefit, LinkEstimate, expected_speedup
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
 
 RUN_S = 100
 
@@ -29,13 +32,14 @@ def run(
     run_s: int = RUN_S,
     has_budget: bool = True,
     is_auto: bool = True,
+    payload_s: float = 1.0,
 ) -> AveragingBenefit:
     """Runs one round per second. `transfer_s` maps the time to the speed of the link."""
     benefit = AveragingBenefit(may_keep_replicas=is_auto, may_stop=True)
     for second in range(1, run_s + 1):
         benefit.update_ranks(range(len(speeds)), status(speeds, second))
         progress = second / run_s if has_budget else None
-        benefit.update_link(transfer_s(second), 1.0, second, progress)
+        benefit.update_link(LinkEstimate(1.0, transfer_s(second), payload_s), second, progress)
     return benefit
 
 
@@ -57,6 +61,39 @@ def test_a_longer_run_averages_on_the_same_link():
 
 def test_a_temporary_drop_of_the_link_decides_nothing():
     assert not run(lambda second: 5000 if 10 < second < 45 else 40).keeps_replicas
+
+
+def test_short_payloads_need_many_rounds_to_confirm_a_slow_link():
+    assert not run(lambda _: 1e5, payload_s=0.05).keeps_replicas
+    assert run(lambda _: 1e5, payload_s=0.05, run_s=3 * RUN_S).has_stopped
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_jitter_on_a_fast_link_never_stops_averaging(seed):
+    generator = np.random.default_rng(seed)
+    state = SharedRunState(
+        2,
+        4000,
+        fragments="auto",
+        min_fragments=4,
+        wire="auto",
+        model_size=(10**8, 4),
+        weights_by_speed=True,
+    )
+    elapsed_s = 0.0
+    round_s = 0.0
+    while state.end is None:
+        table = np.zeros((2, HEADER_COLUMNS))
+        table[:, : len(RankStatusField)] = status((1, 1), elapsed_s)
+        table[:, RankStatusField.WEIGHT] = 1
+        table[:, RankStatusField.ELAPSED_S] = elapsed_s
+        table[:, RankStatusField.FRAGMENTS] = state.fragments
+        table[:, RankStatusField.ROUND_S] = round_s
+        load = state.round_format.controller.size_ratio(state.codec) / state.fragments
+        round_s = 4.0 * load + generator.exponential(0.1)
+        elapsed_s += max(0.1, round_s)
+        state.agree(AllReduceResult(None, torch.from_numpy(table)))
+    assert not state.keeps_replicas
 
 
 def test_a_short_run_of_a_small_model_ends_with_an_average():

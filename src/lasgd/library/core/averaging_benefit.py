@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import numpy as np
 
-from lasgd.library.common.protocol import Amount, Count, Rank
+from lasgd.library.common.protocol import Amount, Rank
+from lasgd.library.core.communication_controller import MIN_TRIAL_INTERVAL
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import samples_per_s_by_rank
 
@@ -32,17 +33,21 @@ TRANSFERS_SCALE = 0.3
 """It was fitted to the losses of a small transformer on four ranks (docs/results/slow_links.md)."""
 
 MIN_SPEEDUP = 0.9
-ROUNDS_BEFORE_STOP = 3
 MAX_PROGRESS_TO_STOP = 0.5
-"""Averaging stops once the speedup has been below the minimum for this many rounds in a row. Later
-in a run, too few steps are left to gain from that."""
+"""Averaging stops below this speedup, unless too few steps are left to gain from that."""
 
 MIN_FINAL_TRANSFERS = 0.25
 """Below this T, a replica is better than the mean that sparse rounds have built."""
 
 MIN_TRANSFER_S = 30.0
-"""Neither decision is made unless the model takes this long to travel. Estimates of shorter times
-are unreliable on a busy machine."""
+"""Neither decision is made unless the model takes this long to travel."""
+
+LONG_PAYLOAD_S = 2.0
+MIN_CONFIRMING_ROUNDS = 3
+MAX_CONFIRMING_ROUNDS = 2 * MIN_TRIAL_INTERVAL
+"""Jitter can look like a slow link, so rounds must confirm it. If their payloads take t seconds,
+that needs (LONG_PAYLOAD_S / t)^2 rounds, within these limits. The upper one includes a change of
+the sparsity, which would correct a wrong estimate."""
 
 
 def expected_speedup(ranks: float, transfers: float) -> float:
@@ -58,6 +63,17 @@ def expected_speedup(ranks: float, transfers: float) -> float:
     return ranks / (1 + x + x * x)
 
 
+class LinkEstimate(NamedTuple):
+    """What the latest round says about the link."""
+
+    interval_s: float
+    """The time since the previous round."""
+    transfer_s: float
+    """The time in which the link carries the uncompressed model."""
+    payload_s: float
+    """The time in which it carries a round's payload, or 0 if the controller is changing that."""
+
+
 class BenefitState(TypedDict):
     """The attributes of an `AveragingBenefit` that a joining rank receives."""
 
@@ -68,7 +84,7 @@ class BenefitState(TypedDict):
     transfers: Amount | None
     _measured_s: Amount
     _measured_transfers: Amount
-    _low_rounds: Count
+    _confirmation: Amount
 
 
 class AveragingBenefit:
@@ -77,7 +93,7 @@ class AveragingBenefit:
     def __init__(self, may_keep_replicas: bool, may_stop: bool):
         """`may_stop` requires that the optimizers follow `SharedRunState.local_scaling`."""
         self._may_keep_replicas = may_keep_replicas
-        self._may_stop = may_stop and may_keep_replicas
+        self._may_stop = may_stop
         self.has_stopped = False
         """Whether the ranks have stopped averaging. This is final, also for a resumed run."""
         self.keeps_replicas = False
@@ -90,7 +106,7 @@ class AveragingBenefit:
         """T for the whole budget, or for the run so far if it has none. None until it is known."""
         self._measured_s = 0.0
         self._measured_transfers = 0.0
-        self._low_rounds = 0
+        self._confirmation = 0.0  # the link counts as slow from 1 on
 
     @property
     def speedup(self) -> float | None:
@@ -111,41 +127,39 @@ class AveragingBenefit:
         highest = max(speeds)
         self.combined_speed = math.fsum(each / highest if each > 0 else 1.0 for each in speeds)
 
-    def skip_link(self) -> None:
-        """Replaces `update_link` after a round that says nothing about a link between machines."""
+    def doubt_link(self) -> None:
+        """Replaces `update_link` after a round that has not measured a link between hosts."""
+        self._confirmation = 0.0
         self.keeps_replicas = self.has_stopped
 
-    def update_link(
-        self, transfer_s: float, interval_s: float, elapsed_s: float, progress: float | None
-    ) -> None:
+    def update_link(self, link: LinkEstimate, elapsed_s: float, progress: float | None) -> None:
         """Counts a round, and makes both decisions.
 
-        Args:
-            transfer_s: The time in which the link currently carries the uncompressed model.
-            interval_s: The time since the previous round.
-            elapsed_s: The time since the start of the run.
-            progress: The used fraction of the budget, or None if the run has no budget.
+        `progress` is the used fraction of the budget, or None if the run has no budget.
         """
         # The average over the run keeps a temporary drop of the link from deciding anything.
-        self._measured_s += interval_s
-        self._measured_transfers += interval_s / transfer_s
+        self._measured_s += link.interval_s
+        self._measured_transfers += link.interval_s / link.transfer_s
         if not self._measured_transfers:
             return
         mean_transfer_s = self._measured_s / self._measured_transfers
         transfers_so_far = elapsed_s / mean_transfer_s
         self.transfers = transfers_so_far / progress if progress else transfers_so_far
-        if not self._may_keep_replicas or self.has_stopped:
+
+        if not self._may_keep_replicas or mean_transfer_s < MIN_TRANSFER_S:
+            self.doubt_link()
+            return
+        if link.payload_s:
+            share = link.payload_s / LONG_PAYLOAD_S
+            share = min(share * share, 1 / MIN_CONFIRMING_ROUNDS)
+            self._confirmation += max(share, 1 / MAX_CONFIRMING_ROUNDS)
+        if self._confirmation < 1 or self.has_stopped:
             return
 
-        is_slow = mean_transfer_s >= MIN_TRANSFER_S
-        self.keeps_replicas = is_slow and transfers_so_far < MIN_FINAL_TRANSFERS
-        is_early = bool(progress) and progress < MAX_PROGRESS_TO_STOP
+        self.keeps_replicas = transfers_so_far < MIN_FINAL_TRANSFERS
+        is_early = progress is not None and 0 < progress < MAX_PROGRESS_TO_STOP
         is_useless = expected_speedup(self.combined_speed, self.transfers) < MIN_SPEEDUP
-        if self._may_stop and is_slow and is_early and is_useless:
-            self._low_rounds += 1
-        else:
-            self._low_rounds = 0
-        if self._low_rounds >= ROUNDS_BEFORE_STOP:
+        if self._may_stop and is_early and is_useless:
             self.stop()
 
     def stop(self) -> None:

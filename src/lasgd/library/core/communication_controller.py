@@ -78,6 +78,11 @@ FIRST_ROUND_BYTES = 2**10
 BURST_BYTES = 2**18
 """The payload of the first round, and the payload that rounds must carry without a pause before a
 dense format is tried. A rate limiter passes a short burst at full speed."""
+MAX_FIRST_LOAD = 2**-12
+"""The first round of a small model is smaller still. It must be all latency, also on a link that
+needs thousands of steps for the model."""
+MIN_MEASURED_STEPS = 0.25
+"""A sparse payload that takes less than this does not measure the link's rate."""
 MIN_TRIAL_INTERVAL = 64
 MAX_TRIAL_INTERVAL = 4096
 """The rounds between two trials of a denser format. Between wire formats it doubles with each
@@ -327,7 +332,21 @@ class CommunicationController:
             self.wire = "sparse"
             self.is_probing = True
             model_bytes = max(1, self._elements * self._itemsize)
-            self.index_bits = self._nearest_bits(FIRST_ROUND_BYTES / model_bytes)
+            load = min(FIRST_ROUND_BYTES / model_bytes, MAX_FIRST_LOAD)
+            self.index_bits = self._nearest_bits(load)
+
+    @property
+    def is_load_steady(self) -> bool:
+        """Whether the latest measured round had the load that is chosen for the next ones."""
+        return self.times.load == self.size_ratio(self.codec) / self.fragments
+
+    @property
+    def has_measured_transfer(self) -> bool:
+        """Whether `times.transfer` rests on rounds of the current format."""
+        times = self.times
+        if self.wire == "sparse":
+            return bool(times.fit) and times.transfer * times.load >= MIN_MEASURED_STEPS
+        return self.is_load_steady and times.rounds >= MIN_ROUNDS
 
     def size_ratio(self, codec: Codec | None) -> float:
         """Returns the size of the codec's output relative to its input."""

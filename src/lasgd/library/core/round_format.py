@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from lasgd.library.core.averaging_benefit import LinkEstimate
 from lasgd.library.core.codec_implementations import SparseCodec
 from lasgd.library.core.codecs import Codec, find_codec
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS, CommunicationController
@@ -138,14 +139,14 @@ class RoundFormat:
         cycle_steps = max(self.controller.fragments * steps_per_round, self.cycle_s(codec, 1.0))
         return min(cycle_steps / UNSENT_LIFETIME_STEPS, MAX_DECAY_PER_TURN / codec.sparsity)
 
-    def transfer_s(self, step_s: float) -> float | None:
-        """Returns the seconds in which the link carries the uncompressed model.
-
-        Returns None within one host, and while the link is still being probed.
-        """
-        if self._is_local or self.controller.is_probing or not step_s:
+    def link_estimate(self, interval_s: float, step_s: float) -> LinkEstimate | None:
+        """Describes the link between the hosts, or returns None if there is no measurement."""
+        controller = self.controller
+        if self._is_local or not step_s or not controller.has_measured_transfer:
             return None
-        return max(1.0, self.controller.times.transfer) * step_s
+        transfer_s = max(1.0, controller.times.transfer) * step_s
+        payload_s = transfer_s * controller.times.load if controller.is_load_steady else 0.0
+        return LinkEstimate(interval_s, transfer_s, payload_s)
 
     # After a round
 

@@ -290,12 +290,12 @@ class SharedRunState:
         if self.end is not None:  # the kind of end and its leader are final
             return
         self.benefit.update_ranks(self.members, table)
-        transfer_s = self.round_format.transfer_s(self.pace.step_s)
-        if transfer_s is None:
-            self.benefit.skip_link()
-            return
-        progress = None if self.budget.is_unlimited else self.progress
-        self.benefit.update_link(transfer_s, interval_s, self.elapsed_s, progress)
+        link = self.round_format.link_estimate(interval_s, self.pace.step_s)
+        if link is None:
+            self.benefit.doubt_link()
+        else:
+            progress = None if self.budget.is_unlimited else self.progress
+            self.benefit.update_link(link, self.elapsed_s, progress)
 
     def _plan_survey(self, table: np.ndarray) -> None:
         # Ranks that are recovering or lack the latest mean need ordinary rounds first. Those that

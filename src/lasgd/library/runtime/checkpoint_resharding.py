@@ -229,7 +229,8 @@ class _ShardAverage:
         replica.add_(averaging.get("residual", torch.zeros(())).cpu())
         if not is_healthy(shard, self._layout.names(self._model)):
             return False
-        if is_outlier(replica, saved_mean, self._layout):
+        follows_mean = not averaging.get("has_stopped_averaging")
+        if follows_mean and is_outlier(replica, saved_mean, self._layout):
             return False
 
         # Unlike a sum divided at the end, a running mean is exact if all replicas are equal.

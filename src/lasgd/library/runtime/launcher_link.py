@@ -6,7 +6,6 @@ import contextlib
 import logging
 from pathlib import Path
 
-from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import announce_process
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -39,8 +38,8 @@ class LauncherLink(RuntimeComponent):
         speedup = run_state.speedup
         if speedup is not None and self._runtime.rank == run_state.leader:
             logging.getLogger("lasgd.speedup").warning(
-                f"{format_count(run_state.world_size, 'rank')} have learned an estimated "
-                f"{speedup:.1f} times as fast as the fastest one would alone"
+                f"Judging by their speeds and their links, the {run_state.world_size} ranks have "
+                f"learned up to {speedup:.1f} times as fast as the fastest one would alone"
             )
 
     def close(self) -> None:

@@ -229,7 +229,7 @@ class AveragingStateSaver:
             latest_mean = replica.parameters()
         self._wait_broadcast(latest_mean)
         state = state | {"latest_mean": latest_mean}
-        can_compare = is_complete and has_mean
+        can_compare = is_complete and has_mean and not state["has_stopped_averaging"]
         if can_compare and is_outlier(replica.parameters(), latest_mean, replica.layout):
             state["is_recovering"] = True  # the rank adopts the mean of the others
         return state

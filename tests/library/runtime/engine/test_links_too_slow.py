@@ -24,6 +24,8 @@ STEP_S = (0.8, 0.4)
 """The faster machine is not the first, which is usually the leader."""
 TOO_SLOW = 2e3
 """The bytes per second at which the model takes three times as long as the run."""
+LOST_STEPS = 70
+"""Momentum takes ten steps to build up, and steps are short until the link has been measured."""
 
 
 class Ending(NamedTuple):
@@ -67,7 +69,7 @@ def train(
             if shards is not None and averaging.checkpoint_due and machine.index not in shards:
                 state = {"model": model.state_dict(), "averaging": averaging.state_dict()}
                 shards[machine.index] = copy.deepcopy(state)
-            if step == 80:
+            if step == 85:
                 mean_was_own = torch.equal(averaging.mean_weights()["weight"], model.weight)
             if step == 90 and writes:
                 model.weight.data.fill_(100.0 * machine.index)
@@ -85,8 +87,7 @@ def count(warnings: list[str], text: str) -> int:
 def test_the_ranks_stop_averaging_and_the_fastest_one_leads_with_the_model_of_one_machine():
     results = train()
     slow, fast = results.values[0], results.values[1]
-    # Momentum takes ten steps to build up, and the link takes some more to be measured.
-    assert STEP * (fast.steps - 35) < fast.weight.mean() < STEP * fast.steps
+    assert STEP * (fast.steps - LOST_STEPS) < fast.weight.mean() < STEP * fast.steps
     assert fast.momenta[0] == 0.5 and fast.momenta[-1] == 0.9
     assert fast.is_leader and not slow.is_leader
     assert fast.mean_was_own
@@ -122,7 +123,7 @@ def test_a_write_stays_on_its_rank_once_averaging_has_stopped():
 @pytest.mark.slow
 def test_a_rank_that_has_missed_rounds_keeps_what_it_has_learned_alone():
     fast = train(faults=[Fault("partition", (1,), 50.0, 20.0)]).values[1]
-    assert STEP * (fast.steps - 35) < fast.weight.mean() < STEP * fast.steps
+    assert STEP * (fast.steps - LOST_STEPS) < fast.weight.mean() < STEP * fast.steps
 
 
 @pytest.mark.slow
@@ -137,3 +138,24 @@ def test_a_run_that_resumes_on_a_fast_link_does_not_amplify_the_steps_taken_alon
 
     resharded = train(bytes_per_s=1e9, shards=shards, step_s=(0.4,) * 3).values
     assert all(set(ending.momenta) == {0.9} for ending in resharded.values())
+
+
+@pytest.mark.slow
+def test_adam_moves_as_far_in_sparse_rounds_as_in_dense_ones():
+    def moved(wire: str) -> float:
+        def script(machine: Machine) -> float:
+            weights = nn.ParameterList([torch.zeros(32, 32)])
+            optimizer = torch.optim.Adam(weights.parameters(), lr=LR)
+            config = lasgd.AveragingConfig(wire=wire)
+            averaging = lasgd.attach(weights, optimizer, samples=600, batch_size=1, config=config)
+            for _ in averaging.batches(range(1000)):
+                machine.compute()
+                weights[0].grad = -torch.ones(32, 32)
+                optimizer.step()
+            averaging.finish()
+            return weights[0].mean().item()
+
+        return run_script(script, (0.4,) * 4).values[0]
+
+    # The decay and the steps that are still unsent at the end cost a little.
+    assert 0.75 < moved("sparse") / moved("fp32") < 1.05

@@ -122,3 +122,28 @@ def test_closed_it_leaves_the_optimizer_alone():
     assert torch.equal(
         stepped(weight, optimizer), stepped(*made(torch.optim.SGD, lr=0.1, momentum=0.9))
     )
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "dtype", "gain"),
+    [
+        (torch.optim.AdamW, {}, torch.float32, 1.75),
+        (torch.optim.AdamW, {}, torch.bfloat16, 1.0),
+        (torch.optim.Muon, {}, torch.float32, 1.0),
+        (torch.optim.SGD, {"momentum": 0.9}, torch.float32, 1.0),
+    ],
+)
+def test_sparse_rounds_shorten_only_adams_steps_and_by_their_extra_gain(kind, options, dtype, gain):
+    def local_lr(is_sparse: bool) -> tuple[float, float]:
+        weight = torch.nn.Parameter(torch.ones(2, 2, dtype=dtype))
+        weight.grad = torch.ones_like(weight)
+        optimizer, lrs = kind([weight], lr=0.1, **options), []
+        scaling = LocalScaling(4, is_sparse=is_sparse)
+        override = HyperparameterOverride([optimizer], lambda: scaling, outer_momentum=0.65)
+        optimizer.register_step_pre_hook(lambda *_: lrs.append(optimizer.param_groups[0]["lr"]))
+        optimizer.step()
+        return lrs[0], override.extra_gain()
+
+    dense_lr, dense_gain = local_lr(is_sparse=False)
+    assert dense_gain == 1.0
+    assert local_lr(is_sparse=True) == pytest.approx((dense_lr / gain, gain))
