@@ -126,6 +126,10 @@ class Replica:
         self.write_rounds = WriteRounds(self.store, self.recovery, self._copy_schedule, counters)
         self.fences.after_training()  # orders the communicator's first read after all of this
 
+    def replace_hooks(self, **hooks: Any) -> None:
+        """Replaces some of the `ReplicaHooks` that rounds call. Call it before the first round."""
+        self.hooks = replace(self.hooks, **hooks)
+
     # 1. Snapshot
 
     def next_fragment(self, fragments: int) -> ModelFragment:
