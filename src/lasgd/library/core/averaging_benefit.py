@@ -115,6 +115,12 @@ class AveragingBenefit:
             return None
         return expected_speedup(self.combined_speed, self.transfers)
 
+    @property
+    def is_useless(self) -> bool:
+        """Whether the link is known to be too slow for any speedup."""
+        speedup = self.speedup
+        return self._confirmation >= 1 and speedup is not None and speedup < MIN_SPEEDUP
+
     def update_ranks(self, members: Sequence[int], table: np.ndarray) -> None:
         """Finds the best rank and the combined speed in a round's status `table`."""
         is_healthy = table[:, RankStatusField.UNHEALTHY] == 0
@@ -146,20 +152,19 @@ class AveragingBenefit:
         transfers_so_far = elapsed_s / mean_transfer_s
         self.transfers = transfers_so_far / progress if progress else transfers_so_far
 
-        if not self._may_keep_replicas or mean_transfer_s < MIN_TRANSFER_S:
+        if mean_transfer_s < MIN_TRANSFER_S:
             self.doubt_link()
             return
         if link.payload_s:
             share = link.payload_s / LONG_PAYLOAD_S
             share = min(share * share, 1 / MIN_CONFIRMING_ROUNDS)
             self._confirmation += max(share, 1 / MAX_CONFIRMING_ROUNDS)
-        if self._confirmation < 1 or self.has_stopped:
+        if self._confirmation < 1 or self.has_stopped or not self._may_keep_replicas:
             return
 
         self.keeps_replicas = transfers_so_far < MIN_FINAL_TRANSFERS
         is_early = progress is not None and 0 < progress < MAX_PROGRESS_TO_STOP
-        is_useless = expected_speedup(self.combined_speed, self.transfers) < MIN_SPEEDUP
-        if self._may_stop and is_early and is_useless:
+        if self._may_stop and is_early and self.is_useless:
             self.stop()
 
     def stop(self) -> None:

@@ -5,13 +5,8 @@ from __future__ import annotations
 import logging
 
 from lasgd.library.common.errors import format_count
-from lasgd.library.core.averaging_benefit import MIN_SPEEDUP
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
-
-ROUNDS_BEFORE_WARNING = 10
-"""A run that keeps averaging is warned once it has looked slower than one machine for this many
-rounds in a row."""
 
 _ADVICE = "Train for longer, train fewer parameters (as with LoRA), or use one machine"
 
@@ -23,7 +18,7 @@ class RoundWarnings:
         self._rank = rank
         self._run_state = run_state
         self._lifecycle = lifecycle
-        self._low_forecasts = 0  # consecutive rounds that have predicted no speedup
+        self._has_reported_link = False
         self._has_reported_stop = False
         self._reported_writes: set[str] = set()
 
@@ -64,22 +59,15 @@ class RoundWarnings:
         )
 
     def _warn_if_link_too_slow(self) -> None:
-        if self._low_forecasts >= ROUNDS_BEFORE_WARNING:  # the warning has been logged
-            return
-        run_state = self._run_state
-        benefit = run_state.benefit
+        benefit = self._run_state.benefit
         # Without a budget, the run may still become long enough.
-        is_known = run_state.wire == "sparse" and not run_state.budget.is_unlimited
-        if not is_known or benefit.speedup is None or benefit.speedup >= MIN_SPEEDUP:
-            self._low_forecasts = 0
+        if self._has_reported_link or self._run_state.budget.is_unlimited or not benefit.is_useless:
             return
-        self._low_forecasts += 1
-        if self._low_forecasts == ROUNDS_BEFORE_WARNING:
-            self._warn_on_lowest_rank(
-                f"the links can carry only {benefit.transfers:.0%} of the model's bytes during "
-                f"this run, so the final model may be worse than that of one machine alone. "
-                f"{_ADVICE}"
-            )
+        self._has_reported_link = True
+        self._warn_on_lowest_rank(
+            f"the links can carry only {benefit.transfers:.0%} of the model's bytes during this "
+            f"run, so the final model may be worse than that of one machine alone. {_ADVICE}"
+        )
 
     def _warn_on_lowest_rank(self, message: str) -> None:
         # All ranks derive the same warning from the shared run state.
