@@ -59,7 +59,7 @@ def compare_with_cpu(rank: Rank) -> Measurements:
     """Takes the same steps on the device and on the CPU, without lasgd."""
     updates = []
     for device in (rank.device, devices.CPU):
-        job = _Classifier(device, seed=0)
+        job = _Classifier(device)
         before = _flat_weights(job.model)
         for _ in range(5):
             job.step()
@@ -94,7 +94,7 @@ def average_known_updates(rank: Rank) -> Measurements:
 
 def train_together(rank: Rank, precision: str = "float32", **config: Any) -> Measurements:
     """Trains a classifier with the options `config`. Only rank 0 uses the `precision`."""
-    job = _Classifier(rank.device, rank.number, precision if rank.number == 0 else "float32")
+    job = _Classifier(rank.device, precision if rank.number == 0 else "float32")
     first_loss = job.loss()
     _train(rank, _attach(job.model, job.optimizer, config), job.step)
     return {"digest": _digest(job.model), "losses": [first_loss, job.loss()]}
@@ -103,12 +103,12 @@ def train_together(rank: Rank, precision: str = "float32", **config: Any) -> Mea
 def resume_on_other_device(rank: Rank) -> Measurements:
     """Stops a run, and resumes it after the two ranks have swapped their devices."""
     folder = rank.folder / f"run-{rank.number}"
-    job = _Classifier(rank.device, rank.number)
+    job = _Classifier(rank.device)
     first_loss = job.loss()
     _train(rank, _attach(job.model, job.optimizer, {}, run=folder), job.step, final_average=False)
 
     other_device = devices.CPU if rank.number == 0 else rank.tested_device
-    job = _Classifier(other_device, rank.number)
+    job = _Classifier(other_device)
     averaging = _attach(job.model, job.optimizer, {}, run=folder)
     restored_loss = job.loss()
     _train(rank, averaging, job.step)
@@ -210,9 +210,12 @@ def _digest(model: nn.Module) -> str:
 
 
 class _Classifier:
-    """A small convolutional network that memorizes one batch. `seed` selects that batch."""
+    """A small convolutional network that memorizes one batch.
 
-    def __init__(self, device: torch.device, seed: int, precision: str = "float32"):
+    Both ranks have the same batch, because the slower one counts less in the mean.
+    """
+
+    def __init__(self, device: torch.device, precision: str = "float32"):
         torch.manual_seed(0)
         self.model = nn.Sequential(
             nn.Conv2d(2, 8, 3),
@@ -222,7 +225,7 @@ class _Classifier:
             nn.Tanh(),
             nn.Linear(128, 10),
         ).to(device)
-        torch.manual_seed(1 + seed)
+        torch.manual_seed(1)
         self._inputs = torch.randn(BATCH_SIZE, 2, 8, 8).to(device)
         self._labels = torch.randint(10, (BATCH_SIZE,)).to(device)
 
