@@ -40,12 +40,9 @@ def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
     out = tmp_path / "runs" / "mine"
     found = raise_any(run_attached(3, "lasgd", loop, samples=60, run=out))
     run = read_run(out)
-    assert (run.status, run.error, run.replicas_identical, run.notes) == (
-        "finished",
-        None,
-        True,
-        [],
-    )
+    assert (run.status, run.error, run.replicas_identical) == ("finished", None, True)
+    # Checkpoints are milliseconds apart in this run, which a disk need not keep up with.
+    assert [note for note in run.notes if "the disk is still busy" not in note] == []
     assert [rank.local_steps for rank in run.ranks] == [
         averaging.runtime.counters.local_steps for _, averaging in found
     ]
