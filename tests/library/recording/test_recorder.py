@@ -172,9 +172,8 @@ def test_a_failed_exchange_at_the_end_keeps_the_other_results(
     raise_any(run_attached(2, "lasgd", until_finished, samples=20, run=tmp_path))
     run = read_run(tmp_path)
     assert (run.status, run.replicas_identical, run.world_size) == ("finished", identical, 2)
-    assert run.notes[0].startswith(f"rank 0: {warning}") and run.notes[0].endswith(
-        "the link is too slow"
-    )
+    note = next(note for note in run.notes if "the disk is still busy" not in note)
+    assert note.startswith(f"rank 0: {warning}") and note.endswith("the link is too slow")
     assert {event["pid"] for event in read_chrome_trace(tmp_path / "timeline.json.gz")} == {0}
     assert (tmp_path / "model.safetensors").exists()
 
