@@ -10,6 +10,9 @@ link and batch sizes in proportion to the speeds, so it trains on as many sample
 The learning rate is tuned by factors of two with the first seed, separately for one machine and for
 each total speed of DDP. lasgd gets that of DDP. Stored runs are not repeated, so delete the result
 when the algorithm changes.
+
+The group `alone` trains one machine for shorter and longer times, which turns a loss into a
+speedup. The group `rival` tunes shared/decoupled_diloco.py, and shortens lasgd's runs to match it.
 """
 
 from __future__ import annotations
@@ -32,56 +35,55 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.library.common.errors import format_count
-from shared import small_images, stored_runs
-from shared.development_runs import Cluster, train_lasgd, train_synchronously
+from shared import decoupled_diloco, small_images, stored_runs
+from shared.coordinate_search import Settings, search
+from shared.development_clusters import (
+    CLUSTERS,
+    EQUAL,
+    MANY,
+    UNEQUAL,
+    UNEQUAL_AND_THIN,
+    WITH_RIVAL,
+    WITHOUT_SLOWEST,
+    Cluster,
+    reference_speed,
+)
+from shared.development_runs import train_lasgd, train_synchronously
+from shared.development_speedups import DURATIONS, SEEDS, scaled_name, speedup_over_rival
 from shared.development_tasks import IMAGE_TASKS, NAMES, TUNED_ON, Task, find_task
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns
 
-SEEDS = (0, 1, 2)
 QUICK_STEPS = 12
 MAX_LR_CHANGES = 4
+RIVAL_SEARCH_PASSES = 2
 
-UNEQUAL = {
-    "1, 1/4, 1/4, 1/4": Cluster((1, 0.25, 0.25, 0.25)),
-    "1, 1/10, 1/10, 1/10": Cluster((1, 0.1, 0.1, 0.1)),
-    "1, 1/2, 1/4": Cluster((1, 0.5, 0.25)),
-    "1, 1/4, 1/4, 1/4, swapped": Cluster((1, 0.25, 0.25, 0.25), swaps=True),
+CLUSTER_GROUPS = {
+    "speeds": UNEQUAL,
+    "fewer": WITHOUT_SLOWEST,
+    "links": EQUAL,
+    "both": UNEQUAL_AND_THIN,
+    "many": MANY,
 }
-WITHOUT_SLOWEST = {
-    f"{name} without the slowest": Cluster(cluster.speeds[:-1])
-    for name, cluster in UNEQUAL.items()
-    if not cluster.swaps
-}
-THIN = {f"4 ranks, D = {delay:,}": Cluster((1,) * 4, delay) for delay in (400, 1600, 10_000)}
-UNEQUAL_AND_THIN = {
-    f"{name}, D = {delay:,}": replace(UNEQUAL[name], delay=delay)
-    for name in ("1, 1/4, 1/4, 1/4", "1, 1/10, 1/10, 1/10")
-    for delay in (400, 1600)
-}
-CLUSTERS = UNEQUAL | THIN | UNEQUAL_AND_THIN
-GROUPS = {"speeds": UNEQUAL, "fewer": WITHOUT_SLOWEST, "links": THIN, "both": UNEQUAL_AND_THIN}
+GROUPS = [*CLUSTER_GROUPS, "alone", "rival"]
 MAX_PERCENT_ABOVE_DDP = {
-    **dict.fromkeys(UNEQUAL, 2.0),
+    **dict.fromkeys([*UNEQUAL, "4 ranks"], 2.0),
     "4 ranks, D = 400": 3.5,
     "4 ranks, D = 1,600": 8.0,
+    "16 ranks, D = 400": 6.0,
 }
-
-
-def reference_speed(name: str) -> float:
-    """Returns the total speed of the DDP run that gives a cluster its learning rate."""
-    cluster = CLUSTERS[name.removesuffix(" without the slowest")]
-    return round(sum(cluster.speeds), 6)
+MIN_SPEEDUP_OVER_RIVAL = 1.5
 
 
 # Measuring
 
 
 @functools.cache
-def _task(name: str, images: Path | None, is_quick: bool) -> Task:
+def _task(name: str, images: Path | None, is_quick: bool, duration: float) -> Task:
     torch.set_num_threads(1)
     task = find_task(name, images)
-    return replace(task, steps=QUICK_STEPS) if is_quick else task
+    steps = QUICK_STEPS if is_quick else task.steps
+    return replace(task, steps=round(duration * steps))
 
 
 def _train(task: Callable[[], Task], function: Callable[..., float], *arguments: Any) -> float:
@@ -91,9 +93,17 @@ def _train(task: Callable[[], Task], function: Callable[..., float], *arguments:
 class TaskRuns:
     """Adds the runs of one task to the stored ones."""
 
-    def __init__(self, name: str, task: Callable[[], Task], stored: StoredRuns, pool: Executor):
-        self._name = name
-        self._task = task
+    def __init__(
+        self,
+        name: str,
+        task: Callable[[float], Task],
+        stored: StoredRuns,
+        pool: Executor,
+        duration: float = 1,
+    ):
+        """`task(duration)` returns the task with that many times its usual steps."""
+        self._name = scaled_name(name, duration)
+        self._task = partial(task, duration)
         self._stored = stored
         self._pool = pool
 
@@ -110,11 +120,40 @@ class TaskRuns:
             runs[name] = partial(self._record, train_lasgd, cluster, lr, seed)
         self._stored.measure(runs)
 
+    def measure_rival(self, label: str, seed: int) -> None:
+        """Tunes the rival on a cluster with the first seed, and then trains it with `seed`."""
+        lr = self._tuned_lr(reference_speed(label))
+        train = partial(self._rival, CLUSTERS[label], lr)
+
+        def trial_name(settings: Settings) -> str:
+            values = " ".join(f"{name}={value:g}" for name, value in settings.items())
+            return f"{self._name} | rival on {label} | {values}"
+
+        def trial_loss(settings: Settings) -> float:
+            return self._loss(trial_name(settings), partial(train, settings, SEEDS[0]))
+
+        best = decoupled_diloco.START
+        for _ in range(RIVAL_SEARCH_PASSES):
+            best = search(trial_loss, best, decoupled_diloco.VALUES)
+        run = partial(train, best, seed)
+        if seed == SEEDS[0]:
+            run = self._stored.runs[trial_name(best)].copy
+        self._stored.measure({f"{self._name} | rival on {label} | {seed}": run})
+
+    def _rival(self, cluster: Cluster, lr: float, settings: Settings, seed: int) -> dict[str, Any]:
+        train = partial(decoupled_diloco.train_decoupled_diloco, settings=settings)
+        return self._record(train, cluster, lr, seed) | {"settings": settings}
+
     def _record(
         self, function: Callable[..., float], ranks: Cluster | float, lr: float, seed: int
     ) -> dict[str, Any]:
         loss = self._pool.submit(_train, self._task, function, ranks, lr, seed).result()
         return {"loss": loss if math.isfinite(loss) else None, "lr": lr}
+
+    def _loss(self, name: str, trial: Callable[[], dict[str, Any]]) -> float:
+        """Returns the loss of a tuning trial, which is run unless it is stored."""
+        self._stored.measure({name: trial}, keep=True)
+        return self._stored.runs[name]["loss"] or math.inf
 
     def _synchronous(self, speed: float, lr: float, seed: int) -> dict[str, Any]:
         if seed == SEEDS[0]:
@@ -125,10 +164,8 @@ class TaskRuns:
         return f"{self._name} | DDP {speed:g} | lr {lr:g}"
 
     def _trial_loss(self, speed: float, lr: float) -> float:
-        name = self._trial_name(speed, lr)
         trial = partial(self._record, train_synchronously, speed, lr, SEEDS[0])
-        self._stored.measure({name: trial}, keep=True)
-        return self._stored.runs[name]["loss"] or math.inf
+        return self._loss(self._trial_name(speed, lr), trial)
 
     def _tuned_lr(self, speed: float) -> float:
         """Doubles or halves the learning rate for as long as the loss improves."""
@@ -140,6 +177,22 @@ class TaskRuns:
                 break
             lr *= factor
         return lr
+
+
+def measure_task(runs_for: Callable[[float], TaskRuns], groups: Sequence[str], seed: int) -> None:
+    """Adds the `groups` of one task. `runs_for` takes a multiple of its usual steps."""
+    clusters = {}
+    for group in groups:
+        clusters |= CLUSTER_GROUPS.get(group, {})
+    runs_for(1).measure(clusters, seed)
+    if "alone" in groups:
+        for duration in DURATIONS:
+            runs_for(duration).measure({}, seed)
+    if "rival" in groups:
+        for label in WITH_RIVAL:
+            runs_for(1).measure_rival(label, seed)
+        for duration in (0.5, 1):
+            runs_for(duration).measure({label: CLUSTERS[label] for label in WITH_RIVAL}, seed)
 
 
 # Bars
@@ -184,6 +237,11 @@ def bars(runs: Runs) -> Iterator[Bar]:
                 what = f"{task} ({seeds}), {label}: loss above {description}"
                 extremes = min(changes), max(changes)
                 yield Bar(what, statistics.fmean(changes), None, limit, " %", extremes)
+        for label in WITH_RIVAL:
+            speedup = speedup_over_rival(runs, task, label)
+            if speedup is not None:
+                what = f"{task}, {label}: speedup over the rival"
+                yield Bar(what, speedup.factor, at_least=MIN_SPEEDUP_OVER_RIVAL)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -192,11 +250,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     stored_runs.add_options(parser)
     parser.add_argument("--data", type=Path, help="CIFAR-10, without which image tasks are skipped")
     parser.add_argument("--tasks", nargs="+", choices=NAMES, default=NAMES)
-    parser.add_argument("--groups", nargs="+", choices=GROUPS, default=list(GROUPS))
+    parser.add_argument("--groups", nargs="+", choices=GROUPS, default=GROUPS)
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
     arguments = parser.parse_args(argv)
     names = [name for name in arguments.tasks if arguments.data or name not in IMAGE_TASKS]
-    clusters = {label: c for group in arguments.groups for label, c in GROUPS[group].items()}
     seeds = SEEDS[:1] if arguments.quick else arguments.seeds
     card = run_card({"quick": arguments.quick, "tuned_on": TUNED_ON}, seeds)
     stored = StoredRuns("development_set", arguments, card, bars)
@@ -211,7 +268,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         for seed in seeds:
             for name in names:
                 task = partial(_task, name, images, arguments.quick)
-                TaskRuns(name, task, stored, pool).measure(clusters, seed)
+                groups = arguments.groups
+                if name in IMAGE_TASKS:  # the rival does not average BatchNorm's statistics
+                    groups = [group for group in groups if group != "rival"]
+                measure_task(partial(TaskRuns, name, task, stored, pool), groups, seed)
     return stored.finish()
 
 

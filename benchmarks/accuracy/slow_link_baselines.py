@@ -30,14 +30,16 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import torch
 
 from shared import stored_runs
-from shared.baseline_tuning import BASELINES, Cluster, Settings
+from shared.baseline_tuning import BASELINES, VALUES, Cluster
 from shared.char_lm import CharTask
+from shared.coordinate_search import Settings, search
 from shared.paced_runs import MAX_STEP_RATIO, Plan, measure, train_lasgd
 from shared.reporting import Bar, make_parser, run_card
 from shared.slow_link_tables import CONDITIONS, TITLES, best_trial, speedup
 from shared.stored_runs import Runs, StoredRuns
 
 DELAY, SECONDS, SLOWDOWN, LASGD_SECONDS = 400, 80.0, 4, (20.0, 40.0, 80.0)
+MIN_SPEEDUP = 1.5
 
 
 def tune(
@@ -68,9 +70,8 @@ def tune(
 
     best = best_trial(stored.runs, entry, cluster.slowdown) or best_trial(stored.runs, entry, 1)
     start = best["settings"] if best else baseline.start
-    baseline.search(
-        loss_of, start, [name for name in names or start if name in start and name != "bits"]
-    )
+    varied = [name for name in names or start if name in start and name in VALUES]
+    search(loss_of, start, {name: VALUES[name] for name in varied})
 
 
 def run_entry(entry: str, condition: str, plan: Plan) -> dict[str, Any]:
@@ -105,7 +106,7 @@ def plans(
             )
         }
     baseline, waits_for = BASELINES[entry], 1 if is_balanced else slowdown
-    if baseline.train is None or (entry == "alone" and condition != "equal"):
+    if entry == "alone" and condition != "equal":
         return {}
     if (best := best_trial(runs, entry, waits_for)) is None and not arguments.quick:
         sys.exit(
@@ -123,11 +124,11 @@ def plans(
 def bars(runs: Runs) -> Iterator[Bar]:
     """Yields the bars. Those without runs are not measured."""
     for condition, title in CONDITIONS.items():
-        for entry, baseline in BASELINES.items():
-            if baseline.train is not None and (entry, condition) != ("alone", "balanced"):
+        for entry in BASELINES:
+            if (entry, condition) != ("alone", "balanced"):
                 factor, bound = speedup(runs, entry, condition)
                 what = f"{title}: speedup over {TITLES[entry]}" + (f", {bound}" if bound else "")
-                yield Bar(what, factor, at_least=1)
+                yield Bar(what, factor, at_least=MIN_SPEEDUP)
     slowest = max((run["step_ratio"] for run in runs.values() if "step_ratio" in run), default=None)
     yield Bar(
         "duration of a step relative to its padded duration, in the worst run",

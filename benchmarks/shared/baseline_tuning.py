@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import cycle
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -23,10 +22,8 @@ from lasgd.library.communication.transport.cost import ring_bytes_sent
 from peers.torchft_diloco import split_model
 from shared import paced_baselines
 from shared.char_lm import CharTask
-from shared.paced_baselines import averages_senders
+from shared.coordinate_search import Settings
 from shared.paced_runs import RANKS, PacedRank, Plan, parameter_count
-
-Settings = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -92,7 +89,7 @@ def fit_diloco(cluster: Cluster, settings: Settings) -> Settings:
     sizes = [
         sum(parameter.numel() for parameter in fragment.parameters()) for fragment in fragments
     ]
-    transfers = [cluster.all_reduce_steps(size, settings.get("bits", 32)) for size in sizes]
+    transfers = [cluster.all_reduce_steps(size) for size in sizes]
     period = max(1, round(settings["sync_every"] / len(fragments)))
     delay = min(period - 1, math.ceil(settings["overlap"] * max(transfers) / cluster.slowdown))
     steps, remaining = 0, cluster.budget_steps
@@ -161,17 +158,14 @@ def simulate_sparseloco(task: CharTask, settings: Settings, seed: int) -> nn.Mod
                 torch.stack([_flat(model) for model in models])
             )
             messages = {rank: codec.take(error, theta) for rank, error in enumerate(errors)}
-            codec.outer_step(theta, messages, settings["outer_lr"], averages_senders(settings))
+            codec.outer_step(theta, messages, settings["outer_lr"])
             for model in models:
                 vector_to_parameters(theta.clone(), model.parameters())
     return models[0]
 
 
 def simulate_diloco(task: CharTask, settings: Settings, seed: int) -> nn.Module:
-    """Computes what torchft's `DiLoCo` does.
-
-    Fewer `bits` only shorten the transfers, without rounding errors.
-    """
+    """Computes what torchft's `DiLoCo` does."""
     models = [task.model(seed) for _ in range(RANKS)]
     fragments = list(
         zip(*(split_model(model, settings["fragments"]) for model in models), strict=True)
@@ -197,28 +191,11 @@ def simulate_diloco(task: CharTask, settings: Settings, seed: int) -> nn.Module:
 class Baseline:
     """A method that lasgd is compared with, and the values that its tuning may try."""
 
-    train: Callable[[PacedRank], None] | None
-    """None if the method is only simulated."""
+    train: Callable[[PacedRank], None]
     fit: Callable[[Cluster, Settings], Settings]
     simulate: Callable[[CharTask, Settings, int], nn.Module]
     start: Settings
     """The settings at which the search begins, in the order in which it varies them."""
-
-    def search(
-        self, loss_of: Callable[[Settings], float], start: Settings, names: Sequence[str]
-    ) -> None:
-        """Moves each of `names` in turn along its values for as long as that lowers the loss."""
-        best, lowest = start, loss_of(start)
-        for name in names:
-            values, first = VALUES[name], best[name]
-            at = values.index(first)
-            for candidates in (values[at + 1 :], values[:at][::-1]):
-                for value in candidates:
-                    if not (loss := loss_of(best | {name: value})) < lowest:
-                        break
-                    best, lowest = best | {name: value}, loss
-                if best[name] != first:
-                    break
 
 
 VALUES: Mapping[str, Sequence[float]] = {
@@ -226,13 +203,11 @@ VALUES: Mapping[str, Sequence[float]] = {
     "beta1": (0.0, 0.5, 0.75, 0.9, 0.96),
     "batches": (1, 2, 4, 8, 16),
     "matrix_rank": (1, 2, 4, 8, 16),
-    "bits": (8, 16, 32),
     "sync_every": (1, 2, 4, 8, 15, 30, 60, 100, 200, 400, 800),
     "top_k": (4, 8, 16, 32, 64, 128, 256, 512),
     "error_decay": (0.5, 0.8, 0.9, 0.95, 1.0),
     "outer_lr": (0.3, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0, 5.6, 8.0),
     "outer_momentum": (0.0, 0.3, 0.6, 0.9),
-    "senders": (1,),
     "fragments": (1, 3, 6),
     "alpha": (0.0, 0.25, 0.5, 0.75, 1.0),
     "overlap": (0.0, 0.5, 1.0),
@@ -240,14 +215,6 @@ VALUES: Mapping[str, Sequence[float]] = {
 """The values of each setting. `overlap` is the share of DiLoCo's transfers during which the ranks
 keep training."""
 
-_DILOCO = {
-    "alpha": 0.5,
-    "sync_every": 400,
-    "outer_lr": 1.0,
-    "lr": 0.004,
-    "outer_momentum": 0.3,
-    "fragments": 6,
-}
 BASELINES = {
     "alone": Baseline(
         paced_baselines.train_alone, fit_alone, simulate_alone, {"lr": 0.004, "beta1": 0.9}
@@ -263,40 +230,26 @@ BASELINES = {
         fit_sparseloco,
         simulate_sparseloco,
         {
-            "lr": 0.006,
-            "sync_every": 15,
-            "top_k": 64,
-            "error_decay": 0.95,
-            "outer_lr": 1.0,
-            "beta1": 0.9,
-        },
-    ),
-    "sparseloco_senders": Baseline(
-        paced_baselines.train_sparseloco,
-        fit_sparseloco,
-        simulate_sparseloco,
-        # The search starts from the best settings of "sparseloco", with a smaller outer step.
-        {
             "outer_lr": 1.0,
             "lr": 0.009,
             "sync_every": 8,
             "top_k": 32,
             "error_decay": 0.95,
             "beta1": 0.9,
-            "senders": 1,
         },
     ),
     "diloco": Baseline(
         paced_baselines.train_diloco,
         fit_diloco,
         simulate_diloco,
-        _DILOCO | {"overlap": 1.0},
-    ),
-    "diloco_8bit": Baseline(
-        None,
-        fit_diloco,
-        simulate_diloco,
-        _DILOCO
-        | {"sync_every": 100, "outer_lr": 0.7, "outer_momentum": 0.6, "overlap": 1.0, "bits": 8},
+        {
+            "alpha": 0.5,
+            "sync_every": 400,
+            "outer_lr": 1.0,
+            "lr": 0.004,
+            "outer_momentum": 0.3,
+            "fragments": 6,
+            "overlap": 1.0,
+        },
     ),
 }

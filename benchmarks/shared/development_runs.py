@@ -20,6 +20,7 @@ from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms import registry
 from lasgd.library.core.outer_momentum import default_outer_settings
+from shared.development_clusters import Cluster
 from shared.development_tasks import Task, lr_factor
 from shared.virtual_training import TrainingLoop, train_simulated
 
@@ -28,18 +29,6 @@ STEP_S = 0.1
 JITTER = 0.05
 """The standard deviation of the logarithm of a step's duration. Without it, the steps of different
 ranks would keep ending at the same moment."""
-
-
-@dataclass(frozen=True)
-class Cluster:
-    """The ranks and the link of a run."""
-
-    speeds: tuple[float, ...]
-    """The speed of each rank, relative to the fastest."""
-    delay: float = 1.0
-    """The duration of an fp32 all-reduce of the model, in local steps of the fastest rank."""
-    swaps: bool = False
-    """Whether the ranks have the speeds in reverse order during the second half of the run."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +70,16 @@ def _initial_model(task: Task, seed: int) -> nn.Module:
     return task.model()
 
 
+def create_loops(task: Task, ranks: int, lr: float, seed: int) -> list[TrainingLoop]:
+    """Returns the training loops of ranks that have equal weights and different batches."""
+    model = _initial_model(task, seed)
+    loops = []
+    for rank in range(ranks):
+        replica = copy.deepcopy(model)
+        loops.append(_create_loop(task, replica, lr, task.batch_size, 1000 * seed + rank))
+    return loops
+
+
 def train_synchronously(task: Task, total_speed: float, lr: float, seed: int) -> float:
     """Returns the held-out loss of DDP on a free link, with batches in proportion to the speeds.
 
@@ -98,13 +97,8 @@ def train_synchronously(task: Task, total_speed: float, lr: float, seed: int) ->
 def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
     """Returns the held-out loss with the defaults of `lasgd.attach`, or infinity if it diverges."""
     ranks = len(cluster.speeds)
-    model = _initial_model(task, seed)
-    loops = []
-    for rank in range(ranks):
-        replica = copy.deepcopy(model)
-        loops.append(_create_loop(task, replica, lr, task.batch_size, 1000 * seed + rank))
-
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    loops = create_loops(task, ranks, lr, seed)
+    trained = [parameter for parameter in loops[0].model.parameters() if parameter.requires_grad]
     vector = ModelSize(sum(parameter.numel() for parameter in trained))
     all_reduced_bytes = 2 * (ranks - 1) / ranks * vector.nbytes
     settings = default_outer_settings(loops[0].param_groups, ranks, "auto")

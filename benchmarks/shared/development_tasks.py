@@ -22,6 +22,7 @@ from torch.nn import functional
 from torch.optim import Optimizer
 
 from shared import char_lm, small_images
+from shared.float32_muon import Float32Muon
 
 CONTEXT = char_lm.CONTEXT
 ALPHABET = 128
@@ -236,7 +237,7 @@ def _muon(model: nn.Module, lr: float) -> list[Optimizer]:
     for name, parameter in model.named_parameters():
         is_matrix = name.startswith("blocks") and parameter.ndim == 2
         (matrices if is_matrix else others).append(parameter)
-    muon = torch.optim.Muon(matrices, lr, weight_decay=0.05, adjust_lr_fn="match_rms_adamw")
+    muon = Float32Muon(matrices, lr, weight_decay=0.05)
     return [muon, torch.optim.AdamW(others, lr, weight_decay=0.05, fused=True)]
 
 

@@ -86,16 +86,10 @@ def train_powersgd(rank: PacedRank) -> None:
     dist.barrier()
 
 
-def averages_senders(settings: Any) -> bool:
-    """Returns whether SparseLoCo follows its authors' code instead of their paper."""
-    return bool(settings.get("senders"))
-
-
 def train_sparseloco(rank: PacedRank) -> None:
     """Trains with this package's SparseLoCo. `steps` must be a multiple of `sync_every`."""
     plan, settings, optimizer = rank.plan, rank.plan.settings, _optimizer(rank)
     own = {name: settings[name] for name in ("outer_lr", "error_decay", "top_k")}
-    own["averages_senders"] = averages_senders(settings)
     config = lasgd.AveragingConfig(steps_per_round=settings["sync_every"], algorithm_settings=own)
     # counts steps
     options: Any = {

@@ -15,9 +15,7 @@ TITLES = {
     "alone": "one machine alone",
     "powersgd": "DDP with PowerSGD",
     "sparseloco": "SparseLoCo",
-    "sparseloco_senders": "SparseLoCo, mean over senders",
     "diloco": "Streaming DiLoCo (torchft)",
-    "diloco_8bit": "Streaming DiLoCo with 8 bits, simulated",
 }
 LANGUAGE_MODEL_ENTRIES = {entry: TITLES[entry] for entry in ("lasgd", "powersgd", "alone")}
 CONDITIONS = {

@@ -9,7 +9,7 @@ import pytest
 
 from accuracy.slow_links import rounds_to_settle
 from lasgd.library.core.averaging_benefit import expected_speedup
-from shared.baseline_tuning import BASELINES
+from shared.coordinate_search import search
 from shared.reporting import read_results
 from shared.slow_link_tables import seconds_to
 
@@ -45,5 +45,6 @@ def test_the_search_tries_both_neighbors_of_the_value_that_it_chooses():
         tried.append(settings["top_k"])
         return abs(math.log(settings["top_k"] / 16))
 
-    BASELINES["sparseloco"].search(loss_of, {"top_k": 64}, ["top_k"])
+    best = search(loss_of, {"top_k": 64}, {"top_k": (4, 8, 16, 32, 64, 128, 256)})
+    assert best == {"top_k": 16}
     assert tried == [64, 128, 32, 16, 8]

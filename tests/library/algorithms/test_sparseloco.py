@@ -1,4 +1,4 @@
-"""SparseLoCo's message format, and its update against the paper's equations."""
+"""SparseLoCo's message format, and its update against the equations in its docstring."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_buffers_become_the_mean_of_the_ranks_whatever_they_were_before():
     assert theta.tolist() == [0, 0, 1.5]
 
 
-def test_by_default_a_coordinate_is_averaged_over_the_ranks_that_have_sent_it():
+def test_a_coordinate_is_averaged_over_the_ranks_that_have_sent_it():
     codec, theta = TopKCodec(3, 0, 1), torch.zeros(3)
     updates = torch.tensor([[2.0, 0.0, 1.0], [4.0, 0.0, 1.0], [1.0, 8.0, 1.0]])
     messages = {rank: codec.take(update, theta) for rank, update in enumerate(updates)}
@@ -62,9 +62,9 @@ def test_a_message_of_the_wrong_length_names_its_sender():
         TopKCodec(5, 0, 2).outer_step(torch.zeros(5), {2: torch.zeros(3, dtype=torch.uint8)}, 1.0)
 
 
-def test_the_iterates_are_those_of_the_papers_equations():
+def test_the_iterates_are_those_of_the_equations():
     targets = torch.tensor([[4.0, -1.0, 2.5], [0.5, 3.0, -2.0]], dtype=torch.float64)
-    settings = {"top_k": 1, "error_decay": 0.5, "outer_lr": 0.75, "averages_senders": False}
+    settings = {"top_k": 1, "error_decay": 0.5, "outer_lr": 0.75}
     ended = Run(
         "sparseloco", targets.tolist(), steps=20, lr=0.25, steps_per_round=2, settings=settings
     )
@@ -73,7 +73,8 @@ def test_the_iterates_are_those_of_the_papers_equations():
         torch.testing.assert_close(point, theta, rtol=0, atol=1e-12)
         errors = 0.5 * errors + (1 - 0.75**2) * (theta - targets)  # two local steps
         sent = (errors * (errors.abs() == errors.abs().amax(1, keepdim=True))).bfloat16().double()
-        errors, theta = errors - sent, theta - 0.75 * sent.mean(0)
+        senders = sent.count_nonzero(0).clamp_min(1)
+        errors, theta = errors - sent, theta - 0.75 * sent.sum(0) / senders
 
 
 @pytest.mark.parametrize(

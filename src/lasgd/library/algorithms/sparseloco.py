@@ -10,7 +10,7 @@ with SparseLoCo" (2025), arXiv 2508.15706, algorithm 1.
                  x_i <- theta
 
 c counts the ranks that have sent an entry for a coordinate, as in the authors' code
-(one-covenant/templar). With `averages_senders=False` it is the number of ranks, as in the paper.
+(one-covenant/templar). In the paper it is the number of ranks.
 alpha is `outer_lr`, beta `error_decay`, k `top_k`, H `run_state.local_steps_between_rounds`.
 Differences from the paper: blocks are consecutive values, not 64 x 64 tiles; Q has two magnitudes
 per block; an index takes 12 bits, without entropy coding; error feedback begins with the first
@@ -63,7 +63,6 @@ class AlgorithmSettings:
     outer_lr: float = 1.0  # alpha, above 0
     error_decay: float = 0.95  # beta, 0 to 1
     top_k: int = 64  # k, 1 to 4,096
-    averages_senders: bool = True
 
     def __post_init__(self) -> None:
         is_valid = (
@@ -110,7 +109,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
         healthy = {message.source: message.values for message in messages if message.weight}
         if healthy:
-            codec.outer_step(theta, healthy, settings.outer_lr, settings.averages_senders)
+            codec.outer_step(theta, healthy, settings.outer_lr)
             replica.adopt(fragment, AllReduceResult(theta))
             replica.apply_final_average()
         replica.counters.count_exchange()
@@ -179,13 +178,11 @@ class TopKCodec:
         e.index_add_(0, indices, values, alpha=-1.0)
         return message
 
-    def outer_step(
-        self, theta: Any, messages: dict[int, Any], alpha: float, averages_senders: bool = True
-    ) -> None:
+    def outer_step(self, theta: Any, messages: dict[int, Any], alpha: float) -> None:
         """Subtracts `alpha` times the mean of the ranks' entries from `theta`, in place.
 
-        That mean is over the ranks that have an entry if it `averages_senders`, or else over all.
-        The buffers in `theta` are set to their mean. Raises PeerError for a malformed message.
+        That mean is over the ranks that have sent an entry. The buffers in `theta` are set to their
+        mean. Raises PeerError for a malformed message.
         """
         if not isinstance(theta, Tensor):  # a simulation without gradients has only sizes
             return
@@ -197,13 +194,9 @@ class TopKCodec:
                 )
         decoded = [self._decode(message, theta) for message in messages.values()]
         all_indices, all_values, buffers = zip(*decoded, strict=True)
-        if averages_senders:
-            senders = torch.bincount(torch.cat(all_indices), minlength=self._size)
-            all_values = [values / senders[indices] for indices, values, _ in decoded]
-        else:
-            alpha /= len(messages)
+        senders = torch.bincount(torch.cat(all_indices), minlength=self._size)
         for indices, values in zip(all_indices, all_values, strict=True):
-            theta.index_add_(0, indices, values, alpha=-alpha)
+            theta.index_add_(0, indices, values / senders[indices], alpha=-alpha)
         theta[self._size :] = sum(buffers) / len(buffers)
 
     def _decode(self, message: Tensor, like: Tensor) -> tuple[Tensor, Tensor, Tensor]:

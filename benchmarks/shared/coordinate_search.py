@@ -1,0 +1,34 @@
+"""Tunes settings one at a time, each along a list of values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+Settings = dict[str, Any]
+
+
+def search(
+    loss_of: Callable[[Settings], float], start: Settings, values: Mapping[str, Sequence[float]]
+) -> Settings:
+    """Moves each setting in turn along its `values`, for as long as that lowers the loss.
+
+    Returns the best settings. Each of them must start at one of its values.
+    """
+    best = start
+    lowest = loss_of(start)
+    for name, candidates in values.items():
+        first = best[name]
+        index = candidates.index(first)
+        higher = candidates[index + 1 :]
+        lower = candidates[:index][::-1]
+        for direction in (higher, lower):
+            for value in direction:
+                loss = loss_of(best | {name: value})
+                if not loss < lowest:  # NaN is no improvement either
+                    break
+                best = best | {name: value}
+                lowest = loss
+            if best[name] != first:
+                break
+    return best
