@@ -82,7 +82,7 @@ def radial_mean(updates: Tensor, weights: Tensor) -> Tensor:
     return (weights @ updates.norm(dim=1)) * direction
 
 
-class _Fragment:
+class Fragment:
     """One tensor of the model: its replicas, and the syncer's state for it."""
 
     def __init__(self, replicas: Sequence[Tensor], is_table: bool, settings: Mapping[str, Any]):
@@ -137,7 +137,7 @@ def train_decoupled_diloco(
     tables = {each.weight for each in model.modules() if isinstance(each, nn.Embedding)}
     fragments = []
     for replicas in zip(*(_trained(loop.model) for loop in loops), strict=True):
-        fragments.append(_Fragment(replicas, replicas[0] in tables, settings))
+        fragments.append(Fragment(replicas, replicas[0] in tables, settings))
 
     # All times are in steps of the fastest rank.
     size = sum(fragment.theta.numel() for fragment in fragments)

@@ -28,6 +28,7 @@ CONTEXT = char_lm.CONTEXT
 ALPHABET = 128
 VOCABULARY = 1000
 HELD_OUT_SAMPLES = 1280
+STEPS = 800
 
 Loss = Callable[[nn.Module, torch.Generator, int, bool], Tensor]
 """Maps a model, a generator, a batch size and whether the data is held out to a batch's loss."""
@@ -44,7 +45,7 @@ class Task:
     lr: float
     """Where the search for the peak learning rate starts."""
     batch_size: int
-    steps: int = 800
+    steps: int = STEPS
     """The local steps of the fastest rank."""
     max_gradient_norm: float | None = 1.0
     held_out_samples: int = HELD_OUT_SAMPLES

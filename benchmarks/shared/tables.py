@@ -140,6 +140,8 @@ TABLES = {
     "losses_above_alone": partial(
         _rows_table, partial(development_tables.loss_rows, reference="the fastest machine alone")
     ),
+    "speedups_over_alone": partial(_rows_table, development_tables.speedup_rows),
+    "speedups_over_rival": partial(_rows_table, development_tables.rival_rows),
     "sample_efficiency": sample_efficiency,
     "unchanged_metrics": unchanged_metrics,
     "unchanged_speeds": unchanged_speeds,
