@@ -106,6 +106,7 @@ class TaskRuns:
         self._task = partial(task, duration)
         self._stored = stored
         self._pool = pool
+        self._usual = None if duration == 1 else TaskRuns(name, task, stored, pool)
 
     def measure(self, clusters: dict[str, Cluster], seed: int) -> None:
         """Trains lasgd on the `clusters`, and their baselines, with one seed."""
@@ -170,7 +171,7 @@ class TaskRuns:
     def _tuned_lr(self, speed: float) -> float:
         """Doubles or halves the learning rate for as long as the loss improves."""
         loss = partial(self._trial_loss, speed)
-        lr = self._task().lr
+        lr = self._task().lr if self._usual is None else self._usual._tuned_lr(speed)
         factor = 2.0 if loss(2 * lr) < loss(lr) else 0.5
         for _ in range(MAX_LR_CHANGES):
             if loss(factor * lr) >= loss(lr):
