@@ -6,7 +6,7 @@ import codecs
 import io
 import re
 import zipfile
-from collections import Counter
+from collections import Counter, OrderedDict
 
 import pytest
 import torch
@@ -191,6 +191,20 @@ def test_one_record_cannot_have_two_types():
     shared = data.replace(b"X\x01\x00\x00\x001", b"X\x01\x00\x00\x000")
     with pytest.raises(ValueError, match="does not have the size of its record"):
         check_pickle(shared, 1000, lambda name: 16)
+
+
+def test_one_record_cannot_be_loaded_under_many_names():
+    data = pickle_of(torch.zeros(4)).replace(b"X\x01\x00\x00\x000", b"X\x03\x00\x00\x000\x001")
+    with pytest.raises(ValueError, match="malformed storage"):
+        check_pickle(data, 1000, lambda name: 16)
+
+
+@pytest.mark.parametrize("name", ["get", "real", "__class__"])
+def test_a_file_cannot_replace_attributes(name):
+    value = OrderedDict() if name == "get" else torch.zeros(4)
+    vars(value)[name] = None
+    with pytest.raises(ValueError, match="changes an object after creating it"):
+        check_pickle(pickle_of(value), 1000, lambda name: 16)
 
 
 class Schedule:

@@ -118,6 +118,28 @@ def test_the_best_rank_has_the_most_steps_among_the_healthy_ones():
     table[1, RankStatusField.UNHEALTHY] = Health.NOT_FINITE
     benefit.update_ranks([3, 4, 7], table)
     assert benefit.best_rank == 7
+    # It has continued from the mean, so only its later steps count.
+    benefit.update_ranks([3, 4, 7], status((0.2, 1, 0.5), 15))
+    assert benefit.best_rank == 7
+    benefit.update_ranks([3, 4, 7], status((0.2, 1, 0.5), 30))
+    assert benefit.best_rank == 4
+
+
+def test_equal_ranks_do_not_take_turns_as_the_best():
+    benefit = run(lambda _: 1000, speeds=(0.5, 1, 1))
+    for speeds in [(0.5, 1, 1.05), (0.5, 1.05, 1)]:
+        benefit.update_ranks(range(3), status(speeds, RUN_S))
+        assert benefit.best_rank == 1
+
+
+def test_an_absurd_step_time_does_not_stop_averaging():
+    benefit = AveragingBenefit(may_keep_replicas=True, may_stop=True)
+    for second in range(1, RUN_S):
+        table = status((1,) * 8, second)
+        table[3, RankStatusField.STEP_S] = 1e-4
+        benefit.update_ranks(range(8), table, counted_speed=8)
+        benefit.update_link(LinkEstimate(1.0, 50, 1.0), second, second / RUN_S)
+    assert not benefit.has_stopped
 
 
 def test_a_joining_rank_learns_that_averaging_has_stopped():

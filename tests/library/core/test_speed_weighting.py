@@ -17,6 +17,7 @@ from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.library.algorithms import registry
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.speed_weighting import MAX_LR_SCALE, TOLERANCE, SpeedWeighting
 from lasgd.library.core.status_header import RankStatusField
@@ -65,6 +66,15 @@ class Ranks:
     def progress(self, speeds: Sequence[float]) -> float:
         """Returns the full steps by which the mean advances in a second."""
         return float(np.average(np.multiply(speeds, self.lr_scales), weights=self.weights))
+
+
+def test_a_fast_rank_that_is_catching_up_does_not_change_the_others():
+    ranks = Ranks(3)
+    ranks.table[2, RankStatusField.UNHEALTHY] = Health.JOINING
+    ranks.run((1, 1, 10))
+    assert ranks.weights == ranks.lr_scales == [1, 1, 1]
+    ranks.table[2, RankStatusField.UNHEALTHY] = Health.HEALTHY
+    assert ranks.run((1, 1, 10), rounds=1).weights[0] < 0.2
 
 
 def test_nearly_equal_ranks_are_treated_as_equal_in_every_round():

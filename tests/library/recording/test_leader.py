@@ -95,7 +95,7 @@ def test_the_next_rank_writes_the_results_only_if_the_leader_exits_without_them(
     members = (0, 1, 2)
     ranks = [RankFolderLock(tmp_path, rank, "") for rank in members]
     with ThreadPoolExecutor() as pool:
-        turns = [pool.submit(rank.wait_turn, members) for rank in ranks]
+        turns = [pool.submit(ranks[rank].wait_turn, members[:rank]) for rank in members]
         assert turns[0].result(10) and not turns[1].done()
         ranks[0].close()
         assert turns[1].result(10) and not turns[2].done()
@@ -130,7 +130,7 @@ def test_each_folder_is_written_by_the_lowest_rank_that_shares_it(tmp_path):
 
 def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
     calls = []
-    state: Any = SimpleNamespace(members=())
+    state: Any = SimpleNamespace(members=(), best_rank=None)
     group: Any = SimpleNamespace(rank=1, is_joining=False)
     leadership = Leadership(group, state, LoneRank(torch.nn.Module()))
     tracker: Any = SimpleNamespace(

@@ -129,8 +129,24 @@ def _check_state(instance: _Node, state: _Node) -> None:
     # Setting the state of a tensor would change its shape.
     name = _creator(instance)
     has_metadata = name == "collections OrderedDict" and state.kind == "dict"
+    if has_metadata:  # any other attribute could replace a method
+        has_metadata = _keys(state) == ["_metadata"]
     if not has_metadata and not _is_registered(name):
         raise ValueError("it changes an object after creating it")
+
+
+def _check_tensor_attributes(state: _Node) -> None:
+    """Raises ValueError unless `state` only adds attributes that a tensor does not have."""
+    parts = state.children if state.kind == "tuple" else [state]  # a tuple also has the slots
+    for part in parts:
+        if part.kind not in ("dict", "None"):
+            raise ValueError("it has a malformed tensor")
+        if any(hasattr(torch.Tensor, key) for key in _keys(part)):
+            raise ValueError("it changes an object after creating it")
+
+
+def _keys(mapping: _Node) -> list[Any]:
+    return [key.value for key in mapping.children[::2]]
 
 
 def _check_container(container: _Node, expected_kind: str) -> None:
@@ -147,7 +163,8 @@ def _check_storage(
     if description.kind != "tuple" or len(description.children) != 5:
         raise ValueError("it has a malformed storage")
     _, storage_type, key, _, elements = description.children
-    if storage_type.kind != "GLOBAL" or key.kind != "str":
+    # PyTorch would read the same record again for each key that continues after a NUL character.
+    if storage_type.kind != "GLOBAL" or key.kind != "str" or not key.value.isdecimal():
         raise ValueError("it has a malformed storage")
     layout = storage_type.value, _size(elements)
 
@@ -180,7 +197,8 @@ def _count_elements(node: _Node) -> int:
 def _check_call(function: _Node, arguments: _Node) -> int:
     """Returns the elements that a call creates. Raises ValueError if they are not known."""
     if function.value == "torch._tensor _rebuild_from_type_v2":  # a subclass wraps another call
-        function, _, arguments, _ = arguments.children
+        function, _, arguments, state = arguments.children
+        _check_tensor_attributes(state)
     if function.kind != "GLOBAL" or arguments.kind != "tuple":
         raise ValueError("it has a malformed call")
     name = function.value

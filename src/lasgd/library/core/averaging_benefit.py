@@ -26,8 +26,9 @@ import numpy as np
 
 from lasgd.library.common.protocol import Amount, Rank
 from lasgd.library.core.communication_controller import MIN_TRIAL_INTERVAL
+from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import RankStatusField
-from lasgd.library.core.status_table import samples_per_s_by_rank
+from lasgd.library.core.status_table import samples_per_s_by_rank, unhealthy_ranks
 
 TRANSFERS_SCALE = 0.3
 """It was fitted to the losses of a small transformer on four ranks (docs/results/slow_links.md)."""
@@ -38,6 +39,10 @@ MAX_PROGRESS_TO_STOP = 0.5
 
 MIN_FINAL_TRANSFERS = 0.25
 """Below this T, a replica is better than the mean that sparse rounds have built."""
+
+MIN_LEAD = 1.1
+"""A rank replaces the best one if it has this many times its steps, so that equal ranks do not
+take turns."""
 
 MIN_TRANSFER_S = 30.0
 """Neither decision is made unless the model takes this long to travel."""
@@ -82,6 +87,7 @@ class BenefitState(TypedDict):
     best_rank: Rank
     combined_speed: Amount
     transfers: Amount | None
+    _lost_steps: list[tuple[Rank, Amount]]
     _measured_s: Amount
     _measured_transfers: Amount
     _confirmation: Amount
@@ -99,11 +105,14 @@ class AveragingBenefit:
         self.keeps_replicas = False
         """Whether there would be no final average if the run ended now."""
         self.best_rank = 0
-        """The healthy member that has taken the most local steps."""
+        """The member whose model has about the most local steps in it."""
         self.combined_speed = 1.0
         """The sum of the members' speeds, in units of the fastest."""
         self.transfers: float | None = None
         """T for the whole budget, or for the run so far if it has none. None until it is known."""
+        self._counted_speed = 1.0
+        # The steps that each member had taken when the mean last replaced its model.
+        self._lost_steps: list[tuple[int, float]] = []
         self._measured_s = 0.0
         self._measured_transfers = 0.0
         self._confirmation = 0.0  # the link counts as slow from 1 on
@@ -118,20 +127,41 @@ class AveragingBenefit:
     @property
     def is_useless(self) -> bool:
         """Whether the link is known to be too slow for any speedup."""
-        speedup = self.speedup
-        return self._confirmation >= 1 and speedup is not None and speedup < MIN_SPEEDUP
+        if self._confirmation < 1 or self.transfers is None:
+            return False
+        # The step counts must agree, so that one absurd step time cannot stop averaging.
+        ranks = max(self.combined_speed, self._counted_speed)
+        return expected_speedup(ranks, self.transfers) < MIN_SPEEDUP
 
-    def update_ranks(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Finds the best rank and the combined speed in a round's status `table`."""
-        is_healthy = table[:, RankStatusField.UNHEALTHY] == 0
-        steps = table[:, RankStatusField.LOCAL_STEPS] * is_healthy
-        self.best_rank = members[int(steps.argmax())]
+    def update_ranks(
+        self, members: Sequence[int], table: np.ndarray, counted_speed: float = 1.0
+    ) -> None:
+        """Finds the best rank and the combined speed in a round's status `table`.
+
+        `counted_speed` is the combined speed according to the ranks' recent step counts.
+        """
+        self._update_best_rank(members, table)
+        self._counted_speed = counted_speed
 
         # Step times ignore pauses, so a rank that is evaluating does not look useless. A rank
         # without a measurement counts as fast.
         speeds = samples_per_s_by_rank(table).tolist()
         highest = max(speeds)
         self.combined_speed = math.fsum(each / highest if each > 0 else 1.0 for each in speeds)
+
+    def _update_best_rank(self, members: Sequence[int], table: np.ndarray) -> None:
+        totals = dict(zip(members, table[:, RankStatusField.LOCAL_STEPS].tolist(), strict=True))
+        lost = {rank: steps for rank, steps in self._lost_steps if rank in totals}
+        for rank, health in unhealthy_ranks(table, members).items():
+            if health is not Health.RETURNING:
+                lost[rank] = totals[rank]
+        self._lost_steps = sorted(lost.items())
+
+        steps = {rank: total - lost.get(rank, 0.0) for rank, total in totals.items()}
+        # Until the models differ for good, the lowest rank leads unless another is clearly better.
+        current = self.best_rank if self.has_stopped and self.best_rank in steps else members[0]
+        most = max(steps, key=steps.__getitem__)
+        self.best_rank = most if steps[most] > MIN_LEAD * steps[current] else current
 
     def doubt_link(self) -> None:
         """Replaces `update_link` after a round that has not measured a link between hosts."""

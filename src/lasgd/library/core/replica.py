@@ -184,6 +184,17 @@ class Replica:
         entry = self.store.states[fragment.index]
         self._copy_schedule.count_round()
         with self.fences.side_stream():
+            with self.store.lock:
+                self.fences.before_communicator_access()
+                has_copy = entry.is_readable and not self.is_recovering
+                if has_copy:
+                    entry.read_copy()
+                    self.fences.after_communicator_access()
+            # The distance from the mean grows on purpose, so only NaN and Inf start a recovery.
+            is_invalid = has_copy and not self.store.is_finite(entry.views.sent)
+            if is_invalid and not self._may_roll_back(entry):
+                self.recovery.start(Health.NOT_FINITE)
+            self.recovery.check_node()
             entry.read_mean(self.store.latest_mean_of(fragment), self.counters.local_steps)
             return self._create_input(entry.views, 0.0, UNIFORM, has_update=self.is_recovering)
 
@@ -217,13 +228,16 @@ class Replica:
         if self.is_recovering:  # its values are not sent anyway
             return True
         is_finite = self.store.is_finite(entry.views.sent)
-        # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
-        script_may_write = self.writes is not None and not self.is_released
-        if not is_finite and script_may_write and self.recovery.may_roll_back(entry.sent_step):
+        if not is_finite and self._may_roll_back(entry):
             return False
         self.recovery.check_snapshot(entry, is_finite)
         self.write_rounds.measure_scales(entry.views, treatment)
         return True
+
+    def _may_roll_back(self, entry: FragmentState) -> bool:
+        # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
+        script_may_write = self.writes is not None and not self.is_released
+        return script_may_write and self.recovery.may_roll_back(entry.sent_step)
 
     def _create_input(
         self, views: FragmentViews, momentum: float, treatment: TensorTreatment, has_update: bool

@@ -289,7 +289,7 @@ class SharedRunState:
     def _update_benefit(self, table: np.ndarray, interval_s: float) -> None:
         if self.end is not None:  # the kind of end and its leader are final
             return
-        self.benefit.update_ranks(self.members, table)
+        self.benefit.update_ranks(self.members, table, self.effective_ranks)
         link = self.round_format.link_estimate(interval_s, self.pace.step_s)
         if link is None:
             self.benefit.doubt_link()
@@ -426,12 +426,19 @@ class SharedRunState:
         return self.benefit.speedup
 
     @property
+    def best_rank(self) -> int | None:
+        """The member with the best model if the ranks train or end with their own, else None."""
+        have_own_models = self.benefit.has_stopped or self.keeps_replicas
+        best_rank = self.benefit.best_rank
+        if have_own_models and best_rank in self.members:
+            return best_rank
+        return None
+
+    @property
     def leader(self) -> int:
-        """The lowest member, or the one with the best model if the run `keeps_replicas`."""
-        members = self.members
-        if self.keeps_replicas and self.benefit.best_rank in members:
-            return self.benefit.best_rank
-        return members[0]
+        """The `best_rank` if there is one, and otherwise the lowest member."""
+        best_rank = self.best_rank
+        return self.members[0] if best_rank is None else best_rank
 
     def update_locally(self, counters: RankCounters) -> None:
         """Replaces `agree` in a run whose ranks never communicate."""

@@ -32,7 +32,7 @@ import numpy as np
 
 from lasgd.library.core.recent_steps import RecentSteps
 from lasgd.library.core.status_header import RankStatusField
-from lasgd.library.core.status_table import typical_step_s
+from lasgd.library.core.status_table import typical_step_s, unhealthy_ranks
 
 WINDOW_STEPS = 20.0
 """Speeds are measured over this many steps of the average rank."""
@@ -118,7 +118,10 @@ class SpeedWeighting:
         totals = dict(zip(members, table[:, RankStatusField.LOCAL_STEPS].tolist(), strict=True))
         self._recent.update(totals)
         counts = self._recent.counts
-        highest = max(counts.values())
+        # A rank that is catching up does not contribute yet, so it cannot make others look slow.
+        unhealthy = unhealthy_ranks(table, members)
+        contributing = [rank for rank in members if rank not in unhealthy] or members
+        highest = max(counts[rank] for rank in contributing)
         if is_suspended or min(counts.values()) >= EQUAL_SPEED * highest:
             self._counted_speeds = {}
             self._weights = {}

@@ -234,7 +234,9 @@ class Recorder(RuntimeComponent):
         A rank that can take over from the leader blocks until run.json is written or all lower
         ranks have exited.
         """
-        return self.can_lead() and self._registration.wait_turn(self._group.members)
+        lower_ranks = [rank for rank in self._group.members if rank < self._runtime.rank]
+        preceding = self._runtime.leadership.with_best_first(lower_ranks)
+        return self.can_lead() and self._registration.wait_turn(preceding)
 
     def release(self) -> None:
         """Releases this rank's locks on the run folder. Calling it twice is harmless."""

@@ -168,13 +168,13 @@ class RankFolderLock:
         """Returns whether all ranks have released the run folder. Call it after `close`."""
         return all(is_locked(path) is False for path in self._registry.glob("*.lock"))
 
-    def wait_turn(self, members: Sequence[int]) -> bool:
+    def wait_turn(self, preceding: Sequence[int]) -> bool:
         """Blocks until it is known whether this rank has to write run.json.
 
-        Returns False once another rank has written it, and True once all lower `members` have
+        Returns False once another rank has written it, and True once all `preceding` ranks have
         exited without doing so.
         """
-        lower_locks = [self._lock_file(rank) for rank in members if rank < self._rank]
+        lower_locks = [self._lock_file(rank) for rank in preceding]
         while True:
             # The locks are read first. In the other order, a rank could write run.json and exit
             # between the two reads, and its file would be overwritten.

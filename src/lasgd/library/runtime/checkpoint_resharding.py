@@ -175,7 +175,13 @@ def reshard(
             progress = _reshard_counters(counters, rank, world_size)
             return {**shard, "averaging": {**averaging, **progress}}
         if template is not None and averaging.get("has_stopped_averaging"):
-            continue  # the mean of separately trained models is worse than any of them
+            # The mean of separately trained models is worse than any of them, so the best counts.
+            alone = _ShardAverage(model, layout)
+            has_more_steps = averaging["local_steps"] > template["averaging"]["local_steps"]
+            if has_more_steps and alone.add_if_healthy(shard):
+                average = alone
+                template = shard
+            continue
         if not average.add_if_healthy(shard):
             continue
         if template is None or number == rank % saved_world_size:

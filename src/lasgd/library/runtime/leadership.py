@@ -17,7 +17,7 @@ class Leadership:
 
     All members have the same list of members, so no election is needed. Only a rank that has lost
     contact or has left can have an outdated list, and the lighthouse decides for it. If the ranks
-    end with different models, the one with the best model becomes the leader at the end.
+    stop averaging or end with different models, the one with the best model becomes the leader.
     """
 
     def __init__(
@@ -39,8 +39,6 @@ class Leadership:
         if self._role.local_rank > 0:
             return False
         is_first = not self.lower_ranks()
-        if self._run_state.keeps_replicas:
-            is_first = group.rank == self._run_state.leader
         are_members_final = rendezvous.is_complete or not group.policy.survives_lost_rank
         if are_members_final or len(self._run_state.members) == 1:
             return is_first and not rendezvous.has_other_leader
@@ -60,4 +58,13 @@ class Leadership:
         Checkpoints, records and trackers follow this order alone, so that they continue on a rank
         that is cut off.
         """
-        return self._role.lower_ranks(self._group, self._run_state.members)
+        return self.with_best_first(self._role.lower_ranks(self._group, self._run_state.members))
+
+    def with_best_first(self, lower_ranks: Sequence[int]) -> Sequence[int]:
+        """Returns the ranks that precede this one, given those with a lower number."""
+        best_rank = self._run_state.best_rank
+        if best_rank is None or best_rank in lower_ranks or self._role.local_rank > 0:
+            return lower_ranks
+        if best_rank == self._group.rank:
+            return []
+        return [best_rank, *lower_ranks]

@@ -6,10 +6,12 @@ In virtual time. The gradient is constant, so SGD with momentum moves a weight b
 from __future__ import annotations
 
 import copy
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 import lasgd
@@ -34,12 +36,15 @@ class Ending(NamedTuple):
     is_leader: bool
     momenta: list[float]
     mean_was_own: bool
+    counter: int
 
 
 def train(
     bytes_per_s: float = TOO_SLOW,
     wire: str = "auto",
     writes: bool = False,
+    diverging: int | None = None,
+    run: Path | None = None,
     shards: dict[int, dict] | None = None,
     step_s: tuple[float, ...] = STEP_S,
     **options,
@@ -50,9 +55,12 @@ def train(
     def script(machine: Machine) -> Ending:
         model = nn.Linear(512, 256, bias=False)
         nn.init.zeros_(model.weight)
+        model.register_buffer("counter", torch.tensor(0))
         optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
         config = lasgd.AveragingConfig(wire=wire, transport="zeromq", checkpoints=2)
-        averaging = lasgd.attach(model, optimizer, samples=SAMPLES, batch_size=1, config=config)
+        averaging = lasgd.attach(
+            model, optimizer, samples=SAMPLES, batch_size=1, config=config, run=run
+        )
         if saved:
             shard = averaging.reshard_checkpoint(saved)
             model.load_state_dict(shard["model"])
@@ -65,7 +73,10 @@ def train(
         for step, _ in enumerate(averaging.batches(range(1000))):
             machine.compute()
             model.weight.grad = -torch.ones_like(model.weight)
+            if step == 150 and machine.index == diverging:
+                model.weight.grad.fill_(torch.nan)
             optimizer.step()
+            model.counter += 1
             if shards is not None and averaging.checkpoint_due and machine.index not in shards:
                 state = {"model": model.state_dict(), "averaging": averaging.state_dict()}
                 shards[machine.index] = copy.deepcopy(state)
@@ -75,7 +86,14 @@ def train(
                 model.weight.data.fill_(100.0 * machine.index)
         steps = averaging.runtime.counters.local_steps
         averaging.finish()
-        return Ending(model.weight.detach(), steps, averaging.is_leader, momenta, mean_was_own)
+        return Ending(
+            model.weight.detach(),
+            steps,
+            averaging.is_leader,
+            momenta,
+            mean_was_own,
+            int(model.counter),
+        )
 
     return run_script(script, step_s, bytes_per_s=bytes_per_s, **options)
 
@@ -91,6 +109,7 @@ def test_the_ranks_stop_averaging_and_the_fastest_one_leads_with_the_model_of_on
     assert fast.momenta[0] == 0.5 and fast.momenta[-1] == 0.9
     assert fast.is_leader and not slow.is_leader
     assert fast.mean_was_own
+    assert fast.counter > 1.5 * slow.counter  # each keeps its buffers
     assert count(results.warnings, "have stopped averaging") == 2
     assert count(results.warnings, "Use that of rank 1") == 2
 
@@ -112,6 +131,21 @@ def test_a_fixed_wire_format_or_a_sufficient_link_ends_with_identical_replicas(o
     first, second = sorted(train(**options).values.items())
     assert torch.equal(first[1].weight, second[1].weight)
     assert first[1].is_leader and set(first[1].momenta) == {0.5}
+
+
+@pytest.mark.slow
+def test_a_rank_that_gets_nan_after_the_stop_does_not_lead():
+    results = train(diverging=1)
+    slow, fast = results.values[0], results.values[1]
+    assert slow.is_leader and not fast.is_leader
+    assert fast.weight.isfinite().all() and fast.weight.mean() < slow.weight.mean()
+    assert count(results.warnings, "NaN")
+
+
+@pytest.mark.slow
+def test_a_shared_run_folder_gets_the_model_of_the_fastest_rank(tmp_path):
+    fast = train(run=tmp_path).values[1]
+    assert torch.equal(load_file(tmp_path / "model.safetensors")["weight"], fast.weight)
 
 
 @pytest.mark.slow
@@ -138,6 +172,7 @@ def test_a_run_that_resumes_on_a_fast_link_does_not_amplify_the_steps_taken_alon
 
     resharded = train(bytes_per_s=1e9, shards=shards, step_s=(0.4,) * 3).values
     assert all(set(ending.momenta) == {0.9} for ending in resharded.values())
+    assert resharded[0].counter == shards[1]["model"]["counter"] + len(resharded[0].momenta)
 
 
 @pytest.mark.slow
