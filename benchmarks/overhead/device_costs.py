@@ -7,7 +7,8 @@ per round, so a round's counts include all that lasgd does in a step, but not th
 kernels. Seven real peers would need 17 GB, so they only mirror this rank. A smaller model runs both
 with mirrored and with real peers, to show that the counts are the same.
 
-Nothing here is a time, so other load on the machine does not change the result.
+Nothing here is a time. But the sparsity follows the duration of rounds, so one scenario fixes it at
+its highest value.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
 from lasgd.library.checkpoint.stateful import dense_tensors
+from lasgd.library.core import communication_controller
 from shared import simulated_device
 from shared.mirror_transport import MirrorTransport
 from shared.rank_processes import fork_server, launch
@@ -65,6 +67,7 @@ class Scenario:
     dtype: str = "float32"
     is_short: bool = False
     """Whether the device has only 0.6 copies of the parameters more than the script needs."""
+    is_sparsest: bool = False
     saves: bool = False
     """Whether the rank trains with AdamW, and saves a checkpoint in the last round."""
 
@@ -140,6 +143,8 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
     if scenario.is_short:
         simulated_device.settings.capacity_bytes = script_bytes + int(0.6 * copy_bytes)
 
+    if scenario.is_sparsest:
+        communication_controller.MIN_INDEX_BITS = communication_controller.MAX_INDEX_BITS
     config = lasgd.AveragingConfig(
         wire=scenario.wire,
         fragments=scenario.fragments,
@@ -221,6 +226,7 @@ def create_scenarios(is_quick: bool) -> dict[str, Scenario]:
         "bf16, boost": Scenario("bf16", boost=3.0),
         "int8, boost": Scenario("int8", boost=3.0),
         "sparse": Scenario("sparse"),
+        "sparse, highest sparsity": Scenario("sparse", is_sparsest=True),
         "8M, mirrored peers": Scenario(boost=3.0, size="8M"),
         "8M, real peers": Scenario(boost=3.0, size="8M", has_real_peers=True),
         "short memory": Scenario(is_short=True),

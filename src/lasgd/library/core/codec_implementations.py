@@ -210,43 +210,54 @@ class SparseCodec:
     def _pack(self, entries: Tensor, rows: Tensor, tables: _SparseTables) -> None:
         if missing_columns := self.COLUMNS - entries.shape[1]:
             entries = torch.nn.functional.pad(entries, (0, missing_columns))
-        for digit in tables.digits:
-            bits = entries.view(-1, self.COLUMNS // 8, 8)
-            if digit.width < self._entry_bits:
-                bits = (bits >> digit.low) & digit.mask
-            words = (bits << digit.shifts).sum(2, keepdim=True)
-            digit.bytes_in(rows).copy_(words.view(torch.uint8)[..., : digit.width])
+        digits = tables.digits
+        values = entries.view(-1, 1, self.COLUMNS // 8, 8)
+        if digits.number > 1:
+            values = (values >> digits.lows).bitwise_and_(digits.masks)  # (blocks, digits, 4, 8)
+        words = (values << digits.shifts).sum(3)
+        word_bytes = words.view(torch.uint8).flatten(1)
+        rows[:, 2:].copy_(_take_columns(word_bytes, digits.packed_bytes))
 
     def _unpack(self, rows: Tensor, tables: _SparseTables) -> Tensor:
-        lowest, *others = tables.digits
-        entries = lowest.read(rows)
-        for digit in others:
-            entries |= digit.read(rows) << digit.low
-        return entries
+        digits = tables.digits
+        words = _take_columns(rows[..., 2:], digits.word_bytes).view(torch.int64)
+        words = torch.unflatten(words, -1, (digits.number, self.COLUMNS // 8, 1))
+        values = (words >> digits.shifts).bitwise_and_(digits.masks)  # (..., digits, 4, 8)
+        if digits.number > 1:
+            return values.bitwise_left_shift_(digits.lows).sum(-3).flatten(-2)
+        return values.flatten(-3)
 
 
-class _Digit(NamedTuple):
-    """Up to 7 bits of every entry of the sparse codec, so that eight digits fit into one int64."""
+def _take_columns(values: Tensor, columns: Tensor) -> Tensor:
+    # This is quicker than `index_select` along the last dimension.
+    return values.gather(-1, columns.expand(*values.shape[:-1], -1))
 
-    low: int  # its lowest bit in an entry
-    width: int
-    shifts: Tensor  # of the eight digits within their int64
 
-    @property
-    def mask(self) -> int:
-        return 2**self.width - 1
+class _Digits(NamedTuple):
+    """How the entries of the sparse codec are packed, with the same operations for any length.
 
-    def bytes_in(self, rows: Tensor) -> Tensor:
-        """Returns the view of `rows` that holds this digit, (..., 4, width)."""
-        # One bit of all 32 entries takes 4 bytes.
-        packed = rows.narrow(-1, 2 + 4 * self.low, 4 * self.width)
-        return torch.unflatten(packed, -1, (4, self.width))
+    An entry is cut into digits of up to 7 bits, so that the digits of eight entries fit into one
+    int64 word. A message has the used bytes of the four words of each digit in turn.
+    """
 
-    def read(self, rows: Tensor) -> Tensor:
-        """Returns this digit of all entries, (..., 32)."""
-        padded = torch.constant_pad_nd(self.bytes_in(rows), (0, 8 - self.width))
-        shifted = padded.view(torch.int64) >> self.shifts
-        return shifted.bitwise_and_(self.mask).flatten(-2)
+    number: int
+    lows: Tensor  # (number, 1, 1): the lowest bit of each digit in an entry
+    masks: Tensor  # (number, 1, 1)
+    shifts: Tensor  # (number, 1, 8): the position of each of the eight digits in its word
+    packed_bytes: Tensor  # the byte of the words that each byte of a message holds
+    word_bytes: Tensor  # the reverse; an unused byte of a word has any index
+
+
+def _create_digits(entry_bits: int, device: torch.device) -> _Digits:
+    lows = torch.arange(0, entry_bits, 7, device="cpu").view(-1, 1, 1)
+    widths = (entry_bits - lows).clamp_max(7)
+    positions = torch.arange(8, device="cpu")
+    # Eight digits of w bits fill w bytes.
+    is_used = (positions < widths).expand(-1, SparseCodec.COLUMNS // 8, -1).flatten()
+    packed_bytes = is_used.nonzero().flatten()
+    word_bytes = is_used.cumsum(0) - 1
+    tensors = (lows, 2**widths - 1, widths * positions, packed_bytes, word_bytes)
+    return _Digits(len(lows), *(devices.to_device(tensor, device) for tensor in tensors))
 
 
 class _SparseTables(NamedTuple):
@@ -255,7 +266,7 @@ class _SparseTables(NamedTuple):
     row_numbers: Tensor  # (s, 1)
     signs: Tensor  # indexed by entry
     rows: Tensor  # indexed by entry
-    digits: list[_Digit]
+    digits: _Digits
 
 
 @functools.cache
@@ -265,11 +276,7 @@ def _sparse_tables(entry_bits: int, device: torch.device) -> _SparseTables:
     signs = ((1 - 2 * (entries & 1)) * (entries > 1)).float()
     rows = (entries // 2 - 1).clamp_min(0)
     row_numbers = rows[2::2].int().unsqueeze(1)
-    digits = []
-    for low in range(0, entry_bits, 7):
-        width = min(7, entry_bits - low)
-        shifts = torch.arange(0, 8 * width, width, device="cpu")
-        digits.append(_Digit(low, width, devices.to_device(shifts, device)))
+    digits = _create_digits(entry_bits, device)
     row_numbers = devices.to_device(row_numbers, device)
     signs = devices.to_device(signs, device)
     rows = devices.to_device(rows, device)
