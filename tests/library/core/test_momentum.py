@@ -59,12 +59,14 @@ def test_a_group_that_has_no_momentum_to_give_does_not_take_that_of_the_others()
     assert local_hyperparameters({"lr": 0.1, "momentum": 0.9}, 4, 0, is_decoupled=False) == {}
 
 
-def test_muon_is_scaled_like_adam_and_keeps_its_momentum():
+def test_muon_is_scaled_like_adam_and_keeps_more_of_its_momentum():
     muon = {"lr": 0.02, "momentum": 0.95, "ns_steps": 5}
     assert default_outer_momentum([muon], 4, "auto") == 0.65
     assert local_hyperparameters(muon, 4, 0.65, is_decoupled=True) == {
-        "lr": pytest.approx(0.02 * 4**0.375 * 0.35)
+        "lr": pytest.approx(0.02 * 4**0.375 * 0.35),
+        "momentum": 0.85,
     }
+    assert "momentum" not in local_hyperparameters(muon, 4, 0.0, is_decoupled=True)
 
 
 @pytest.mark.parametrize("ranks", [2, 8, 64])

@@ -8,7 +8,7 @@ with these values:
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
     SGD with a boost     momentum       0
                          lr             lr (1 - beta) / (2 (1 - momentum)), which is usually lr
-    Adam, Muon, variants beta1          at most 0.5
+    Adam, Muon, variants beta1          at most 0.5; Muon's momentum at most 0.85
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
     RMSprop              lr             lr n^(3/8)
@@ -32,8 +32,8 @@ higher learning rate compensates. The exponent 3/8 is a little lower because gra
 noise and larger steps drive the ranks apart. The factor 1 - beta cancels the amplification by outer
 momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the SDEs
 and Scaling Rules for Adaptive Gradient Algorithms" (2022), arXiv 2205.10287. Muon normalizes its
-steps too, but keeps its momentum, because orthogonalizing a noisier gradient loses most of the
-signal. A parameter that gets a gradient in only some steps needs a still higher learning rate
+steps too, but keeps more of its momentum, because orthogonalizing a noisier gradient loses most of
+the signal. A parameter that gets a gradient in only some steps needs a still higher learning rate
 (`sparse_lr_scale`).
 
 In sparse rounds the ranks drift apart for much longer, and a learning rate that suits n ranks can
@@ -63,6 +63,9 @@ from lasgd.library.common.errors import ConfigurationError
 MAX_LOCAL_MOMENTUM = 0.5
 """The maximum momentum of local optimizers. More drives the ranks apart; less requires more outer
 momentum."""
+
+MAX_LOCAL_MUON_MOMENTUM = 0.85
+"""Together with an outer momentum of 0.65, this spans as many steps as Muon's usual 0.95."""
 
 MAX_OUTER_MOMENTUM_WITH_ADAM = 0.65
 """The maximum default outer momentum when the local optimizer is Adam or a variant of it."""
@@ -330,6 +333,8 @@ def local_hyperparameters(
         overrides = {"lr": group["lr"] * (lr_scale * (1 - outer_momentum))}
         if "betas" in group:
             overrides["betas"] = (min(group["betas"][0], MAX_LOCAL_MOMENTUM), *group["betas"][1:])
+        elif outer_momentum:
+            overrides["momentum"] = min(group["momentum"], MAX_LOCAL_MUON_MOMENTUM)
         if is_decoupled and "weight_decay" in group:
             overrides["weight_decay"] = group["weight_decay"] / lr_scale
         return overrides
