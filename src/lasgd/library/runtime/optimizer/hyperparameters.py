@@ -27,6 +27,7 @@ from lasgd.library.core.outer_momentum import (
     is_adaptive,
     is_normalized,
     local_hyperparameters,
+    many_ranks_lr_scale,
     max_outer_momentum,
     rare_row_hyperparameters,
     sparse_hyperparameters,
@@ -165,10 +166,13 @@ class HyperparameterOverride(RuntimeComponent):
         Those rounds must multiply their gain by it. It concerns the parameters with outer momentum.
         """
         scaling = self._scaling()
-        # Shorter steps would round to nothing in 16 bits.
-        if not scaling.is_sparse or not self._uses_only_adam or self._has_low_precision:
+        if not self._shortens_steps(scaling):
             return 1.0
         return extra_sparse_gain(scaling.ranks, self._outer_momentum)
+
+    def _shortens_steps(self, scaling: LocalScaling) -> bool:
+        # Shorter steps would round to nothing in 16 bits.
+        return scaling.is_sparse and self._uses_only_adam and not self._has_low_precision
 
     def describe(self, optimizer: Optimizer, index: int) -> str:
         """Describes a group's local values, with the learning rate as a factor of the user's."""
@@ -270,8 +274,9 @@ class HyperparameterOverride(RuntimeComponent):
             return {}
         values = self._local_values(optimizer, group, momentum)
         lr_scale = scaling.lr_scale
-        if momentum:
+        if momentum and self._shortens_steps(scaling):
             lr_scale /= self.extra_gain()
+            lr_scale *= many_ranks_lr_scale(scaling.ranks)
         if lr_scale != 1.0:
             values["lr"] = values.get("lr", group["lr"]) * lr_scale
         return values
