@@ -39,8 +39,7 @@ the signal. A parameter that gets a gradient in only some steps needs a still hi
 In sparse rounds the ranks drift apart for much longer, and a learning rate that suits n ranks can
 be unstable on one. With Adam, the gain of the mean is then raised to n + 1, at most 5, and local
 steps are as much shorter (`extra_sparse_gain`). Muon does not benefit from that. Beyond four ranks,
-the factor n^(3/8) falls back to 1, because the user's learning rate has grown with n already
-(`many_ranks_lr_scale`).
+neither the gain nor the factor n^(3/8) grows any further (`many_ranks_lr_scale`).
 
 Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the
 terms, and its step counts 1 / n in the mean, so the square-root rule holds once a sum has many
@@ -211,16 +210,13 @@ def extra_sparse_gain(ranks: float, outer_momentum: float) -> float:
 
 
 def many_ranks_lr_scale(ranks: float) -> float:
-    """Returns the factor by which Adam's local steps are shorter still in such rounds.
+    """Returns the factor by which Adam's local steps are shorter still in sparse rounds.
 
-    >>> [round(many_ranks_lr_scale(n) * n**ADAM_LR_EXPONENT, 2) for n in (2, 4, 8, 16, 64)]
-    [1.3, 1.68, 1.3, 1.0, 1.0]
+    >>> [round(many_ranks_lr_scale(n) * n**ADAM_LR_EXPONENT, 2) for n in (2, 4, 16, 64)]
+    [1.3, 1.68, 1.68, 1.68]
     """
     max_ranks = MAX_SPARSE_GAIN - 1  # from which on the gain no longer grows
-    if ranks <= max_ranks:
-        return 1.0
-    counted_ranks = max(1.0, max_ranks**2 / ranks)
-    return (counted_ranks / ranks) ** ADAM_LR_EXPONENT
+    return min(1.0, max_ranks / ranks) ** ADAM_LR_EXPONENT
 
 
 def with_precisions(
