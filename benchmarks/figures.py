@@ -13,6 +13,7 @@ from typing import Any
 
 from accuracy import many_ranks
 from shared.converged_tables import entries_and_target, fastest
+from shared.development_tables import speedup_data
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import Result, read_results
 from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs, credited_seconds
@@ -158,6 +159,44 @@ def draw_language_model(results: Mapping[str, Result]) -> None:
     save(figure, IMAGES / "language_model.svg", curves)
 
 
+# The speedup over one machine against the delay, for the README
+
+MIX_STYLES = {
+    "4 ranks": ("four equal machines", ORANGE),
+    "1, 1/4, 1/4, 1/4": ("one fast, three at 1/4 of its speed", BLUE),
+    "1, 1/10, 1/10, 1/10": ("one fast, three at 1/10 of its speed", GREEN),
+}
+
+
+def draw_speedup(data: Mapping[str, Sequence[Mapping[str, float]]]) -> None:
+    """Plots the measured and the estimated speedups, with one panel per mix of speeds."""
+    figure, panels = pyplot().subplots(
+        1, len(data), sharey=True, figsize=(9.6, 3.6), layout="constrained"
+    )
+    for axes, (mix, points) in zip(panels, data.items(), strict=True):
+        title, color = MIX_STYLES[mix]
+        columns = {name: [point[name] for point in points] for name in points[0]}
+        positions = range(len(points))
+        axes.axhline(1, color=GREY, linewidth=1)
+        extremes = columns["lowest"], columns["highest"]
+        axes.fill_between(
+            positions, *extremes, color=color, alpha=0.2, linewidth=0, label="range of six tasks"
+        )
+        axes.plot(columns["mean"], "o-", color=color, label="their geometric mean")
+        axes.plot(columns["estimate"], "--", color=GREY, label="lasgd's estimate with averaging")
+        for position, point in enumerate(points):
+            mean = point["mean"]
+            offset = (-16, -14) if point["estimate"] > mean else (0, 10)  # away from the estimate
+            text = f"{mean:.1f}"
+            axes.annotate(text, (position, mean), offset, textcoords="offset points", color=color)
+        axes.set_xticks(positions, [f"{delay:,.0f}" for delay in columns["delay"]])
+        axes.set(title=title, ylim=(0, 4.2), xmargin=0.1)
+    panels[0].set_ylabel("times as fast as the best machine alone")
+    panels[1].set_xlabel("D, the local steps that an fp32 all-reduce takes, in a run of 800 steps")
+    panels[-1].legend(frameon=False, fontsize=9, labelcolor=GREY)
+    save(figure, IMAGES / "speedup.svg", data)
+
+
 # The command
 
 FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
@@ -167,6 +206,7 @@ FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
     "language_model": draw_language_model,
     "many_ranks": lambda results: draw_many_ranks(many_ranks_data(results)),
     "scale": lambda results: scale.draw(results["scale"]),
+    "speedup": lambda results: draw_speedup(speedup_data(results)),
 }
 
 

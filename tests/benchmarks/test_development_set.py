@@ -29,6 +29,17 @@ def test_a_bar_compares_equal_seeds_and_a_diverged_run_misses_it():
     assert len(found) == 4
 
 
+def test_the_expected_speedup_is_close_to_that_of_the_best_task_wherever_averaging_helps():
+    from shared.development_tables import speedup_data
+    from shared.reporting import read_results
+
+    points = [point for mix in speedup_data(read_results()).values() for point in mix]
+    helped = [point for point in points if point["estimate"] > 1]
+    assert len(helped) >= 7
+    for point in helped:
+        assert point["estimate"] == pytest.approx(point["highest"], rel=0.2)
+
+
 def test_a_speedup_is_the_ratio_of_the_times_to_the_same_loss():
     from shared.development_speedups import speedup_over_alone, speedup_over_rival
 

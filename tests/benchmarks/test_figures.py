@@ -18,6 +18,7 @@ FIGURE_DATA = {
     "many_ranks": lambda: figures.many_ranks_data(RESULTS),
     "ranks": lambda: RESULTS["clusters"]["figures"]["ranks"],
     "scale": lambda: RESULTS["scale"]["figures"],
+    "speedup": lambda: figures.speedup_data(RESULTS),
     "stragglers": lambda: RESULTS["clusters"]["figures"]["stragglers"],
     "two_machines": lambda: RESULTS["recording"]["figures"]["transcripts"],
 }

@@ -3,27 +3,12 @@
 from __future__ import annotations
 
 import math
-from statistics import fmean
 
 import pytest
 
 from accuracy.slow_links import rounds_to_settle
-from lasgd.library.core.averaging_benefit import expected_speedup
 from shared.coordinate_search import search
-from shared.reporting import read_results
 from shared.slow_link_tables import seconds_to
-
-
-@pytest.mark.parametrize("delay", [100, 400, 1600])
-def test_the_expected_speedup_is_at_most_a_third_above_that_of_the_stored_losses(delay):
-    """A loss halfway between those of one machine and of DDP on four is worth two machines."""
-    runs = read_results()["slow_links"]["figures"]["runs"]
-    shares = []
-    for run in runs.values():
-        if run.get("delay") == delay:
-            alone, ddp = runs[run["alone"]]["loss"], runs[f"ddp seed={run['seed']}"]["loss"]
-            shares.append((alone - run["loss"]) / (alone - ddp))
-    assert 1 <= expected_speedup(4, 800 / delay) / 4 ** fmean(shares) <= 4 / 3
 
 
 def test_the_time_to_a_loss_is_interpolated_and_never_extrapolated():

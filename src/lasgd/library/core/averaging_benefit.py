@@ -31,7 +31,8 @@ from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import samples_per_s_by_rank, unhealthy_ranks
 
 TRANSFERS_SCALE = 0.3
-"""It was fitted to the losses of a small transformer on four ranks (docs/results/slow_links.md)."""
+"""It was fitted to the losses of a small transformer on four ranks.
+docs/results/unequal_ranks.md compares the estimate with the speedups of six other tasks."""
 
 MIN_SPEEDUP = 0.9
 MAX_PROGRESS_TO_STOP = 0.5

@@ -134,11 +134,11 @@ def test_closed_it_leaves_the_optimizer_alone():
     ],
 )
 def test_sparse_rounds_shorten_only_adams_steps_and_by_their_extra_gain(kind, options, dtype, gain):
-    def local_lr(is_sparse: bool) -> tuple[float, float]:
+    def local_lr(is_sparse: bool, ranks: int = 4) -> tuple[float, float]:
         weight = torch.nn.Parameter(torch.ones(2, 2, dtype=dtype))
         weight.grad = torch.ones_like(weight)
         optimizer, lrs = kind([weight], lr=0.1, **options), []
-        scaling = LocalScaling(4, is_sparse=is_sparse)
+        scaling = LocalScaling(ranks, is_sparse=is_sparse)
         override = HyperparameterOverride([optimizer], lambda: scaling, outer_momentum=0.65)
         optimizer.register_step_pre_hook(lambda *_: lrs.append(optimizer.param_groups[0]["lr"]))
         optimizer.step()
@@ -147,3 +147,5 @@ def test_sparse_rounds_shorten_only_adams_steps_and_by_their_extra_gain(kind, op
     dense_lr, dense_gain = local_lr(is_sparse=False)
     assert dense_gain == 1.0
     assert local_lr(is_sparse=True) == pytest.approx((dense_lr / gain, gain))
+    if gain > 1:  # more ranks do not lengthen the steps again
+        assert local_lr(is_sparse=True, ranks=16) == pytest.approx((dense_lr / gain, gain))
