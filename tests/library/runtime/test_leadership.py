@@ -37,7 +37,7 @@ def is_leader(
     rendezvous = SimpleNamespace(is_member=lambda _: state["has_lease"], **state)
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
     group.rendezvous, group.policy = rendezvous, MembershipPolicy.CONTINUE
-    run_state: Any = SimpleNamespace(members=members, keeps_replicas=False)
+    run_state: Any = SimpleNamespace(members=members, best_rank=None)
     return Leadership(group, run_state, node or LoneRank(torch.nn.Module())).is_leader()
 
 
