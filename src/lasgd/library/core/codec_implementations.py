@@ -229,7 +229,7 @@ class SparseCodec:
 
 
 def _take_columns(values: Tensor, columns: Tensor) -> Tensor:
-    # This is quicker than `index_select` along the last dimension.
+    """Returns these `columns` of the last dimension, in contiguous memory."""
     return values.gather(-1, columns.expand(*values.shape[:-1], -1))
 
 

@@ -159,7 +159,7 @@ class Recorder(RuntimeComponent):
         runtime.metrics_logger.add_sink(self)
 
     def is_leader(self) -> bool:
-        """Returns whether this is the lowest live rank among those that share the run folder."""
+        """Returns whether this rank precedes all live ones that share its run folder."""
         lower_ranks = self._runtime.leadership.lower_ranks()
         return not any(self._registration.shares_folder_with(rank) for rank in lower_ranks)
 
