@@ -44,6 +44,7 @@ from lasgd.lab.simulator.simulation import SimulationConfig, simulate
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms import registry
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS
+from lasgd.library.core.optimizer_rules import groups_with_rules
 from lasgd.library.core.outer_momentum import default_outer_settings
 from lasgd.library.system.cpu_cores import usable_cores
 from shared.reporting import Bar, Report, make_parser, read_results, result_path, run_card
@@ -98,7 +99,8 @@ class Run:
         options: dict[str, Any] = {}
         delay = self.delay
         if self.algorithm == LASGD:
-            options = default_outer_settings(template.param_groups, self.ranks, "auto")
+            groups = groups_with_rules(template.optimizers)
+            options = default_outer_settings(groups, self.ranks, "auto")
             delay /= 1 if delay < QUANTIZE_STEPS else 4
         vector = ModelSize(sum(parameter.numel() for parameter in template.model.parameters()))
         all_reduced_bytes = 2 * (self.ranks - 1) / self.ranks * vector.nbytes

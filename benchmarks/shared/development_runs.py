@@ -19,6 +19,7 @@ from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import SimulationConfig
 from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms import registry
+from lasgd.library.core.optimizer_rules import groups_with_rules
 from lasgd.library.core.outer_momentum import default_outer_settings
 from shared.development_clusters import Cluster
 from shared.development_tasks import Task, lr_factor
@@ -101,7 +102,7 @@ def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
     trained = [parameter for parameter in loops[0].model.parameters() if parameter.requires_grad]
     vector = ModelSize(sum(parameter.numel() for parameter in trained))
     all_reduced_bytes = 2 * (ranks - 1) / ranks * vector.nbytes
-    settings = default_outer_settings(loops[0].param_groups, ranks, "auto")
+    settings = default_outer_settings(groups_with_rules(loops[0].optimizers), ranks, "auto")
     simulation = SimulationConfig(
         registry.find("lasgd", settings),
         ranks,

@@ -9,6 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lasgd.library.core.optimizer_rules import RULES, Rule, class_name
+
 
 class Float32Muon(torch.optim.Muon):
     """Muon with Nesterov's momentum, whose updates have the RMS of AdamW's."""
@@ -29,6 +31,10 @@ class Float32Muon(torch.optim.Muon):
                 scale = 0.2 * math.sqrt(max(matrix.shape))
                 matrix.mul_(1 - group["lr"] * group["weight_decay"])
                 matrix.sub_(update, alpha=group["lr"] * scale)
+
+
+# It overrides `step`, so it does not inherit the rule of the class whose update it computes.
+RULES[class_name(Float32Muon)] = Rule.MUON
 
 
 def _orthogonalize(matrix: Tensor, group: dict[str, Any]) -> Tensor:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -44,11 +43,6 @@ class TrainingLoop:
         self.next_loss = next_loss
         self.schedule = schedule
         self.max_gradient_norm = max_gradient_norm
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        """The parameter groups of all optimizers."""
-        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def begin(self) -> None:
         """Does nothing, because gradients are computed on demand."""

@@ -16,6 +16,7 @@ from lasgd.library.common.torch_distributed import gloo_build
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.checks import check_budget
 from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.optimizer_rules import groups_with_rules
 from lasgd.library.core.outer_momentum import (
     MIN_FRAGMENTS,
     check_momentum,
@@ -181,7 +182,7 @@ def _derive_momentum(
 
     Raises ConfigurationError if the combination of local and outer momentum is unstable.
     """
-    param_groups = with_precisions(_param_groups(arguments), low_precision)
+    param_groups = with_precisions(groups_with_rules(arguments.optimizers), low_precision)
     given = arguments.config.algorithm_settings
     fragments = arguments.config.fragments
     if max_fragments != MIN_FRAGMENTS:  # a very small model has fewer than outer momentum needs

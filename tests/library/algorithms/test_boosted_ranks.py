@@ -18,6 +18,7 @@ from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
+from lasgd.library.core.optimizer_rules import Rule
 from lasgd.library.core.outer_momentum import default_outer_settings
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.speed_weighting import LocalScaling
@@ -26,7 +27,7 @@ from scripted_driver import Ranks
 from scripted_network import ScriptedNetwork
 from shared.attach_options import attach_arguments
 
-SGD = {"momentum": 0.9, "dampening": 0}
+SGD = {"momentum": 0.9}, Rule.SGD
 CURVATURES = torch.logspace(0, -3, 32)
 
 
@@ -160,8 +161,9 @@ def test_sgd_has_momentum_of_its_own_only_while_the_members_are_too_few_for_a_bo
         ([SGD], "auto", {"boost": 0}, 0),
         ([SGD], "auto", {"outer_momentum": 0.9}, 0),
         ([SGD], 1, {}, 0),
-        ([SGD | {"momentum": 0.6}], "auto", {}, 0),
-        ([SGD, {"betas": (0.9, 0.999)}], "auto", {}, 0),
+        ([({"momentum": 0.6}, Rule.SGD)], "auto", {}, 0),
+        ([SGD, ({"betas": (0.9, 0.999)}, Rule.ADAM)], "auto", {}, 0),
+        ([SGD, ({"momentum": 0.9, "dampening": 0}, Rule.UNCHANGED)], "auto", {}, 0),
     ],
 )
 def test_only_sgd_whose_momentum_is_split_gets_a_boost_unasked(groups, fragments, given, boost):

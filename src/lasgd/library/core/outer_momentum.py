@@ -8,13 +8,14 @@ with these values:
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
     SGD with a boost     momentum       0
                          lr             lr (1 - beta) / (2 (1 - momentum)), which is usually lr
-    Adam, Muon, variants beta1          at most 0.5; Muon's momentum at most 0.85
+    Adam, Muon           beta1          at most 0.5; Muon's momentum at most 0.85
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
     RMSprop              lr             lr n^(3/8)
     Adagrad              lr             lr n^(1/2)
     embedding tables     lr             n^(1/4) times the above, unless the optimizer is SGD
 
+optimizer_rules.py says which class has which of these rules. Any other optimizer is left unchanged.
 If the ranks differ in speed, n is their effective number (speed_weighting.py).
 
 SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as
@@ -60,6 +61,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.optimizer_rules import GroupWithRule, Hyperparameters, Rule
 
 MAX_LOCAL_MOMENTUM = 0.5
 """The maximum momentum of local optimizers. More drives the ranks apart; less requires more outer
@@ -102,46 +104,43 @@ BoostStrength = float | Literal["auto"]
 """The strength of the boost (kappa in boost_preconditioner.py), or "auto" to choose it from the
 world size."""
 
-Hyperparameters = Mapping[str, Any]
-"""One entry of an optimizer's `param_groups`, or a mapping with the same hyperparameter keys."""
-
 
 def default_outer_momentum(
-    groups: Iterable[Hyperparameters], ranks: int, fragments: int | Literal["auto"]
+    groups: Iterable[GroupWithRule], ranks: int, fragments: int | Literal["auto"]
 ) -> float:
     """Returns the largest outer momentum that suits one of these parameter groups.
 
     It is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS fragments, or
     with one rank.
 
-    >>> default_outer_momentum([{"momentum": 0.9, "dampening": 0}], ranks=4, fragments="auto")
+    >>> default_outer_momentum([({"momentum": 0.9}, Rule.SGD)], ranks=4, fragments="auto")
     0.8
-    >>> default_outer_momentum([{"betas": (0.9, 0.999)}], ranks=4, fragments="auto")
+    >>> default_outer_momentum([({"betas": (0.9, 0.999)}, Rule.ADAM)], ranks=4, fragments="auto")
     0.65
     """
     if ranks == 1 or (fragments != "auto" and fragments < MIN_FRAGMENTS):
         return 0.0
-    return max((max_outer_momentum(group, ranks) for group in groups), default=0.0)
+    return max((max_outer_momentum(group, rule, ranks) for group, rule in groups), default=0.0)
 
 
 def default_outer_settings(
-    groups: Sequence[Hyperparameters],
+    groups: Sequence[GroupWithRule],
     ranks: int,
     fragments: int | Literal["auto"],
     given: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Returns `outer_momentum` and `boost` for these optimizer parameter groups.
+    """Returns `outer_momentum` and `boost` for the `groups_with_rules` of some optimizers.
 
     Values in `given` take precedence. The boost is off for Adam-like optimizers, which already
     normalize their steps, and if the outer momentum is low or set by the user.
 
-    >>> default_outer_settings([{"momentum": 0.9, "dampening": 0}], ranks=16, fragments="auto")
+    >>> default_outer_settings([({"momentum": 0.9}, Rule.SGD)], ranks=16, fragments="auto")
     {'outer_momentum': 0.8, 'boost': 'auto'}
     """
     given = given or {}
     by_group = [default_outer_momentum([group], ranks, fragments) for group in groups]
     lowest = min(by_group, default=0.0)
-    is_sgd = all(map(_sgd_momentum, groups))
+    is_sgd = all(_sgd_momentum(group, rule) for group, rule in groups)
     if is_sgd and lowest >= MAX_LOCAL_MOMENTUM and "outer_momentum" not in given:
         return {"outer_momentum": lowest, "boost": "auto", **given}
     return {"outer_momentum": max(by_group, default=0.0), "boost": 0.0, **given}
@@ -156,10 +155,10 @@ def split_sgd_momentum(
     (0.5, {'outer_momentum': 0.8, 'boost': 'auto'})
     """
     # The split does not depend on the learning rate.
-    group = {"lr": 1.0, "momentum": momentum, "dampening": 0.0}
-    outer = default_outer_settings([group], ranks, fragments, given)
+    group = {"lr": 1.0, "momentum": momentum}
+    outer = default_outer_settings([(group, Rule.SGD)], ranks, fragments, given)
     overrides = local_hyperparameters(
-        group, ranks, outer["outer_momentum"], is_decoupled=False, boost=outer["boost"]
+        group, Rule.SGD, ranks, outer["outer_momentum"], is_decoupled=False, boost=outer["boost"]
     )
     return overrides.get("momentum", momentum), outer
 
@@ -181,12 +180,12 @@ def boost_strength(requested: BoostStrength, ranks: float, outer_momentum: float
     return round(DEFAULT_BOOST * min(1.0, damping), 9)
 
 
-def max_outer_momentum(group: Hyperparameters, ranks: float) -> float:
+def max_outer_momentum(group: Hyperparameters, rule: Rule, ranks: float) -> float:
     """Returns the largest default outer momentum for the parameters of one group."""
     # Outer momentum shortens the local steps, and short steps round to nothing in 16 bits.
     is_low_precision = has_low_precision(group)
-    if is_normalized(group):
-        momentum = group["betas"][0] if "betas" in group else group["momentum"]
+    if rule.is_normalized:
+        momentum = group["betas"][0] if rule is Rule.ADAM else group["momentum"]
         outer_momentum = min(momentum, MAX_OUTER_MOMENTUM_WITH_ADAM)
         if is_low_precision:
             return min(outer_momentum, round(1 - ranks**-ADAM_LR_EXPONENT, 9))
@@ -194,7 +193,7 @@ def max_outer_momentum(group: Hyperparameters, ranks: float) -> float:
 
     if is_low_precision:
         return 0.0
-    momentum = _sgd_momentum(group)
+    momentum = _sgd_momentum(group, rule)
     local_momentum = min(momentum, MAX_LOCAL_MOMENTUM)
     return round(1 - (1 - momentum) / (1 - local_momentum), 9)
 
@@ -220,15 +219,15 @@ def many_ranks_lr_scale(ranks: float) -> float:
 
 
 def with_precisions(
-    groups: Sequence[Hyperparameters], low_precision: Sequence[bool]
-) -> list[Hyperparameters]:
+    groups: Sequence[GroupWithRule], low_precision: Sequence[bool]
+) -> list[GroupWithRule]:
     """Returns copies of `groups` for which `has_low_precision` returns the given values.
 
     All ranks need the same outer momentum, even if their parameters have different dtypes. Groups
     without a value are unchanged.
     """
     pairs = zip(groups, low_precision, strict=False)
-    marked = [{**group, _LOW_PRECISION_KEY: is_low} for group, is_low in pairs]
+    marked = [({**group, _LOW_PRECISION_KEY: is_low}, rule) for (group, rule), is_low in pairs]
     return [*marked, *groups[len(marked) :]]
 
 
@@ -244,33 +243,9 @@ def has_low_precision(group: Hyperparameters) -> bool:
     return 2 * low_precision_elements > elements
 
 
-def is_normalized(group: Hyperparameters) -> bool:
-    """Returns whether a group's step size barely depends on the gradient, as with Adam and Muon."""
-    if "betas" in group:
-        return True
-    return _is_muon(group) and "momentum" in group
-
-
 def is_adam(group: Hyperparameters) -> bool:
-    """Returns whether a group's optimizer is Adam or one of its variants."""
-    return "betas" in group and not _is_muon(group)
-
-
-def _is_muon(group: Hyperparameters) -> bool:
-    return "ns_steps" in group or bool(group.get("use_muon"))
-
-
-def is_adaptive(group: Hyperparameters) -> bool:
-    """Returns whether a group's optimizer divides the gradient by its past magnitudes."""
-    return is_normalized(group) or _is_adagrad(group) or _is_rmsprop(group)
-
-
-def _is_adagrad(group: Hyperparameters) -> bool:
-    return "initial_accumulator_value" in group
-
-
-def _is_rmsprop(group: Hyperparameters) -> bool:
-    return "alpha" in group and "centered" in group
+    """Returns whether a group that has outer momentum has it by Adam's rule."""
+    return "betas" in group
 
 
 def rare_row_hyperparameters(local: Hyperparameters, ranks: float) -> dict[str, Any]:
@@ -310,15 +285,21 @@ def sparse_hyperparameters(
     return values
 
 
-def _sgd_momentum(group: Hyperparameters) -> float:
+def _sgd_momentum(group: Hyperparameters, rule: Rule) -> float:
     """Returns a group's SGD momentum, or 0 for other optimizers."""
     # Others, such as Muon, have a "momentum" too, but theirs does not amplify the steps.
-    return group["momentum"] if "dampening" in group else 0.0
+    return group["momentum"] if rule is Rule.SGD else 0.0
 
 
-def check_momentum(groups: Iterable[Hyperparameters], outer_momentum: float) -> None:
+def check_momentum(groups: Sequence[GroupWithRule], outer_momentum: float) -> None:
     """Raises ConfigurationError if `outer_momentum` exceeds the SGD momentum it is taken from."""
-    momenta = [_sgd_momentum(group) for group in groups if not is_normalized(group)]
+    if outer_momentum and any(rule is Rule.UNCHANGED for _, rule in groups):
+        raise ConfigurationError(
+            f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, but "
+            "lasgd has no rule for this optimizer's class. Omit outer_momentum, or attach with "
+            "adapt_steps=False, so that the two multiply"
+        )
+    momenta = [_sgd_momentum(group, rule) for group, rule in groups if not rule.is_normalized]
     min_momentum = min(momenta, default=1.0)
     if outer_momentum > min_momentum:
         raise ConfigurationError(
@@ -330,6 +311,7 @@ def check_momentum(groups: Iterable[Hyperparameters], outer_momentum: float) -> 
 
 def local_hyperparameters(
     group: Hyperparameters,
+    rule: Rule,
     ranks: float,
     outer_momentum: float,
     is_decoupled: bool,
@@ -339,22 +321,22 @@ def local_hyperparameters(
 
     `is_decoupled` means that weight decay is applied separately from the gradient, as in AdamW.
     """
-    if is_normalized(group):
+    if rule.is_normalized:
         lr_scale = ranks**ADAM_LR_EXPONENT
         overrides = {"lr": group["lr"] * (lr_scale * (1 - outer_momentum))}
-        if "betas" in group:
+        if rule is Rule.ADAM:
             overrides["betas"] = (min(group["betas"][0], MAX_LOCAL_MOMENTUM), *group["betas"][1:])
         elif outer_momentum:
             overrides["momentum"] = min(group["momentum"], MAX_LOCAL_MUON_MOMENTUM)
         if is_decoupled and "weight_decay" in group:
             overrides["weight_decay"] = group["weight_decay"] / lr_scale
         return overrides
-    if _is_adagrad(group):
+    if rule is Rule.ADAGRAD:
         return {"lr": group["lr"] * ranks**0.5}
-    if _is_rmsprop(group):
+    if rule is Rule.RMSPROP:
         return {"lr": group["lr"] * ranks**ADAM_LR_EXPONENT}
 
-    momentum = _sgd_momentum(group)
+    momentum = _sgd_momentum(group, rule)
     if not outer_momentum or not momentum:
         return {}
     if boost_strength(boost, ranks, outer_momentum):

@@ -504,7 +504,7 @@ class SharedRunState:
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(rank)
             if lr_scale is not None:
-                return LocalScaling(self.world_size, lr_scale)
+                return LocalScaling(self.world_size, lr_scale, is_by_shard=True)
         if self.backlog.steps_of(counters):
             return LocalScaling(1, is_averaged=False)
         is_sparse = self.round_format.controller.wire == "sparse"

@@ -75,6 +75,8 @@ class LocalScaling(NamedTuple):
     """Whether the rounds are sparse."""
     is_averaged: bool = True
     """If False, the rank trains alone, with the user's hyperparameters."""
+    is_by_shard: bool = False
+    """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
 
 
 class SpeedWeighting:

@@ -178,8 +178,8 @@ class ShardDetector(RuntimeComponent):
             )
         else:
             remedy = (
-                "Shuffle the data across the ranks, or attach with adapt_steps=True and a numeric "
-                "learning rate"
+                'Shuffle the data across the ranks, or attach with weighting="shard", '
+                "adapt_steps=True and a numeric learning rate"
             )
         self._warn(
             f"the ranks have different data, and one takes {speed_ratio:.1f} times as many steps "

@@ -15,6 +15,7 @@ from lasgd.library.communication.rendezvous.membership_policy import MembershipP
 from lasgd.library.core.communication_controller import fewest_fragments
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.fragment_views import FragmentViews
+from lasgd.library.core.optimizer_rules import Rule, rule_of
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import WARM_UP_STEPS
@@ -286,7 +287,9 @@ class RankWorkers:
             context.run_state.track_shards(is_active=True)
             context.replica.counters.request(RankRequestFlags.WEIGHT_BY_SHARD)
         elif plan.weighting == "auto" and not plan.algorithm.is_synchronous:
-            detector = ShardDetector(context, plan.role.module, plan.can_weight, self.warn)
+            # Weighting scales the learning rate, which only the user may ask for without a rule.
+            can_weight = plan.can_weight and Rule.UNCHANGED not in map(rule_of, self.optimizers)
+            detector = ShardDetector(context, plan.role.module, can_weight, self.warn)
             self.shard_detector = detector
             self.components.append(detector)
         # The ranks of a node must keep equal gradients, but only its leader knows the drift.

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 import lasgd
+from lasgd.library.core.optimizer_rules import RULES, Rule, class_name
 from lasgd.library.runtime.optimizer.projection_probe import PROBE_INTERVAL_STEPS, ProjectionProbe
 from shared.faults.scripts import Machine, run_script
 
@@ -116,7 +117,11 @@ def test_a_step_that_has_raised_is_observed_again():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first_masked_step", [0, 20])
-def test_an_optimizer_that_masks_in_its_step_trains_in_sparse_rounds(first_masked_step):
+def test_an_optimizer_that_masks_in_its_step_trains_in_sparse_rounds(
+    first_masked_step, monkeypatch
+):
+    monkeypatch.setitem(RULES, class_name(Constrained), Rule.SGD)  # for outer momentum
+
     def script(machine: Machine) -> nn.ParameterList:
         model = create_model()
         optimizer = Constrained(model.parameters(), id)

@@ -32,7 +32,7 @@ from torch.optim import Optimizer
 from lasgd.library.common import devices
 from lasgd.library.core.flat_layout import real_view
 from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.outer_momentum import is_normalized
+from lasgd.library.core.optimizer_rules import Rule, rule_of
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.shard_weighting import ShardWeighting
@@ -119,14 +119,13 @@ class DriftCorrection(RuntimeComponent):
 
     @torch.no_grad()
     def _correct(self, optimizer: Optimizer, lr_scale: float) -> None:
-        for group in optimizer.param_groups:
-            is_sgd = "dampening" in group
-            if not is_sgd and not is_normalized(group):
-                continue
-            # Without this rank's factor, all ranks divide by the same rate, so the h sum to zero.
-            lr = float(group["lr"]) / lr_scale
-            for parameter in group["params"]:
-                self._correct_parameter(parameter, group, lr)
+        rule = rule_of(optimizer)
+        if rule is Rule.SGD or rule.is_normalized:
+            for group in optimizer.param_groups:
+                # Without this rank's factor, all ranks divide by the same rate, so the h sum to 0.
+                lr = float(group["lr"]) / lr_scale
+                for parameter in group["params"]:
+                    self._correct_parameter(parameter, group, rule, lr)
 
         # The first step has only allocated h. After the second, this rank tells the others that it
         # is ready.
@@ -135,7 +134,9 @@ class DriftCorrection(RuntimeComponent):
             self._first_step = counters.local_steps
         counters.request(RankRequestFlags.CORRECT_DRIFT, counters.local_steps > self._first_step)
 
-    def _correct_parameter(self, parameter: Tensor, group: dict[str, Any], lr: float) -> None:
+    def _correct_parameter(
+        self, parameter: Tensor, group: dict[str, Any], rule: Rule, lr: float
+    ) -> None:
         gradient = parameter.grad
         if gradient is None or gradient.is_sparse:
             return
@@ -151,7 +152,7 @@ class DriftCorrection(RuntimeComponent):
         self._states[parameter] = variate, max(lr, LR_DECAY * earlier_lr)
         variate = variate.to(gradient.device)
 
-        if not is_normalized(group):
+        if rule is Rule.SGD:
             gradient.sub_(variate, alpha=1 - group["momentum"])
             return
         norm_dtype = torch.promote_types(gradient.dtype, torch.float32)

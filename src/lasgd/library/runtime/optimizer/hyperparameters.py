@@ -17,15 +17,13 @@ from torch.utils.hooks import RemovableHandle
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.flat_layout import memory_key
+from lasgd.library.core.optimizer_rules import Hyperparameters, Rule, groups_with_rules, rule_of
 from lasgd.library.core.outer_momentum import (
     BoostStrength,
-    Hyperparameters,
     boost_strength,
     extra_sparse_gain,
     has_low_precision,
     is_adam,
-    is_adaptive,
-    is_normalized,
     local_hyperparameters,
     many_ranks_lr_scale,
     max_outer_momentum,
@@ -62,7 +60,8 @@ learning rate, whether the parameter is unamplified, and whether it is a table w
 class HyperparameterOverride(RuntimeComponent):
     """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
 
-    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
+    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`. An
+    optimizer without a rule (core/optimizer_rules.py) steps with those values too.
 
     Some parameters need other values than their group: those that are not averaged, that get no
     outer momentum, that do not always have a gradient, or whose rows rarely do. They form groups of
@@ -120,21 +119,20 @@ class HyperparameterOverride(RuntimeComponent):
     def _choose_initial_momenta(
         self, optimizers: Sequence[Optimizer], low_precision: Sequence[bool]
     ) -> None:
-        groups = {}
-        for optimizer in optimizers:
-            for index, group in enumerate(optimizer.param_groups):
-                groups[optimizer, index] = group
-        marked = with_precisions(list(groups.values()), low_precision)
-        self._has_low_precision = any(map(has_low_precision, marked))
-        for key, group in zip(groups, marked, strict=True):
+        keys = [(each, index) for each in optimizers for index in range(len(each.param_groups))]
+        marked = with_precisions(groups_with_rules(optimizers), low_precision)
+        self._has_low_precision = any(has_low_precision(group) for group, _ in marked)
+        for key, (group, rule) in zip(keys, marked, strict=True):
             # The impossible count makes `_group_momentum` fill `_momenta`.
-            self._group_momenta[key] = self._choose_momentum(group), -1
+            self._group_momenta[key] = self._choose_momentum(group, rule), -1
 
-    def _choose_momentum(self, group: Hyperparameters) -> float:
+    def _choose_momentum(self, group: Hyperparameters, rule: Rule) -> float:
+        if rule is Rule.UNCHANGED:
+            return 0.0
         if not self._limits_momentum:
             return self._outer_momentum
         # The choice is final, and an elastic run that starts with one rank may get more.
-        return min(self._outer_momentum, max_outer_momentum(group, max(2, self._ranks)))
+        return min(self._outer_momentum, max_outer_momentum(group, rule, max(2, self._ranks)))
 
     def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
         """Moves the hooks to these optimizers, and keeps no reference to others."""
@@ -176,6 +174,11 @@ class HyperparameterOverride(RuntimeComponent):
 
     def describe(self, optimizer: Optimizer, index: int) -> str:
         """Describes a group's local values, with the learning rate as a factor of the user's."""
+        if rule_of(optimizer) is Rule.UNCHANGED:
+            return (
+                f"{type(optimizer).__name__} with your hyperparameters and no outer momentum, "
+                "because lasgd has no measured rule for this class"
+            )
         group = optimizer.param_groups[index]
         momentum = self._group_momentum(optimizer, index)
         values = self._local_values(optimizer, {**group, "lr": 1.0}, momentum)
@@ -224,7 +227,7 @@ class HyperparameterOverride(RuntimeComponent):
         """Returns a group's outer momentum, which is chosen when the group is first seen."""
         group = optimizer.param_groups[index]
         chosen = self._group_momenta.get((optimizer, index))
-        momentum, size = chosen or (self._choose_momentum(group), -1)
+        momentum, size = chosen or (self._choose_momentum(group, rule_of(optimizer)), -1)
         if size != len(group["params"]):  # the script may add parameters to a group
             self._group_momenta[optimizer, index] = momentum, len(group["params"])
             for parameter in group["params"]:
@@ -263,7 +266,10 @@ class HyperparameterOverride(RuntimeComponent):
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
     ) -> dict[str, Any]:
         decouples_decay = _decouples_decay(optimizer, group)
-        return local_hyperparameters(group, self._ranks, momentum, decouples_decay, self._boost)
+        rule = rule_of(optimizer)
+        return local_hyperparameters(
+            group, rule, self._ranks, momentum, decouples_decay, self._boost
+        )
 
     def _weighted_values(
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
@@ -271,6 +277,8 @@ class HyperparameterOverride(RuntimeComponent):
         """Returns the local values, with this rank's factor of the learning rate."""
         scaling = self._scaling()
         if not scaling.is_averaged:
+            return {}
+        if rule_of(optimizer) is Rule.UNCHANGED and not scaling.is_by_shard:
             return {}
         values = self._local_values(optimizer, group, momentum)
         lr_scale = scaling.lr_scale
@@ -312,12 +320,14 @@ class HyperparameterOverride(RuntimeComponent):
         self._restore(optimizer)
         if not is_from_torch(optimizer):  # its groups are never split
             return
+        rule = rule_of(optimizer)
         # Looking for tables synchronizes the GPU, so it is done only once.
-        if optimizer not in self._has_stepped:
+        if rule.is_adaptive and optimizer not in self._has_stepped:
             self._has_stepped.add(optimizer)
             self._find_tables(optimizer)
-        for group in filter(is_normalized, optimizer.param_groups):
-            self._count_gradient_intervals(group["params"])
+        if rule.is_normalized:
+            for group in optimizer.param_groups:
+                self._count_gradient_intervals(group["params"])
 
     def _restore(self, optimizer: Optimizer) -> None:
         """Restores the user's groups and values, if they are overridden."""
@@ -331,7 +341,7 @@ class HyperparameterOverride(RuntimeComponent):
             group.update(values)
 
     def _find_tables(self, optimizer: Optimizer) -> None:
-        for group in filter(is_adaptive, optimizer.param_groups):
+        for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if _has_rare_rows(parameter.grad):
                     self._tables.add(id(parameter))
