@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -97,8 +97,18 @@ def train_synchronously(task: Task, total_speed: float, lr: float, seed: int) ->
 
 def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
     """Returns the held-out loss with the defaults of `lasgd.attach`, or infinity if it diverges."""
-    ranks = len(cluster.speeds)
-    loops = create_loops(task, ranks, lr, seed)
+    loops = create_loops(task, len(cluster.speeds), lr, seed)
+    mean = train_loops(task, cluster, loops, seed)
+    if mean is None:
+        return math.inf
+    return task.held_out_loss(mean)
+
+
+def train_loops(
+    task: Task, cluster: Cluster, loops: Sequence[TrainingLoop], seed: int
+) -> nn.Module | None:
+    """Returns the leader's model, which has the final average, or None if training diverges."""
+    ranks = len(loops)
     trained = [parameter for parameter in loops[0].model.parameters() if parameter.requires_grad]
     vector = ModelSize(sum(parameter.numel() for parameter in trained))
     all_reduced_bytes = 2 * (ranks - 1) / ranks * vector.nbytes
@@ -114,7 +124,4 @@ def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
         wire="auto",
         adapts_steps=True,
     )
-    mean = train_simulated(simulation, loops)
-    if mean is None:
-        return math.inf
-    return task.held_out_loss(mean)
+    return train_simulated(simulation, loops)
