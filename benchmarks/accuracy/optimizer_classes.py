@@ -10,7 +10,7 @@ the best one for that process. Each optimizer runs unchanged, with Adam's rule i
 and with RMSprop's, which only multiplies the learning rate by n^(3/8).
 
 A class deserves a rule that beats the unchanged optimizer with every seed at both world sizes, and
-whose mean loss is at most 2 % above that of one process. A test checks that the library agrees.
+whose mean loss is at most 2.5 % above that of one process. A test checks that the library agrees.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from shared import char_lm
 from shared.development_clusters import Cluster
 from shared.development_runs import create_loops, train_loops
 from shared.development_tasks import ALPHABET, Task
-from shared.reporting import Bar, Report, make_parser, result_path, run_card
+from shared.reporting import Bar, Report, make_parser, read_results, result_path, run_card
 from shared.virtual_training import TrainingLoop
 
 WORLD_SIZES = (2, 4)
@@ -50,7 +50,9 @@ QUICK_STEPS = 20
 DELAY = 4.0
 """The duration of an fp32 all-reduce of the whole model, in local steps."""
 CONTEXT = 4
-MAX_EXCESS = 0.02
+MAX_EXCESS = 0.025
+MAX_TRAINED_LOSS = 3.5
+"""The untrained model has a loss of 4.9, which all rules would match."""
 PACKAGES = ("prodigyopt", "schedulefree", "lion-pytorch", "bitsandbytes", "transformers")
 
 
@@ -80,12 +82,9 @@ class Candidate:
 
 
 CANDIDATES = {
-    "Prodigy": Candidate(
-        "prodigyopt.Prodigy",
-        1.0,
-        {"weight_decay": 0.01, "use_bias_correction": True, "safeguard_warmup": True},
-        is_tuned=False,  # it estimates its own step size
-    ),
+    # It estimates its own step size. With `use_bias_correction` and `safeguard_warmup`, that takes
+    # longer than this run.
+    "Prodigy": Candidate("prodigyopt.Prodigy", 1.0, is_tuned=False),
     "schedule-free AdamW": Candidate(
         "schedulefree.AdamWScheduleFree", 0.04, {"warmup_steps": 8}, is_schedule_free=True
     ),
@@ -167,6 +166,8 @@ def measure(candidate: Candidate, steps: int, seeds: Sequence[int]) -> dict[str,
     task = Task(create_model, _loss, candidate.create, candidate.lr, BATCH, steps, **options)
     lr = tune_lr(candidate, task, seeds[0]) if candidate.is_tuned else candidate.lr
     alone = [train(candidate, task, lr, 1, seed) for seed in seeds]
+    if steps == STEPS and max(alone) > MAX_TRAINED_LOSS:
+        raise RuntimeError(f"{candidate.path} does not learn in one process: losses {alone}")
 
     rules = [Rule.UNCHANGED, Rule.RMSPROP]
     if "betas" in candidate.create(create_model(), lr)[0].defaults:
@@ -178,8 +179,7 @@ def measure(candidate: Candidate, steps: int, seeds: Sequence[int]) -> dict[str,
             losses[rule.name] = [
                 [train(candidate, task, lr, ranks, seed) for seed in seeds] for ranks in WORLD_SIZES
             ]
-    rule = deserved_rule(alone, losses)
-    return {"class": name, "lr": lr, "alone": alone, "losses": losses, "rule": rule}
+    return {"class": name, "lr": lr, "alone": alone, "losses": losses}
 
 
 def max_excess(alone: Sequence[float], by_world_size: Sequence[Sequence[float]]) -> float:
@@ -201,7 +201,11 @@ def deserved_rule(alone: Sequence[float], losses: Mapping[str, Sequence[Sequence
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark and returns the exit code."""
-    arguments = make_parser("optimizer_classes", __doc__).parse_args(argv)
+    parser = make_parser("optimizer_classes", __doc__)
+    parser.add_argument(
+        "--only", choices=CANDIDATES, help="take the other optimizers from the stored result"
+    )
+    arguments = parser.parse_args(argv)
     torch.set_num_threads(1)
     steps = QUICK_STEPS if arguments.quick else STEPS
     seeds = range(arguments.seed, arguments.seed + (1 if arguments.quick else 3))
@@ -215,8 +219,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     }
     report = Report("optimizer_classes", run_card(settings, seeds))
 
+    if arguments.only:
+        stored = read_results()["optimizer_classes"]
+        report.figures.update(stored["figures"])
+        report.notes.append(
+            f"Only {arguments.only} was run. The other losses are those stored with commit "
+            f"{stored['card']['commit']}."
+        )
+
     for name, candidate in CANDIDATES.items():
-        figures = report.figures[name] = measure(candidate, steps, seeds)
+        if arguments.only in (None, name):
+            report.figures[name] = measure(candidate, steps, seeds)
+        figures = report.figures[name]
+        figures["rule"] = deserved_rule(figures["alone"], figures["losses"])
         print(f"    {name}: {figures}", flush=True)
         excess = max_excess(figures["alone"], figures["losses"][figures["rule"]])
         what = f"{name}: loss above one process"

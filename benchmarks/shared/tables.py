@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -41,6 +42,22 @@ def sample_efficiency(results: Mapping[str, Result]) -> str:
         for ranks, by_delay in figures.items()
     ]
     return table(("ranks", *(f"{delay} step{'s' * (delay != '1')}" for delay in delays)), rows)
+
+
+def optimizer_rules(results: Mapping[str, Result]) -> str:
+    """Tabulates how far each rule's mean loss is above that of one process, by world size."""
+    rules = {"UNCHANGED": "unchanged", "RMSPROP": "RMSprop's rule", "ADAM": "Adam's rule"}
+    rows = []
+    for name, figures in results["optimizer_classes"]["figures"].items():
+        alone = figures["alone"]
+        mean = statistics.fmean(alone)
+        cells = dict.fromkeys(rules, "-")
+        for rule, by_world_size in figures["losses"].items():
+            excesses = [100 * (statistics.fmean(losses) / mean - 1) for losses in by_world_size]
+            cells[rule] = " / ".join(f"{excess:+.1f}" for excess in excesses) + " %"
+        cells[figures["rule"]] = f"**{cells[figures['rule']]}**"
+        rows.append((name, f"{mean:.3f} ({min(alone):.3f} to {max(alone):.3f})", *cells.values()))
+    return table(("optimizer", "loss of one process", *rules.values()), rows)
 
 
 def unchanged_metrics(results: Mapping[str, Result]) -> str:
@@ -144,6 +161,7 @@ TABLES = {
     "speedups_over_alone": partial(_rows_table, development_tables.speedup_rows),
     "speedups_over_rival": partial(_rows_table, development_tables.rival_rows),
     "sample_efficiency": sample_efficiency,
+    "optimizer_rules": optimizer_rules,
     "unchanged_metrics": unchanged_metrics,
     "unchanged_speeds": unchanged_speeds,
     "rank_overhead": rank_overhead,
