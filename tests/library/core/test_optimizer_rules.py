@@ -10,6 +10,7 @@ from lasgd.library.core.optimizer_rules import RULES, Rule, class_name, groups_w
 from lasgd.library.core.outer_momentum import check_momentum, default_outer_settings
 from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
+from shared.reporting import read_results
 
 VALUES = {"lr": 0.1, "betas": (0.9, 0.999), "momentum": 0.9, "dampening": 0, "weight_decay": 0.1}
 
@@ -33,6 +34,11 @@ def weights():
 def test_the_table_names_classes_that_torch_has(name):
     kind = getattr(torch.optim, name.removeprefix("torch."))
     assert rule_of(kind(weights())) is RULES[name]
+
+
+def test_the_table_agrees_with_the_stored_measurements():
+    for figures in read_results()["optimizer_classes"]["figures"].values():
+        assert RULES.get(figures["class"], Rule.UNCHANGED).name == figures["rule"]
 
 
 def test_a_class_of_another_package_does_not_get_the_rule_of_its_namesake():

@@ -2,7 +2,7 @@
 
 An optimizer is recognized by its class. The keys of its groups say too little: Prodigy has Adam's
 `betas`, but estimates its own step size, and Adam's rule harms it. A class gets a rule only if a
-measurement shows that the rule helps it.
+measurement shows that the rule helps it (benchmarks/accuracy/optimizer_classes.py).
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ RULES = {
     "torch.Muon": Rule.MUON,
     "torch.RMSprop": Rule.RMSPROP,
     "torch.Adagrad": Rule.ADAGRAD,
+    "bitsandbytes.AdamW8bit": Rule.ADAM,
 }
 """The rule of each class, by its `class_name`, so that no optional package is imported."""
 
