@@ -17,7 +17,7 @@ WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
 	$(addprefix tests/library/,algorithms checkpoint common communication core recording run_folder system) \
 	--deselect tests/library/communication/transport/test_contract.py::TestZmqRelayed
 
-.PHONY: install windows train test test-all test-wine check docs wheel
+.PHONY: install windows train test test-smoke test-all test-wine check docs wheel
 
 install: .venv/installed-dev
 
@@ -30,6 +30,9 @@ train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="
 # Many tests wait for processes or the disk, so there are more workers than two cores.
 test: .venv/installed-test  ## the tests that are not marked `slow`
 	@$(PYTEST) -n 3 --dist worksteal -m "not slow"
+
+test-smoke: install  ## the slow tests that are marked `smoke`: a few real runs of each kind
+	@$(PYTEST) -n 3 --dist worksteal -m "slow and smoke" --durations 10
 
 # Transformers preprocesses images differently if torchvision is installed, so its models are tested both ways.
 test-all: test install .venv/vision windows  ## also frameworks, network namespaces, Wine, the browser and long runs with faults
@@ -49,9 +52,9 @@ check: install
 docs: install  ## the documentation as a site: site/html/index.html
 	@$(BIN)/python docs/site/build.py
 
-wheel: install
+wheel:
 	@rm -rf build
-	@$(BIN)/python -m build --wheel --no-isolation --outdir "$(WHEELS)"
+	@$(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$(WHEELS)" .
 	@rm -rf build
 
 # Next to a CPU build of PyTorch, these can be imported only with tests/cpu_torchvision, so they get their own folder.

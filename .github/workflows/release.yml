@@ -11,8 +11,11 @@ jobs:
   test:
     uses: ./.github/workflows/tests.yml
 
+  test-all:
+    uses: ./.github/workflows/nightly.yml
+
   build:
-    needs: test
+    needs: [test, test-all]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     steps:

@@ -12,7 +12,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:
@@ -20,12 +20,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      # The script installs three environments, each with the CUDA build of PyTorch and its libraries.
+      # The script installs two environments, each with the CUDA build of PyTorch and its libraries.
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
-      # Network namespaces need root. The runner's conda provides Windows' Python for Wine.
-      - name: Run all tests and checks
-        run: sudo env "PATH=$PATH:$CONDA/condabin" .ci/run
+      # Network namespaces need root.
+      - name: Run the fast tests, the smoke tests and the checks
+        run: sudo env "PATH=$PATH" .ci/run
 
   other-systems:
     strategy:

@@ -40,6 +40,7 @@ def timed_bars(case: str) -> list[Bar]:
 
 
 @pytest.mark.root
+@pytest.mark.smoke
 def test_unprivileged_ranks_behind_nat_average_through_the_relay_and_finish_identical():
     timed_bars("nat")
 
@@ -58,6 +59,7 @@ def test_a_round_of_four_ranks_can_take_less_than_two_round_trips():
 
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("tcpdump") is None, reason="tcpdump is not installed")
+@pytest.mark.smoke
 def test_a_packet_capture_contains_the_weights_only_with_gloo():
     timed_bars("capture")
 

@@ -148,6 +148,7 @@ def test_the_readme_shows_the_two_commands():
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_the_readmes_quick_run_runs(tmp_path):
     """With fewer samples. `.ci/run` gives it all of them."""
     [command] = [command for _, _, command in COMMANDS if "--samples 4000" in command]

@@ -29,6 +29,7 @@ COMPARE = ("-m", "lasgd", "compare")
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_two_algorithms_are_compared_interrupted_and_resumed(tmp_path):
     out = tmp_path / "compared"
     with running(Command(*OPTIONS, cwd=tmp_path, command=COMPARE)) as command:

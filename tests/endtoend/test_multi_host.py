@@ -49,6 +49,7 @@ def output(both: TwoHosts) -> str:
     return "\n".join(host.said for host in both.hosts)
 
 
+@pytest.mark.smoke
 def test_the_guides_command_trains_on_two_hosts_whose_own_names_mean_loopback(tmp_path):
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
@@ -98,6 +99,7 @@ print("averaged by ranks", *averaging.runtime.run_state.members)
 """
 
 
+@pytest.mark.smoke
 def test_own_loops_on_two_hosts_rendezvous_at_a_lighthouse_regardless_of_master_addr(tmp_path):
     with two_hosts(tmp_path) as both:
         first = both.hosts[0]

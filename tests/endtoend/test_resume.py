@@ -93,6 +93,7 @@ def equal_states(left, right) -> bool:
     return left == right
 
 
+@pytest.mark.smoke
 def test_a_killed_run_resumes_with_the_remaining_samples_from_the_newest_common_checkpoint(
     tmp_path,
 ):

@@ -83,6 +83,7 @@ def images(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_digits_end_with_one_model_and_resume_after_any_epoch(tmp_path):
     script = str(EXAMPLES / "digits.py")
     assert "epoch 2: " in run_script(*TORCHRUN, script, "--epochs", "2", cwd=tmp_path)
@@ -113,6 +114,7 @@ def test_images_end_with_one_model(tmp_path, images):
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_two_nodes_end_with_one_model(tmp_path):
     four = (
         *TORCHRUN[:-1],

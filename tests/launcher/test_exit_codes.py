@@ -115,6 +115,7 @@ def test_a_command_fails_with_its_script_although_the_next_leader_saves_the_mode
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_a_script_that_saves_on_a_lost_rank_0_gets_its_model_and_a_warning(run):
     first, second = run(
         IS_KILLED="0 training", STOPS_IF=IS_RANK_0_LOST, SAVES_IF="averaging.rank == 0"

@@ -115,6 +115,7 @@ def test_a_static_run_under_rays_own_trainer_can_report_once_per_epoch(tmp_path)
 
 
 @on_real_ray
+@pytest.mark.smoke
 def test_the_example_learns_the_digits(tmp_path):
     code, output = run_script(tmp_path, EXAMPLE, "--storage", tmp_path)
     assert code == 0, output[-5000:]

@@ -128,6 +128,7 @@ def test_the_first_machine_waits_leaves_with_its_last_step_and_keeps_serving(run
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_a_killed_rank_is_replaced_and_a_killed_first_machine_returns_to_the_same_run(
     run, tmp_path
 ):

@@ -63,6 +63,7 @@ def test_under_torchrun_all_replicas_end_identical_by_digest(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_a_rank_that_raises_ends_the_others_within_seconds_with_its_words(tmp_path):
     with running(Ranks(tmp_path, "raise", 3)) as ranks:
         code, errors = ranks.end(1)

@@ -142,6 +142,7 @@ def test_a_rank_that_diverges_with_all_the_others_ends_the_run_with_the_round(tm
 # The run folder
 
 
+@pytest.mark.smoke
 def test_a_simulated_run_leaves_the_run_folder_of_a_real_one_with_virtual_seconds(tmp_path):
     record = run(
         tmp_path / "run", condition="link=20mbit+step=100ms", algorithm="sync_sgd", evaluations=4
@@ -345,6 +346,7 @@ def test_a_trace_that_is_not_a_timeline_is_refused_by_name(tmp_path, monkeypatch
     assert "steps.txt is not a timeline" in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, capsys):
     out = tmp_path / "run"
     options = [

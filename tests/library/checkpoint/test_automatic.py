@@ -122,6 +122,7 @@ def test_the_same_script_resumes_on_any_machines(tmp_path, monkeypatch, after, i
 
 
 @also_on_devices()
+@pytest.mark.smoke
 def test_with_all_shards_every_rank_continues_from_its_own_even_on_another_disk(disks):
     first = raise_any(launch(disks[:2], stop_at=100))
     saved = [load_shard(next(disk.rglob("*.pt")))["model"] for disk in disks[:2]]

@@ -100,6 +100,7 @@ def rank_main(rank: int, port: int, results) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.smoke
 def test_synchronous_sgd_gives_the_replicas_of_distributed_data_parallel_bit_for_bit():
     # Two ranks: a sum of two is the same in either order, and halving it before or after adding
     # rounds nothing.

@@ -54,6 +54,7 @@ def attach(device, monkeypatch):
 
 
 @on_devices("cuda")
+@pytest.mark.smoke
 def test_averages_move_to_a_gpu_with_room_and_back_when_the_script_needs_it(attach, device):
     runtime, step_until = attach(copies=50)
     fences = runtime.replica.fences
@@ -69,6 +70,7 @@ def test_averages_move_to_a_gpu_with_room_and_back_when_the_script_needs_it(atta
 
 
 @on_devices("cuda", "mps")
+@pytest.mark.smoke
 def test_half_a_copy_of_the_parameters_is_enough(attach):
     runtime, step_until = attach(copies=0.5)
     step_until(lambda: runtime.run_state.round > 12 and runtime.counters.local_steps > 12)

@@ -137,6 +137,7 @@ def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at_the_end(tmp_path):
     told = run(tmp_path, "whole")
     assert_they_learnt_although_one_held_nan(told)

@@ -1,0 +1,34 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  test-all:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # The CUDA build of PyTorch and its libraries are large, and Wine has an environment of its own.
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
+      # The runner already has a browser, Google Chrome.
+      - name: Install the tools for emulated links, and Wine
+        run: |
+          sudo apt-get -q update
+          sudo apt-get -q install -y --no-install-recommends \
+            iproute2 nftables vde-wirefilter tcpdump wine wine64 binutils
+      # Network namespaces need root. The runner's conda provides Windows' Python for Wine.
+      - name: Run all tests, including Wine, the browser, fuzzing and long runs with faults
+        run: sudo env "PATH=$PATH:$CONDA/condabin" make test-all
