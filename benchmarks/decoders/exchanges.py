@@ -15,15 +15,13 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import msgspec
 import torch
 
 from decoders.network import Process
 from decoders.rounds import few_windows
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.launcher.instrumentation import plan
-from lasgd.launcher.instrumentation.data_sharing import create_schedule
-from lasgd.launcher.instrumentation.speed import Speed
-from lasgd.launcher.instrumentation.status_exchange import ProgramStatus
+from lasgd.launcher.instrumentation import protocol
 from lasgd.library.checkpoint import selection, transfer
 from lasgd.library.checkpoint.storage import ShardFile
 from lasgd.library.common.errors import ConfigurationError
@@ -323,40 +321,29 @@ def rank_report_seeds() -> list[bytes]:
     return [sequence(report.model_dump_json().encode(), zlib.decompress(intervals.to_bytes()))]
 
 
-PROPOSAL = plan.Proposal(7, Speed(1e9, 50.0), plan.DataDescription(100, [[1.0, 2.0], [1.0, 2.5]]))
-STATUS = struct.Struct(f"<{len(ProgramStatus().encode())}d")
-
-
 @contextlib.contextmanager
-def program_plan() -> Process:
-    """The messages are what the rank of an unchanged program sends: its proposal, its batching and
-    its statuses.
-    """
+def program_messages() -> Process:
+    """The messages are those between the main program of `lasgd run` and a helper."""
 
     def process(data: bytes) -> None:
-        group = group_of(data)
-        shares = plan.wait_plan(group, PROPOSAL, 0.0).shares
-        assert 0 <= shares[0] <= 1
-        create_schedule(plan.wait_batchings(group, plan.Batching(25, 4), 0.0), shares).extended(
-            0, 1
-        )
-        for row in messages_of(data)[2:]:
-            ProgramStatus.decode(STATUS.unpack(row.ljust(STATUS.size, b"\0")[: STATUS.size]), 1)
+        for payload in messages_of(data):
+            decode(payload, "a process", "a message", schema=protocol.AnyMessage)
 
-    with few_windows():
-        yield process
+    yield process
 
 
-def program_plan_seeds() -> list[bytes]:
-    return [
-        sequence(
-            encode(PROPOSAL), encode(plan.Batching(13, 8)), STATUS.pack(*ProgramStatus().encode())
-        )
+def program_message_seeds() -> list[bytes]:
+    messages = [
+        protocol.Offer(1, {"the data": "9 samples"}, 5, 1, [3, 4], [[[0.5], [2.0]]], 1),
+        protocol.Ready(1, {"Linear 1 bias": 7}, False),
+        protocol.Progress(1, 3, 0.1, 80.0),
+        protocol.Work([5], 2, 1, False, [{"lr": 0.1, "betas": [0.9, 0.99]}]),
     ]
+    return [sequence(*map(msgspec.to_builtins, messages))]
 
 
 TARGETS = [
-    Target("program_plan", program_plan, program_plan_seeds),
+    Target("program_messages", program_messages, program_message_seeds),
     Target("settings", settings, settings_seeds),
     Target("weights", weights, weights_seeds),
     Target("buffer_shapes", buffer_shapes, buffer_shape_seeds),

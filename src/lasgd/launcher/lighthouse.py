@@ -129,9 +129,13 @@ class Lighthouse(contextlib.AbstractContextManager):
 
     def __exit__(self, *_: object) -> None:
         self._server.close()
-        if self.service.has_ended:  # the next run gets a new secret
-            self._file.unlink(missing_ok=True)
-            self._mark(False)
+        if self.service.has_ended:
+            self.retire_invitation()
+
+    def retire_invitation(self) -> None:
+        """Makes the next run get a new secret, because this one has finished."""
+        self._file.unlink(missing_ok=True)
+        self._mark(False)
 
     def report(self) -> None:
         """Prints changes of the members and of the number of missing machines, and new failures."""

@@ -58,7 +58,6 @@ class RankLauncher:
         stack: ExitStack,
         max_restarts: int | None = None,
         node_size: int = 1,
-        sets_torchrun_variables: bool = True,
         *,
         on_lost: Callable[[RankExit, str], None],
         forwards_sigterm: bool,
@@ -74,7 +73,6 @@ class RankLauncher:
             stack: Releases the launcher's resources.
             max_restarts: How many lost nodes are replaced. Default: `DEFAULT_RESTARTS`.
             node_size: The number of ranks in a node.
-            sets_torchrun_variables: False for a program that should believe that it runs alone.
             on_lost: Called with a message for each failure, up to the first one that ends the
                 other ranks.
             forwards_sigterm: See `ProcessSupervisor`.
@@ -93,7 +91,6 @@ class RankLauncher:
         self._on_lost = on_lost
         self._node_size = node_size
         self._has_failed = False
-        self._sets_torchrun_variables = sets_torchrun_variables
         self._restarts_left = DEFAULT_RESTARTS if max_restarts is None else max_restarts
         self._nodes: dict[int, tuple[int, ...]] = {}  # by rank
         self._last_failures: dict[int, str] = {}  # by the first local rank of the node
@@ -122,7 +119,7 @@ class RankLauncher:
             "LASGD_LIGHTHOUSE": address,
             "LASGD_INVITATION": "",
             "LASGD_MACHINE": f"{name}/{count // node_size}",
-            **_default_environment(count),
+            **default_environment(count),
         }
 
         commands: dict[int, RankCommand] = {}
@@ -191,11 +188,6 @@ class RankLauncher:
         if (result.state == "finished" and has_remote_leader) or result.state == "lost":
             return link.wait_outcome()
         return ""
-
-    @property
-    def has_connected(self) -> bool:
-        """Whether any rank of this machine has contacted the others, judging by its files."""
-        return any(self._folder.iterdir())
 
     def _read_state(self, rank: int) -> tuple[str, int | None]:
         """Returns the state that a rank has last reported, and the leader if it has finished."""
@@ -312,14 +304,13 @@ class RankLauncher:
                 "LASGD_RANK": str(rank),
                 STATE_FILE: str(self._folder / str(rank)),
             }
-            if self._sets_torchrun_variables:
-                environment |= group_variables | {"RANK": str(index), "LOCAL_RANK": str(index)}
+            environment |= group_variables | {"RANK": str(index), "LOCAL_RANK": str(index)}
             commands[rank] = replace(command, environment=environment | command.environment)
         self._nodes |= dict.fromkeys(commands, tuple(commands))
         return commands
 
 
-def _default_environment(ranks: int) -> dict[str, str]:
+def default_environment(ranks: int) -> dict[str, str]:
     """Returns the variables for a machine with this many `ranks` that the user may override."""
     threads = os.environ.get("OMP_NUM_THREADS") or str(max(1, usable_cores() // ranks))
     # Unbuffered output keeps the log of a killed rank complete.

@@ -52,22 +52,21 @@ class ProgramCommand:
         scripts = [Path(word) for word in self.words if word.endswith(".py")]
         return any(imports_package(script, "lasgd", root=script.parent) for script in scripts)
 
-    @property
-    def has_rank_placeholder(self) -> bool:
-        """Whether the command itself gives each rank other file names."""
-        return any(RANK_PLACEHOLDER in word for word in self.words)
+    def argv(self, local_rank: int, is_unchanged: bool = False) -> tuple[str, ...]:
+        """Returns the command line of the process that the supervisor starts.
 
-    def argv(self, local_rank: int) -> tuple[str, ...]:
-        """Returns the command line of the process that the supervisor starts."""
+        An unchanged script gets a plain Python, whose signals, tracebacks and exit are the usual.
+        """
         name, *arguments = (word.replace(RANK_PLACEHOLDER, str(local_rank)) for word in self.words)
         # -P keeps files in the working directory from shadowing the imports of the entry point.
         python = (sys.executable, "-P", "-m")
         is_file = os.path.isfile(name)
+        interpreter = (_COMMAND_PROCESS, sys.executable) if is_unchanged else (_RANK_PROCESS,)
         if self.is_module:
-            return (*python, _RANK_PROCESS, "-m", name, *arguments)
+            return (*python, *interpreter, "-m", name, *arguments)
         if is_file and name.endswith(".sh") and not is_executable(name):
             return (*python, _COMMAND_PROCESS, "bash", name, *arguments)
         if is_file and (name.endswith(".py") or not is_executable(name)):
-            return (*python, _RANK_PROCESS, "--", name, *arguments)
+            return (*python, *interpreter, "--", name, *arguments)
         executable = shutil.which(name) or os.path.abspath(name)
         return (*python, _COMMAND_PROCESS, executable, *arguments)

@@ -126,9 +126,8 @@ def judge_machine(
         return MachineResult("failed", 1, f"rank {cause.rank} {cause.description}")
     if not has_trained and stop_signal is None:
         failure = (
-            "the program has exited without averaging. It must take steps with a "
-            "torch.optim.Optimizer, in a Python that reads PYTHONPATH. If it imports lasgd, it "
-            "must call lasgd.attach"
+            "the program has exited without averaging. If it imports lasgd, it must call "
+            "lasgd.attach"
         )
         return MachineResult("failed", 1, failure)
     return MachineResult("left", 0)

@@ -29,7 +29,6 @@ from lasgd.library.runtime.fallback_model import FallbackSaver
 from lasgd.library.runtime.launcher_link import LauncherLink
 from lasgd.library.runtime.nodes.role_selection import wait_role
 from lasgd.library.runtime.rank_runtime import RankRuntime, close_previous_runs
-from lasgd.library.runtime.run_plan import UnchangedProgram
 from lasgd.library.runtime.stop_signals import StopSignalHandler
 from lasgd.library.system.host import raise_open_file_limit
 
@@ -124,10 +123,10 @@ def attach(
         config=config,
         group=group,
     )
-    return wait_attached(arguments)
+    return _wait_attached(arguments)
 
 
-def wait_attached(arguments: AttachArguments, program: UnchangedProgram | None = None) -> Averaging:
+def _wait_attached(arguments: AttachArguments) -> Averaging:
     """The steps of `attach`. Collective. If one fails, the other ranks learn why."""
     files = arguments.files
     close_previous_runs(arguments.optimizers)
@@ -142,7 +141,7 @@ def wait_attached(arguments: AttachArguments, program: UnchangedProgram | None =
         _on_error(cleanup, group.leave)
 
         # 3. Agree on the settings and on the initial weights.
-        plan = wait_plan(arguments, role, group, program)
+        plan = wait_plan(arguments, role, group)
         files.open(plan, shared_settings(plan, arguments.adapt_steps))
         _on_error(cleanup, files.release)
         initial = wait_synchronized(plan, arguments)

@@ -28,7 +28,7 @@ from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from lasgd.library.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
-from lasgd.library.runtime.run_plan import RunPlan, UnchangedProgram
+from lasgd.library.runtime.run_plan import RunPlan
 
 
 class InitialState(NamedTuple):
@@ -40,9 +40,7 @@ class InitialState(NamedTuple):
     """Whether the weights were not synchronized, because some rank has a checkpoint."""
 
 
-def wait_plan(
-    arguments: AttachArguments, role: Role, group: RankGroup, program: UnchangedProgram | None
-) -> RunPlan:
+def wait_plan(arguments: AttachArguments, role: Role, group: RankGroup) -> RunPlan:
     """Decides which tensors are averaged, and with which outer momentum. Collective."""
     batch_size = role.wait_batch_size(arguments.batch_size)
     layout = _create_layout(arguments, role)
@@ -77,9 +75,8 @@ def wait_plan(
         can_weight=arguments.can_weight,
         adapts_steps=adapts_steps,
         warn=files.warn,
-        has_other_saver=files.is_recorded or program is not None,
+        has_other_saver=files.is_recorded,
         model_file=files.model_file,
-        program=program,
         low_precision=low_precision,
     )
 

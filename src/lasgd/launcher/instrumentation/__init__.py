@@ -1,17 +1,13 @@
-"""Makes an unchanged single-process training program a rank of a run.
+"""Makes an unchanged single-process training program the main program of a run, or a helper.
 
-docs/design/0043-unchanged-programs.md gives the reasons. Read the modules in this order:
+docs/design/0073-main-program.md gives the reasons. Read the modules in this order:
 
 1. `settings`, `bootstrap` and `startup` reach the program's Python, and `torch_patches` lists every
-   change to PyTorch.
-2. `program` starts the run at the first optimizer step. `process_role` connects the process, `plan`
-   and `speed` determine its share, and `discovery` finds its models and optimizers.
-   `manual_updates` recognizes a program that has no optimizer.
-3. `loader_sharing` and `batch_observer` follow the data loaders. `data_sharing` divides a loader
-   with indices, and `streams` one without. `length_use` and `batch_growth` decide whether a fast
-   rank gets more batches or larger ones.
-4. `model_observer` notices evaluations and checkpoints. `program_run` then obtains the mean through
-   `status_exchange`, and `weight_swap` puts it into the model. `epoch_times` decides whether it
-   first waits for the others to finish the epoch.
-5. `learning_rate` keeps the ranks on one schedule, and `seeds` makes their random numbers differ.
+   change to PyTorch. `private_files` keeps the files of a further GPU's program apart.
+2. `program` receives the calls of those patches, and gives the process its role. `training_loop`
+   follows the optimizers and the loaders, and `stage` describes what they train on what.
+3. `protocol` has the messages between the roles, and `channel` carries them.
+4. `main_program` decides when helpers take part, and `helper_list` remembers their answers.
+   `generation` hands out the work, which `batch_division` divides.
+5. `helper` does that work, after `admission` has shown that it is the same.
 """

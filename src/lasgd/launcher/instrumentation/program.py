@@ -1,45 +1,38 @@
-"""Starts the run at the program's first optimizer step, drives it, and ends it with the program.
+"""Receives the calls of PyTorch in one process, and passes them on to its role.
 
-`Program` also creates the observers, to which torch_patches.py reports the other calls of PyTorch.
+Every Python process of the command is instrumented. The first one that takes an optimizer step
+becomes the main program or a helper. Until then, and in all others, the calls are only recorded.
 """
 
 from __future__ import annotations
 
+import atexit
+import multiprocessing
 import os
-import sys
-import weakref
+import threading
 from collections.abc import Callable
-from typing import Any, NoReturn
+from functools import partial
+from pathlib import Path
+from typing import Any
 
-from torch import nn
+from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
-from lasgd.launcher.instrumentation import messages
-from lasgd.launcher.instrumentation.batch_observer import BatchObserver
-from lasgd.launcher.instrumentation.data_sharing import PassTracker, SharedEpochs
-from lasgd.launcher.instrumentation.discovery import (
-    Registry,
-    TrainedObjects,
-    find_search,
-    uses_lasgd,
-)
-from lasgd.launcher.instrumentation.learning_rate import SchedulerPacing, find_undivided_length
-from lasgd.launcher.instrumentation.length_use import LengthUse
-from lasgd.launcher.instrumentation.loader_sharing import LoaderSharing
-from lasgd.launcher.instrumentation.loaders import LoaderInfo
-from lasgd.launcher.instrumentation.manual_updates import ManualUpdateDetector
-from lasgd.launcher.instrumentation.model_observer import ModelObserver
-from lasgd.launcher.instrumentation.process_role import START_TIMEOUT_S, ProcessRole
-from lasgd.launcher.instrumentation.program_run import ProgramRun
-from lasgd.launcher.instrumentation.reporter import Reporter
-from lasgd.launcher.instrumentation.resumption import count_earlier_steps, wait_newest_weights
-from lasgd.launcher.instrumentation.seeds import decorrelate_generators
+from lasgd.launcher.instrumentation.admission import InputSampler
+from lasgd.launcher.instrumentation.helper import Helper
+from lasgd.launcher.instrumentation.main_program import MainProgram
+from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.settings import ProgramSettings
-from lasgd.library.arguments import unwrap_optimizers
-from lasgd.library.config.averaging_config import AveragingConfig
+from lasgd.launcher.instrumentation.stage import checksum, is_plain
+from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.launcher.processes.rank_process import exit_with_error
+from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.library.common.rank_state_file import STATE_FILE, announce_process
 
-CHECK_STEPS = 10
-"""The number of steps after which --check ends the program."""
+MIN_BYPASSING_CHANGES = 4
+"""Weights are compared after 1, 2, 4, ... backward passes. Updates bypass `optimizer.step()` if they
+change this many times in a row without one. An initialization may change them once."""
 
 Original = Callable[..., Any]
 
@@ -47,258 +40,136 @@ Original = Callable[..., Any]
 class Program:
     """The state of the instrumentation in one process."""
 
-    _reporter: Reporter  # exists once `_run` does
-
     def __init__(self, settings: ProgramSettings):
+        self.loop = TrainingLoop()
         self._settings = settings
-        self._registry = Registry()
-        self._manual_updates = ManualUpdateDetector(self._registry.modules)
-        self._has_optimizer = False
-        self._pacing = SchedulerPacing()
-        self._length_use = LengthUse(settings.needs_exact_length)
-        self._run: ProgramRun | None = None
-        self._stepping: Optimizer | None = None  # the optimizer whose step is in progress
-        self._trial_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        # The schedulers created before the run, each with the data that was divided at that time.
-        self._schedulers: weakref.WeakKeyDictionary[Any, SharedEpochs | None] = (
-            weakref.WeakKeyDictionary()
-        )
+        self._inputs = InputSampler(self.loop)
+        self._role: MainProgram | Helper | None = None
+        self._pid = os.getpid()
+        self._is_passive = False
+        self._is_loading = False
+        self._stepping: dict[Optimizer, bool] = {}  # whether each one's step is one of the loop
+        self._backward_passes = 0
+        self._checksums: list[int] = []
+        self._changes = 0
 
-        tracker = PassTracker()
-        self.role = ProcessRole(settings, on_exit=self._on_exit)
-        self.samplers = LoaderSharing(self.role, tracker, self._pacing, self._length_use)
-        self.batches = BatchObserver(self.role, self.samplers, tracker, self._pacing)
-        self.model = ModelObserver(self.role, is_stepping=lambda: self._stepping is not None)
-
-    # Objects that the program creates
-
-    def add_module(self, module: nn.Module) -> None:
-        """Called when a module has been created, copied or loaded."""
-        if type(module).__module__.startswith("deepspeed."):
-            self.role.reject(
-                "DeepSpeed divides the training among its own processes. Run the program without "
-                "DeepSpeed"
-            )
-        if self._run is None:
-            self._registry.add(module)
-
-    def add_optimizer(self, optimizer: Optimizer) -> None:
-        """Called when an optimizer has been created."""
-        self._has_optimizer = True
-        self._registry.add(optimizer)
-        self._length_use.on_setup()
-        # The program is about to compute the length of a schedule from that of its loader.
-        self.samplers.forget_reported_lengths()
+    @property
+    def _is_active(self) -> bool:
+        # A forked worker inherits the patches and their state.
+        return not self._is_passive and os.getpid() == self._pid
 
     # Optimizer steps
 
-    def after_backward(self) -> None:
-        """Called after a backward pass. It rejects a program that updates its weights itself."""
-        if self._has_optimizer or not self.role.is_active:
-            return
-        self._manual_updates.after_backward()
-        if self._manual_updates.is_training:
-            self.role.reject(
-                "the program trains without a torch.optim.Optimizer, so lasgd cannot see its "
-                "steps. Configure its trainer to use an optimizer from torch.optim"
-            )
-
     def before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        """Called before every `optimizer.step()`."""
-        role = self.role
-        if role.is_forked and not role.is_passive and not uses_lasgd():
-            role.train_alone()
-        if not role.is_active:
+        """Called before every `optimizer.step()`, and again if that calls its parent's."""
+        if not self._is_active or optimizer in self._stepping:
             return
-        if optimizer is self._stepping:  # its step calls that of its base class
+        if self._role is None and not self._take_role():
             return
-        if self._run is None and not self._is_first_step(optimizer):
-            return
-        with role.internal():
-            if self._run is None:
-                self._start_run(optimizer)
-            assert self._run is not None
-            is_attached = optimizer in self._run.averaging.runtime.workers.optimizers
-            if not is_attached and _is_wrapper(optimizer):
-                return
-            self.batches.assign_step()
-            own_rates = self._run.before_step(optimizer)
-            self._pacing.observe_step(own_rates)
-            self._stepping = optimizer
+        assert self._role is not None
+        self._stepping[optimizer] = self.loop.record_step(optimizer)
+        self._role.before_step(optimizer)
 
     def after_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Called after every `optimizer.step()`."""
-        run = self._run
-        if run is None or optimizer is not self._stepping or self.role.is_forked:
+        if self._role is None or not self._is_active or optimizer not in self._stepping:
             return
-        with self.role.internal():
-            self._stepping = None
-            was_over = run.over_since_s is not None
-            run.after_step(self.batches.take_new_samples())
-            if not self._settings.needs_exact_length:
-                run.adapt_batch_size()
-            if run.over_since_s is not None and not was_over:
-                self._reporter.report_end()
-                messages.say(
-                    f"the program of rank {run.exchange.ended_by} has ended. This one now runs to "
-                    "its own end with the final weights, which further steps do not change"
-                )
-            elif self._settings.is_check and run.steps >= CHECK_STEPS:
-                self._end_check(run)
-            elif not was_over:
-                self._reporter.report_progress()
+        is_loop_step = self._stepping.pop(optimizer)
+        if is_loop_step:
+            self._inputs.step_done()
+        self._role.after_step(optimizer, is_loop_step)
 
-    def step_scheduler(self, original: Original, scheduler: Any, *args: Any, **kwargs: Any) -> Any:
-        """Runs `scheduler.step()`."""
-        data = self.samplers.data
-        # A scheduler takes its first step in its constructor.
-        if self._run is None and scheduler not in self._schedulers and not find_search():
-            self._length_use.on_setup()
-            self._schedulers[scheduler] = data
-        # A step that is given an epoch or a metric does not count batches, and needs no pacing.
-        if args or kwargs or data is None or self._run is None:
-            return original(scheduler, *args, **kwargs)
-        return self._pacing.step(original, scheduler, data.exceeds_length)
+    def backward(self, original: Original, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        """Runs `torch.autograd.backward`."""
+        is_loss = isinstance(tensors, Tensor) and tensors.numel() == 1
+        if self._is_active and self._role is None:
+            self._check_bypassing()
+        if self._is_active and is_loss:
+            self.loop.record_loss(tensors)
+            if self._role is not None and self._role.is_loss_summed:
+                # The gradient of a part then has the size of that of the whole batch.
+                draw = self.loop.latest_draw
+                tensors = tensors * (draw.batch_size / len(draw.indices))
+        original(tensors, *args, **kwargs)
 
-    # The start
-
-    def _is_first_step(self, optimizer: Optimizer) -> bool:
-        """Returns whether this step starts the run, and connects the process if necessary."""
-        search = find_search()
-        if search:
-            if not self._trial_optimizers:
-                messages.say(
-                    f"the steps in {search}() are taken for a search of hyperparameters, and are "
-                    "not averaged"
-                )
-            self._trial_optimizers.add(optimizer)
-            self.batches.forget_received()
+    def _take_role(self) -> bool:
+        """Makes this process the one of its command that takes part, unless another one is or was."""
+        try:
+            if multiprocessing.parent_process() is not None:  # a pool may train several models
+                raise FileExistsError
+            Path(os.environ[STATE_FILE]).touch(exist_ok=False)
+        except OSError:
+            self._is_passive = True
+            self._report_alone(
+                f"process {self._pid} is a worker, or not the first one of the command that trains"
+            )
             return False
-        first_pass = self.batches.training_pass()
-        loader = None if first_pass is None else first_pass.loader
-        if not self.role.wait_connected(loader, must_train=True):
-            return False
-        with self.role.internal():
-            return not _is_wrapper(optimizer)
+        announce_process()
+        kind = Helper if self._settings.name else MainProgram
+        self._role = kind(self._settings, self.loop, self._inputs)
+        # At exit, the interpreter could abort a thread that is still inside PyTorch.
+        atexit.register(self._close)
+        return True
 
-    def _start_run(self, optimizer: Optimizer) -> None:
-        group = self.role.group
-        assert group is not None
-        shares = self.role.plan.initial_shares | self.role.plan.shares
-        exit_monitor = self.role.exit_monitor
+    def _close(self) -> None:
+        if self._is_active and self._role is not None:
+            self._role.close()
 
-        objects = self._registry.find_trained(optimizer, self._trial_optimizers)
-        messages.say(messages.describe_objects(objects))
-        first_pass = self.batches.training_pass()
-        loader = None if first_pass is None else first_pass.loader
-        self.samplers.select_loader(loader)
-        must_match = _values_to_match(objects, loader, self.role.plan.seed)
-        if loader is None:
-            self._report_missing_loader(len(group.members))
-        else:
-            self._report_loader(loader)
-
-        config = AveragingConfig(start_timeout_s=START_TIMEOUT_S, must_match=must_match)
-        earlier_steps = count_earlier_steps(objects.optimizers, self._schedulers)
-        wait_newest_weights(group, objects.as_module(), earlier_steps, shares, START_TIMEOUT_S)
-        exit_monitor.handle_stop_signals()
-        data = self.samplers.data
-        run = ProgramRun(
-            objects,
-            data,
-            first_pass,
-            shares,
-            group,
-            config,
-            self._settings.run_folder,
-            is_stop_requested=lambda: exit_monitor.is_stop_requested,
-        )
-
-        unit = "steps" if data is None else "samples"
-        self._reporter = Reporter(run, self.role.speed_memory, unit)
-        self._run = run
-        self.samplers.start(run)
-        self.batches.start(run)
-        self.model.start(run)
-        # Exit handlers run in reverse order, and this one must precede that of `attach`.
-        exit_monitor.call_at_exit(self._on_exit)
-        # The ranks needed one seed to build the same model, but dropout and augmentation must vary.
-        decorrelate_generators(run.averaging.rank)
-        if run.averaging.has_joined:
-            messages.say(
-                f"rank {run.averaging.rank} has joined the run, and follows its learning rate"
+    def _check_bypassing(self) -> None:
+        self._backward_passes += 1
+        if self._backward_passes.bit_count() > 1:
+            return
+        parameters = [p for module in self.loop.modules() for p in module.parameters(recurse=False)]
+        checksums = [checksum(p) for p in parameters if p.requires_grad and is_plain(p)]
+        self._changes = self._changes + 1 if checksums != self._checksums else 0
+        self._checksums = checksums
+        if self._changes == MIN_BYPASSING_CHANGES + 1:  # the first comparison is with nothing
+            self._report_alone(
+                "the program updates its weights without calling step() of a torch.optim.Optimizer. "
+                "If it has an option such as a fused backward pass, turn that off"
             )
 
-    def _report_missing_loader(self, ranks: int) -> None:
-        messages.say(messages.NO_TRAINING_LOADER)
-        stream = self.batches.last_stream
-        if stream is not None and stream._IterableDataset_len_called is not None and ranks > 1:
-            messages.say(messages.describe_sized_stream(ranks))
+    def _report_alone(self, reason: str) -> None:
+        if self._settings.name:
+            exit_with_error(f"it cannot help, because {reason}")
+        print_notice(f"training alone, because {reason}")
 
-    def _report_loader(self, loader: LoaderInfo) -> None:
-        """Prints the shares, and warns of schedulers that seem to count all ranks' batches."""
-        data = self.samplers.data
-        assert data is not None
-        plan = self.role.plan
-        messages.say(messages.describe_data(loader.samples, loader.batches, data.length, plan))
-        if data.length == loader.batches:
-            return
-        if self.samplers.has_reported_full_length(loader):
-            messages.say(messages.WRONG_LOADER_GUESS)
-            return
-        for scheduler, known_data in self._schedulers.items():
-            if known_data is data:  # its length may have been computed from this rank's share
-                continue
-            length = find_undivided_length(scheduler, loader.samples, loader.batch_size)
-            if length:
-                messages.say(messages.describe_undivided_schedule(scheduler, length, data.share))
+    # Data loaders
 
-    # The end
+    def begin_pass(self, iterator: Any, loader: DataLoader[Any], *_: Any) -> None:
+        """Called when an iterator of `loader` is created or reset."""
+        # A loader inside another one's dataset, or one of lasgd's own, is none of the program's.
+        iterator._lasgd_pass = None if self._is_loading else Pass(loader)
 
-    def _end_check(self, run: ProgramRun) -> NoReturn:
-        self._reporter.report_check()
-        run.finish()
-        sys.stdout.flush()
-        os._exit(0)
+    def next_indices(self, original: Original, iterator: Any) -> Any:
+        """Returns the indices of the batch that the loader loads next."""
+        pass_ = self._pass_of(iterator)
+        if pass_ is None:
+            return original(iterator)
+        if self._role is None or not self.loop.expects_step(pass_):
+            return pass_.draw(partial(original, iterator))
+        return self._role.next_indices(pass_, partial(original, iterator))
 
-    def _on_exit(self) -> None:
-        group = self.role.group
-        assert group is not None
-        exit_monitor = self.role.exit_monitor
-        run = self._run
-        data = self.samplers.data
-        with self.role.internal():
-            if run is None:
-                group.leave("its program has ended without an optimizer step")
-            elif exit_monitor.is_stop_requested:
-                run.leave()
-            elif exit_monitor.has_failed:
-                # Only a program that has succeeded ends the run for the other ranks.
-                if data is not None and (data.exceeds_length or data.extra_samples):
-                    messages.say(messages.FAILED_BEYOND_LENGTH)
-            elif run.averaging.runtime.is_running:
-                if not run.has_shown_model and len(group.members) > 1:
-                    messages.say(messages.NEVER_SHOWN)
-                run.finish()
-                self._reporter.report_end()
+    def next_batch(self, original: Original, iterator: Any) -> Any:
+        """Returns the batch that the program receives next."""
+        pass_ = self._pass_of(iterator)
+        if pass_ is None or self._is_loading:
+            return original(iterator)
+        self._is_loading = True
+        try:
+            role = self._role if self.loop.expects_step(pass_) else None
+            if isinstance(role, Helper):
+                role.wait_batch(pass_, iterator, partial(original, iterator))
+            batch, draw = pass_.deliver(partial(original, iterator))
+            self.loop.record_batch(pass_, draw)
+            if isinstance(role, MainProgram):
+                role.on_batch(pass_, batch, iterator)
+            return batch
+        finally:
+            self._is_loading = False
 
-
-def _is_wrapper(optimizer: Optimizer) -> bool:
-    """Returns whether `optimizer` wraps another one, whose step follows and counts instead."""
-    return unwrap_optimizers(optimizer)[0] is not optimizer
-
-
-def _values_to_match(
-    objects: TrainedObjects, loader: LoaderInfo | None, seed: int
-) -> dict[str, Any]:
-    """Returns what must be equal on all ranks, by its name in an error message."""
-    values: dict[str, Any] = {
-        "the seed of the data": seed,
-        "the layers without parameters": objects.describe_plain_layers(),
-    }
-    if loader is not None:
-        values["the number of samples"] = loader.samples
-        # With plain batches, each rank may use another batch size.
-        values["the number of batches"] = None if loader.has_plain_batches else loader.batches
-        values["the order of the samples"] = loader.order_hash(seed)
-    return values
+    def _pass_of(self, iterator: Any) -> Pass | None:
+        # A thread that loads in the background would race with the steps.
+        if not self._is_active or threading.current_thread() is not threading.main_thread():
+            return None
+        return iterator._lasgd_pass

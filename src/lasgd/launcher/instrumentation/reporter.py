@@ -1,75 +1,135 @@
-"""Prints the progress and the summary of an instrumented rank, and stores its measured speed."""
+"""Tells the user of the main program what the helpers are worth, and what to do if that is little."""
 
 from __future__ import annotations
 
 import time
 
-from lasgd.launcher.instrumentation import messages
-from lasgd.launcher.instrumentation.program_run import ProgramRun
-from lasgd.launcher.instrumentation.speed import SpeedMemory
-from lasgd.library.core.averaging_benefit import describe_speedup
+from lasgd.launcher.instrumentation.generation import Generation
+from lasgd.launcher.instrumentation.helper_list import HelperState
+from lasgd.launcher.instrumentation.settings import ProgramSettings
+from lasgd.launcher.instrumentation.step_clock import StepClock
+from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.library.core.optimizer_rules import Rule, rule_of
 
-PROGRESS_INTERVAL_S = 30.0
-MIN_COVERAGE = 0.9
-"""A rank warns if all ranks together train on less than this fraction of each epoch."""
+ADVICE_STEPS = 8
+VERDICT_STEPS = 40
+"""The steps with helpers after which their speed is known, and after which the parts have settled."""
+MIN_SPEEDUP = 1.1
+"""Dividing batches is given up below this, which is about the error of its measurement."""
+SILENCE_S = 45.0
+"""If a helper has not been used or refused for this long, the user is told."""
 
 
 class Reporter:
-    """Decides when to print what about a run. Only the training thread calls the methods."""
+    """Measures the main program's steps with and without helpers."""
 
-    def __init__(self, run: ProgramRun, speed_memory: SpeedMemory, unit: str):
-        """`unit` is what the run counts: "samples", or "steps" without a training loader."""
-        self._run = run
-        self._speed_memory = speed_memory
-        self._unit = unit
-        self._progress_due_s = time.perf_counter() + PROGRESS_INTERVAL_S
-        self._has_warned_of_coverage = False
+    def __init__(self, settings: ProgramSettings, loop: TrainingLoop):
+        self.clock = StepClock()
+        """The steps that the program has taken alone in this stage."""
+        self._settings = settings
+        self._loop = loop
+        self._own_samples = 0
+        self._shared_samples = 0
+        self._reported: set[tuple[str, ...]] = set()  # optimizers and groups of helpers
+        self._has_judged = False  # in this generation
 
-    def report_progress(self) -> None:
-        """Prints the progress line if one is due."""
-        if time.perf_counter() <= self._progress_due_s:
-            return
-        self._progress_due_s = time.perf_counter() + PROGRESS_INTERVAL_S
-        run = self._run
-        messages.say(messages.describe_progress(run.averaging.stats(), self._unit))
-        if not self._has_warned_of_coverage:
-            self._warn_of_coverage()
+    def forget_speed(self) -> None:
+        """Called when the stage has changed."""
+        self.clock = StepClock()
+
+    def count_step(self, generation: Generation | None, helpers: list[HelperState]) -> None:
+        """Called after every step of the loop."""
+        loop = self._loop
+        self._own_samples += loop.step_samples
+        is_whole = all(len(draw.indices) == draw.batch_size for draw in loop.step_draws)
+        if is_whole and (generation is None or not generation.shared_steps):
+            self.clock.count_step(loop.step_samples)
+        else:
+            self.clock.restart()
+
+        for helper in helpers:
+            is_overdue = time.perf_counter() - helper.since_s > SILENCE_S
+            if is_overdue and not (helper.has_helped or helper.notice or helper.is_overdue):
+                helper.is_overdue = True
+                print_notice(
+                    f"training without {helper.hello.name} so far. Its program has not reached "
+                    "this epoch yet, or this one keeps changing its loader or its optimizer"
+                )
+
+    def judge_speed(self, generation: Generation) -> str:
+        """Reports the gain of a generation once it is known. Returns why there is none, or ""."""
+        members = generation.members.values()
+        steps_s = [member.progress.step_s if member.progress else 0.0 for member in members]
+        min_steps = ADVICE_STEPS if generation.division is None else VERDICT_STEPS
+        if self._has_judged or generation.shared_steps < min_steps or not all(steps_s):
+            return ""
+        self._has_judged = True
+        step_s = generation.clock.step_s
+        # A helper takes at most one step for each of the main program, or it would end before it.
+        fraction = 1 / (1 + sum(min(1.0, step_s / each) for each in steps_s))
+        advice = (
+            f"To finish sooner, shorten the program's steps or epochs to {fraction:.0%}, and add "
+            "--shortened to `lasgd run`"
+        )
+        names = tuple(member.state.hello.name for member in members)
+
+        if generation.division is not None:
+            speedup = (self.clock.step_s or float("inf")) / step_s
+            times = (
+                f"a step takes {1000 * step_s:,.0f} ms instead of {1000 * self.clock.step_s:,.0f}"
+            )
+            if speedup < MIN_SPEEDUP:
+                return f"smaller batches are hardly faster: {times}. {advice}"
+            message = f"{times}, so training is {speedup:.1f} times as fast"
+        elif self._settings.is_shortened:
+            message = (
+                f"together the machines train on {1 / fraction:.2f} times this program's samples"
+            )
+        else:
+            message = (
+                f"{self._why_whole(generation)}, so helpers add training and save no time. {advice}"
+            )
+        if names not in self._reported:
+            self._reported.add(names)
+            print_notice(f"with {', '.join(names)}: {message}")
+        return ""
+
+    def _why_whole(self, generation: Generation) -> str:
+        if self._settings.keeps_batches_whole:
+            return "batches stay whole"
+        if not generation.stage.batch_size:
+            return "the batches come from no single DataLoader with indices"
+        return f"batches of {generation.stage.batch_size} are too small to divide"
+
+    def report_optimizers(self, generation: Generation) -> None:
+        """Says once for each class of optimizer that it is not adapted to smaller batches."""
+        for optimizer in generation.stage.optimizers:
+            name = type(optimizer).__name__
+            if rule_of(optimizer) is Rule.UNCHANGED and (name,) not in self._reported:
+                self._reported.add((name,))
+                print_notice(
+                    f"there is no measured rule for {name}, so it keeps its hyperparameters. With "
+                    "helpers, its result may be several percent worse"
+                )
+
+    def count_generation(self, generation: Generation) -> None:
+        """Called when a generation has ended."""
+        self._has_judged = False
+        self._shared_samples += generation.shared_samples
+
+    def report_loss(self, helper: HelperState, was_trying_parts: bool) -> None:
+        """Says that a helper has left."""
+        advice = ""
+        if was_trying_parts:
+            advice = (
+                " before it could help. If its output shows that the program fails on smaller "
+                "batches, add --whole-batches"
+            )
+        print_notice(f"{helper.hello.name} has left{advice}")
 
     def report_end(self) -> None:
-        """Stores the speed, and prints what each rank has contributed and what all have gained."""
-        run_state = self._run.averaging.runtime.run_state
-        samples_by_rank = run_state.membership.samples_by_rank
-        self._store_speed()
-        messages.say(messages.describe_contributions(samples_by_rank, self._unit))
-        speedup = run_state.benefit.speedup
-        if speedup is not None and run_state.world_size > 1:
-            messages.say(describe_speedup(run_state.world_size, speedup))
-        self._warn_of_coverage()
-        if self._run.trained_fraction < MIN_COVERAGE:
-            messages.say(messages.describe_early_end(self._run.trained_fraction))
-        if run_state.membership.num_updating_frozen:
-            messages.say(messages.UNSHARED_COPY)
-
-    def report_check(self) -> None:
-        """Stores the speed, and prints the result of --check."""
-        speed = self._store_speed()
-        messages.say(
-            f"the check has passed. This rank trains on {speed:,.1f} {self._unit} per second"
-        )
-
-    def _warn_of_coverage(self) -> None:
-        if self._run.coverage < MIN_COVERAGE:
-            self._has_warned_of_coverage = True
-            messages.say(
-                messages.describe_coverage(
-                    self._run.coverage,
-                    self._run.averaging.runtime.run_state.membership.samples_by_rank,
-                )
-            )
-
-    def _store_speed(self) -> float:
-        """Stores and returns the measured speed, or returns 0 if there is none."""
-        speed = self._run.speed
-        if speed:
-            self._speed_memory.store_measured(speed)
-        return speed
+        """Says how much the helpers have done."""
+        share = self._shared_samples / (self._own_samples + self._shared_samples or 1)
+        if share or self._settings.is_shortened:
+            print_notice(f"helpers have trained on {share:.0%} of the samples")

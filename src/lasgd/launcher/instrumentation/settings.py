@@ -9,26 +9,31 @@ from pathlib import Path
 
 SETTINGS_VARIABLE = "LASGD_INSTRUMENTATION"
 
+# The keys that an unchanged program's run has in the store of the lighthouse.
+SEED_KEY = "program/seed"
+CONTACT_KEY = "program/contact"  # of the main program, from its first step on
+EXIT_CODE_KEY = "program/exit code"
+JOINED_KEY = "program/joined"  # the number of other machines that have come
+LEFT_KEY = "program/left"  # and that have gone
+
 
 @dataclass(frozen=True)
 class ProgramSettings:
-    """The options of one rank."""
+    """The options of one process that the launcher starts."""
 
+    lighthouse: str
     seed: int
-    """The seed of a program that sets none. It is equal on all ranks."""
-    run_folder: str = ""
-    """Where the run is recorded for `lasgd watch`, or "" if it is not."""
-    speeds_folder: str = ""
-    """Where this machine remembers its speed for the command's working directory, or "" if it does
-    not."""
-    speed: float | None = None
-    """The value of --speed."""
-    needs_exact_length: bool = False
-    """The value of --exact-length."""
-    is_check: bool = False
-    """Whether the program is ended after a few steps, for --check."""
-    private_directory: str = ""
-    """The working directory, if it is a mirror that belongs to this rank alone."""
+    """The seed of a program that sets none. It is equal on all machines."""
+    machine: str
+    """A random name of the launcher."""
+    name: str = ""
+    """What messages call this helper, or "" for the main program."""
+    machines: int = 1
+    keeps_batches_whole: bool = False
+    is_shortened: bool = False
+    """The values of --machines, --whole-batches and --shortened."""
+    private_folder: str = ""
+    """Where the program's writes are redirected to, or "" if they are not."""
 
     def environment(self) -> dict[str, str]:
         """Returns the variables that make a command's Python processes load the instrumentation."""

@@ -1,6 +1,6 @@
 """Runs when a Python process of the command starts, and instruments PyTorch once it is imported.
 
-Importing PyTorch here would slow down helper processes, and precede the program's own environment
+Importing PyTorch here would slow down other processes, and precede the program's own environment
 variables.
 """
 
@@ -9,49 +9,48 @@ from __future__ import annotations
 import importlib.util
 import random
 import sys
-import traceback
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from lasgd.launcher.instrumentation.private_directory import copy_on_write
+from lasgd.launcher.instrumentation import private_files
 from lasgd.launcher.instrumentation.settings import ProgramSettings
+from lasgd.launcher.processes.rank_process import exit_with_error
 from lasgd.library.common.extras import require_torch
+
+API_MODULE = "lasgd.library.api"
 
 
 def install() -> None:
     """Seeds the process, and arranges for PyTorch to be patched.
 
-    All ranks get the same seed, so that they build the same model and the same validation split.
+    All machines get the same seed, so that a program without one makes the same validation split.
     """
     settings = ProgramSettings.from_environment()
     if settings is None:
         return
 
     def instrument(torch: Any) -> None:
-        # The program uses lasgd itself, whose modules are only partly initialized at this point.
-        if _is_importing_lasgd():
-            return
         require_torch()
         from lasgd.launcher.instrumentation.torch_patches import patch_torch
 
         torch.manual_seed(settings.seed)
         patch_torch(settings)
 
-    if settings.private_directory:
-        copy_on_write(settings.private_directory)
+    if settings.private_folder:
+        private_files.redirect_writes(settings.private_folder, after_import)
     random.seed(settings.seed)
     after_import("numpy.random", lambda module: module.seed(settings.seed))
     after_import("torch", instrument)
+    after_import(API_MODULE, _reject_attach)
 
 
-def _is_importing_lasgd() -> bool:
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        module_name = str(frame.f_globals.get("__name__"))
-        if frame.f_code.co_name == "<module>" and module_name.startswith("lasgd."):
-            return True
-    return False
+def _reject_attach(_: object) -> None:
+    exit_with_error(
+        "the program calls lasgd.attach, which the command does not show. Repeat the command on "
+        "every machine as: lasgd run --attach ..."
+    )
 
 
 def after_import(name: str, callback: Callable[[Any], None]) -> None:

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NoReturn
 
-from lasgd.library.common.errors import escape_controls
+from lasgd.library.common.errors import ConfigurationError, escape_controls
 from lasgd.library.common.rank_state_file import withdraw_process
 from lasgd.library.system.process_groups import die_with_parent
 from lasgd.library.system.signals import accept_signals_as_child
@@ -102,6 +102,15 @@ def main(argv: list[str]) -> None:
     except BaseException as error:
         record_error(error.with_traceback(_program_frames(error)))
         exit_immediately(1)
+
+
+def exit_with_error(message: str) -> NoReturn:
+    """Ends the process at once, so that its program cannot catch the error and continue.
+
+    The launcher prints `message`.
+    """
+    record_error(ConfigurationError(message))
+    exit_immediately(1)
 
 
 def exit_immediately(code: int) -> NoReturn:

@@ -47,7 +47,6 @@ class RankCommand:
     environment: dict[str, str]  # added to the supervisor's environment
     error_file: Path
     log: Path | None  # receives stdout and stderr; None inherits the supervisor's streams
-    directory: Path | None = None  # the working directory; None inherits the supervisor's
 
 
 @dataclass(frozen=True)
@@ -309,4 +308,4 @@ def _start_rank(command: RankCommand) -> ChildProcess:
     # rank_process unblocks it. Ranks stay in this session because Linux divides CPU time between
     # sessions first.
     with block_sigint():
-        return ChildProcess(command.argv, command.log, env=environment, cwd=command.directory)
+        return ChildProcess(command.argv, command.log, env=environment)

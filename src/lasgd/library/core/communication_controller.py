@@ -289,6 +289,7 @@ class CommunicationController:
         self._min_fragments = fewest_fragments(min_fragments, elements)
         self._elements = elements
         self._itemsize = itemsize
+        self._allows_sparse = True
         self.wire = "fp32" if wire == "auto" else wire
         self.index_bits = MIN_INDEX_BITS
         self.fragments = self._min_fragments if fragments == "auto" else fragments
@@ -317,8 +318,12 @@ class CommunicationController:
     @property
     def _may_be_sparse(self) -> bool:
         if self._requested_wire == "auto":
-            return self._elements >= MIN_SPARSE_ELEMENTS
+            return self._allows_sparse and self._elements >= MIN_SPARSE_ELEMENTS
         return self._requested_wire == "sparse"
+
+    def forbid_sparse(self) -> None:
+        """Makes "auto" choose only between the dense formats. Call it before the first round."""
+        self._allows_sparse = False
 
     def require_codec(self, is_required: bool) -> None:
         """Sets whether rounds must be compressed, because some ranks have a thin uplink."""

@@ -72,8 +72,7 @@ class TensorSlot:
     dtype: torch.dtype
     device: torch.device
     is_contiguous: bool
-    excluded: set[str]  # the layout's, which the training thread extends
-    masks: set[str]  # the layout's too
+    masks: set[str]  # the layout's, which both threads change
     # False for a parameter that the script updates itself, such as an EMA
     is_optimized: bool = True
 
@@ -98,7 +97,7 @@ class TensorSlot:
         if self.section is Section.BUFFER:
             self._keep_writable()
         values = real_view(self.tensor())
-        if values.shape == self.shape and self.name not in self.excluded:
+        if values.shape == self.shape:
             return values
         if self.section is Section.BUFFER:
             return self._placeholder
@@ -149,11 +148,11 @@ class TensorSlot:
 
     @property
     def is_local(self) -> bool:
-        """Whether the tensor is no longer averaged, because it was excluded or resized.
+        """Whether the tensor is no longer averaged, because it was resized.
 
         Quantization scales, for example, are resized.
         """
-        return self.name in self.excluded or real_view(self.tensor()).shape != self.shape
+        return real_view(self.tensor()).shape != self.shape
 
     @property
     def row_size(self) -> int:
@@ -227,21 +226,24 @@ class FlatLayout:
         model: nn.Module,
         optimized: Iterable[Tensor] | None = None,
         broadcast_buffers: bool = True,
+        includes_frozen: bool = False,
     ):
-        """Places the buffers and the trainable parameters, or only those that are `optimized`."""
+        """Places the buffers and the trainable parameters, or only those that are `optimized`.
+
+        With `includes_frozen`, it places all parameters.
+        """
         self.local = local_names(model, broadcast_buffers)
         """The names of the tensors of which every rank keeps its own values."""
         self._parameters, self._buffers = _model_tensors(model, self.local)
-        parameters = _trained_parameters(self._parameters, optimized)
+        parameters = self._parameters
+        if not includes_frozen:
+            parameters = _trained_parameters(parameters, optimized)
         if not parameters:
             raise ConfigurationError(
                 "the model has no trainable floating-point parameter; there is nothing to average"
             )
         has_double = any(p.tensor.dtype in (torch.float64, torch.complex128) for p in parameters)
         self.dtype = torch.float64 if has_double else torch.float32
-        self.excluded: set[str] = set()
-        """The buffers that keep their place in the flat vector, but whose mean would be
-        meaningless."""
         self.masks: set[str] = set()
         """The buffers that are known to be masks. Both threads add and remove single names."""
         self._initial_shapes: dict[str, torch.Size] = {}
@@ -296,7 +298,6 @@ class FlatLayout:
                     dtype=values.dtype,
                     device=values.device,
                     is_contiguous=values.is_contiguous(),
-                    excluded=self.excluded,
                     masks=self.masks,
                     is_optimized=self.added.get(name, True),
                 )

@@ -243,11 +243,6 @@ def has_low_precision(group: Hyperparameters) -> bool:
     return 2 * low_precision_elements > elements
 
 
-def is_adam(group: Hyperparameters) -> bool:
-    """Returns whether a group that has outer momentum has it by Adam's rule."""
-    return "betas" in group
-
-
 def rare_row_hyperparameters(local: Hyperparameters, ranks: float) -> dict[str, Any]:
     """Adapts an adaptive optimizer's `local` values to a table whose rows are rarely used."""
     scale = ranks**RARE_ROWS_LR_EXPONENT

@@ -116,9 +116,9 @@ class SharedRunState:
         model_size: tuple[int, int] = (0, 4),
         is_local: bool = False,
         members: Sequence[int] | None = None,
-        sample_schedule: SampleSchedule | None = None,
         weights_by_speed: bool = False,
         has_outer_momentum: bool = True,
+        speeds: SpeedWeighting | None = None,
     ):
         """Creates the state of a run that has not started yet.
 
@@ -138,10 +138,10 @@ class SharedRunState:
             model_size: The number of averaged elements, and the bytes of one.
             is_local: Whether all ranks share a host, in which case the link is not probed.
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
-            sample_schedule: The schedule of a shared dataset, if it is known already.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
                 their `local_scaling`, which also lets them stop averaging.
             has_outer_momentum: Whether the mean has momentum, on which those weights depend.
+            speeds: Another rule for the ranks' weights in the mean.
         """
         self.budget = RunBudget(samples, seconds)
         self.round = 0
@@ -152,13 +152,13 @@ class SharedRunState:
         """The sample count of the checkpoint that the run resumed from; 0 for a new run."""
         self.elapsed_s = 0.0
         """Seconds from the start of the run to the latest step boundary of any rank."""
-        self.sample_schedule = sample_schedule
+        self.sample_schedule: SampleSchedule | None = None
         """Which rank trains on which samples, if the ranks share a dataset."""
         self.shard_weighting: ShardWeighting | None = None
         """The ranks' learning rate factors, if they may have different data."""
 
         self.membership = RunMembership(members or range(world_size))
-        self.speeds = SpeedWeighting(weights_by_speed, has_outer_momentum)
+        self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
         self.backlog = Backlog(self.speeds.recent, steps_per_round, is_enabled=weights_by_speed)
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(

@@ -110,10 +110,6 @@ class SampleCursor:
         self._drawn = subtract(self._drawn, union(returned))
         self._available = returned + self._available
 
-    def reset_prefetch_estimate(self) -> None:
-        """Forgets how far ahead the loader draws, after draws that were not for training."""
-        self._max_untrained = 0
-
     def _refill(self, samples: int) -> None:
         # A rank that was dropped from the run continues with its old schedule until a round
         # includes it again.

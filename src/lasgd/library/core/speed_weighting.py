@@ -77,6 +77,8 @@ class LocalScaling(NamedTuple):
     """If False, the rank trains alone, with the user's hyperparameters."""
     is_by_shard: bool = False
     """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
+    keeps_betas: bool = False
+    """Whether Adam keeps the user's first moment, which is otherwise shortened."""
 
 
 class SpeedWeighting:

@@ -24,7 +24,7 @@ class Leadership:
         self, group: RankGroup, run_state: SharedRunState, role: Role, has_other_saver: bool = False
     ):
         self.has_other_saver = has_other_saver
-        """Whether a recorder or the program saves the final model, even if the leader is lost."""
+        """Whether a recorder saves the final model, even if the leader is lost."""
         self.was_asked_at_end = False
         """Whether the script has read `Averaging.is_leader` after training, and so does not depend
         on rank 0."""

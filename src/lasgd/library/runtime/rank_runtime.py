@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -33,7 +33,7 @@ from lasgd.library.runtime.monitoring.usage_checks import (
     LocalScheduleCheck,
     UnattachedOptimizerCheck,
 )
-from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks
+from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks, clear_state
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
@@ -51,8 +51,8 @@ _attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
 class RankRuntime:
     """One rank's part in a run. Only the training thread calls its methods, unless they say so.
 
-    A training loop uses it through `Averaging`. Checkpointers, recorders, the image recipe and the
-    instrumentation of unchanged programs use it directly, as `averaging.runtime`. It is not stable.
+    A training loop uses it through `Averaging`. Checkpointers, recorders and the image recipe use
+    it directly, as `averaging.runtime`. It is not stable.
     """
 
     def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):
@@ -121,10 +121,8 @@ class RankRuntime:
         )
         self._collective_guard = CollectiveGuard(plan, self.workers, self._start_and_wait_end)
         self._optimizer_check = UnattachedOptimizerCheck(self.workers.optimizers, self.rank)
-        self._schedule_check = None
-        if plan.program is None:  # the instrumentation keeps the learning rates on one schedule
-            mean_of_ranks = functools.partial(self.context.scalars.reduce, op="mean")
-            self._schedule_check = LocalScheduleCheck(plan.optimizers[0], mean_of_ranks)
+        mean_of_ranks = functools.partial(self.context.scalars.reduce, op="mean")
+        self._schedule_check = LocalScheduleCheck(plan.optimizers[0], mean_of_ranks)
 
     def _register_with_process(self) -> None:
         self._pid = os.getpid()
@@ -208,22 +206,6 @@ class RankRuntime:
     def on_recovery(self, callback: Callable[[], None]) -> None:
         """Registers a callback that runs after this rank was reset to the mean of the others."""
         self._recovery_callbacks.append(callback)
-
-    def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
-        """Replaces the attached optimizers by others of the model, outside of `batches`."""
-        self._hooks.end_step()
-        self._hooks.remove()
-        self.workers.set_optimizers(optimizers)
-        self._hooks = self._create_hooks()
-
-    def keep_local(self, prefix: str) -> None:
-        """Stops averaging the tensors whose names start with `prefix`, unless they are trained."""
-        layout = self.replica.layout
-        if any(name.startswith(prefix) for name in layout.added):
-            return
-        layout.excluded.update(name for name in layout.slot_names if name.startswith(prefix))
-        frozen = [name for name in layout.frozen if name.startswith(prefix)]
-        self.workers.trained_parameters.ignore(frozen)
 
     # Starting
 
@@ -364,8 +346,7 @@ class RankRuntime:
         self.mean.restore_final_average()
 
         self._optimizer_check.step_done()
-        if self._schedule_check is not None:
-            self._schedule_check.step_done()
+        self._schedule_check.step_done()
         members, _, latest = self.context.peer_stats.headers
         self.duplicate_check.compare(members, latest)
         self._deliver_replica()
@@ -409,7 +390,7 @@ class RankRuntime:
                 "mean of the other ranks, and its optimizer state has been cleared"
             )
         for optimizer in self.workers.optimizers:
-            _clear_state(optimizer)
+            clear_state(optimizer)
         for callback in self._recovery_callbacks:
             callback()
 
@@ -587,14 +568,3 @@ def _close_at_exit(reference: weakref.ref[RankRuntime]) -> None:
         runtime.close(reason)
     else:
         runtime.close()
-
-
-def _clear_state(optimizer: Optimizer) -> None:
-    if not isinstance(optimizer, torch.optim.Adagrad):
-        optimizer.state.clear()
-        return
-    # Adagrad is the only optimizer that does not create its state lazily.
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            optimizer.state[parameter]["step"].zero_()
-            optimizer.state[parameter]["sum"].fill_(group["initial_accumulator_value"])

@@ -189,8 +189,7 @@ class RunEnding:
     def _warn_of_unused_budget(self) -> None:
         state = self._run_state
         end = self._workers.sync.loop_state.end or state.end
-        # An unchanged program has no budget, and always ends in this way.
-        if end is not EndReason.LEFT or self._plan.program is not None:
+        if end is not EndReason.LEFT:
             return
         if state.budget.samples is None:
             used = f"{state.elapsed_s:,.0f} of {state.budget.seconds:,.0f} seconds"

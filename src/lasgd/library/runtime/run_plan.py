@@ -12,17 +12,7 @@ from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.sample_schedule import SampleSchedule
-from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
 from lasgd.library.runtime.nodes.role import Role
-
-
-@dataclass(frozen=True)
-class UnchangedProgram:
-    """What `lasgd run` adds for a program that does not call `attach` and saves its own model."""
-
-    create_extension: Callable[[RankContext], HeaderExtension]
-    sample_schedule: SampleSchedule | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,9 +39,8 @@ class RunPlan:
     warn: Callable[[str], None]
     """Receives the problems that do not end the run. Any thread may call it."""
     has_other_saver: bool
-    """Whether a recorder or the program saves the final model, even if the leader is lost."""
+    """Whether a recorder saves the final model, even if the leader is lost."""
     model_file: Path | None
     """Where a recorder writes the final model by itself."""
-    program: UnchangedProgram | None
     low_precision: Sequence[bool] = ()
     """For each parameter group, whether it has 16 bits on any initial rank."""

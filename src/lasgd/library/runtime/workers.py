@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 
 from torch import Tensor
@@ -27,7 +26,7 @@ from lasgd.library.runtime.engine.communicator import Communicator
 from lasgd.library.runtime.engine.ddp import DDPGradientSync, GradientSyncedReplica
 from lasgd.library.runtime.engine.offloading import Offloading, starts_on_host
 from lasgd.library.runtime.engine.p2p_worker import P2PWorker
-from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
+from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.engine.step_driver import StepDriver
 from lasgd.library.runtime.engine.write_monitor import WriteMonitor
@@ -70,9 +69,7 @@ class RankWorkers:
             plan.group.policy.require(MembershipPolicy.CONTINUE, message)
         self._plan = plan
         self._has_peers = plan.group.policy.planned_world_size(plan.group.world_size) > 1
-        self._probed = weakref.WeakSet[Optimizer]()
         self.optimizers = list(plan.optimizers)
-        """The attached optimizers. `set_optimizers` changes the list in place, for all users."""
         self.components: list[RuntimeComponent] = []
         """Everything that is started, finalized and closed with the run, in that order."""
         self.override: HyperparameterOverride | None = None
@@ -179,10 +176,7 @@ class RankWorkers:
             find_unfrozen=self.trained_parameters.find,
             buffers=self._filled_buffers,
         )
-        self._extension: HeaderExtension | None = None
-        if plan.program is not None:
-            self._extension = plan.program.create_extension(context)
-        self.rounds = RoundExecutor(context, self.averager, membership, self._extension)
+        self.rounds = RoundExecutor(context, self.averager, membership)
         offloading = Offloading(replica, self.averager, _may_move_averages(plan))
         self.communicator = Communicator(context, self.rounds, membership, offloading)
 
@@ -257,13 +251,12 @@ class RankWorkers:
         self.components.append(self.override)
 
     def _create_optimizer_probes(self) -> None:
-        """Checks how each custom optimizer changes the parameters, unless it has probes already."""
+        """Checks how each custom optimizer changes the parameters."""
         if self._plan.algorithm.averages_gradients or not self._has_peers:
             return
         for optimizer in self.optimizers:
-            if is_from_torch(optimizer) or optimizer in self._probed:
+            if is_from_torch(optimizer):
                 continue
-            self._probed.add(optimizer)
             probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
             self.components.append(probe)
             if self.write_monitor.checks_steps:
@@ -317,8 +310,6 @@ class RankWorkers:
             for index in range(len(optimizer.param_groups)):
                 groups.append(self.override.describe(optimizer, index))
         description = f"{start} {'; '.join(dict.fromkeys(groups))}"
-        if self._plan.program is not None:  # which has no call of `attach` to change
-            return description
         return f"{description}. Pass adapt_steps=False to use your values unchanged"
 
     # Called by the runtime
@@ -340,13 +331,6 @@ class RankWorkers:
             group.links(),
             per_node,
         )
-
-    def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
-        """Makes the components follow other optimizers."""
-        self.optimizers[:] = optimizers
-        if self.override is not None:
-            self.override.set_optimizers(optimizers)
-        self._create_optimizer_probes()
 
     def update_unamplified(self) -> None:
         """Tells the override which parameters are now averaged without outer momentum."""
@@ -372,8 +356,6 @@ class RankWorkers:
         self.sync.record_members(members)
         if self._drift_correction is not None:
             self._drift_correction.set_members(members)
-        if self._extension is not None:
-            self._extension.set_members(members)
 
     def _set_layout(self, layout: FlatLayout) -> None:
         self.averager.follow_replica()
@@ -398,7 +380,6 @@ class RankWorkers:
 
 def _create_run_state(plan: RunPlan) -> SharedRunState:
     config = plan.config
-    sample_schedule = None if plan.program is None else plan.program.sample_schedule
     return SharedRunState(
         plan.group.world_size,
         samples=plan.samples,
@@ -413,7 +394,6 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         model_size=(plan.layout.size, plan.layout.dtype.itemsize),
         is_local=plan.group.is_local,
         members=plan.group.members,
-        sample_schedule=sample_schedule,
         weights_by_speed=plan.adapts_steps and plan.can_weight,
         has_outer_momentum=plan.algorithm.outer_momentum > 0,
     )

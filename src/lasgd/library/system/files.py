@@ -121,3 +121,10 @@ def fits_shared_memory(num_bytes: int) -> bool:
     if not host.IS_LINUX:
         return True
     return shutil.disk_usage("/dev/shm").free > num_bytes
+
+
+def shared_folders() -> list[str]:
+    """Returns the paths of devices and of the kernel's files, which must never be redirected."""
+    if host.IS_WINDOWS:
+        return [os.devnull]
+    return ["/dev", "/proc", "/sys"]

@@ -241,18 +241,6 @@ def test_an_optimizer_with_a_master_copy_is_refused_in_its_third_step(dtype, lr)
             step()
 
 
-def test_an_optimizer_with_a_master_copy_is_refused_if_it_replaces_another_one():
-    models = [nn.Linear(4, 4) for _ in range(2)]
-    pairs = [(model, torch.optim.SGD(model.parameters(), 0.1)) for model in models]
-    with attached(pairs) as ranks:
-        rebuilt = tasks.MasterCopySGD(models[0].parameters(), 0.1)
-        ranks[0].runtime.set_optimizers([rebuilt])
-        with pytest.raises(ConfigurationError, match="MasterCopySGD overwrites the parameters"):
-            for _ in range(3):
-                models[0](torch.ones(4)).square().sum().backward()
-                rebuilt.step()
-
-
 def test_an_optimizer_that_masks_most_weights_is_not_taken_for_one_with_a_master_copy():
     class Masking(torch.optim.Optimizer):
         @torch.no_grad()

@@ -54,7 +54,7 @@ RETAINED_GENERATIONS = 4
 them."""
 MAX_TRACKED_GENERATIONS = 1000
 """Limits the list of generations to delete, which grows on the ranks that never delete any."""
-STARTUP_TOPICS = ("data", "settings", "plan", "precisions", "run precisions", "outer")
+STARTUP_TOPICS = ("data", "settings", "precisions", "run precisions", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
 RUN_ENDED_MESSAGE = "the run has ended without this rank"
 

@@ -261,10 +261,6 @@ class SharedData:
         self._counters.add_samples(self._yielded_samples - counted_samples)
         self._reset_yielded()
 
-    def report_from(self, cursor: SampleCursor) -> None:
-        """Reports the progress of `cursor`, for a caller that draws the batches by itself."""
-        self.cursor = cursor
-
     def report(self, now_s: float) -> tuple[float, ...]:
         """Returns this rank's header columns for a round. Called by the communicator."""
         schedule = self.schedule

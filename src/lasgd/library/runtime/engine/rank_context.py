@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
-
-import numpy as np
 
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.rendezvous.group import RankGroup
@@ -19,30 +16,6 @@ from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.monitoring.stats import RankStatusHistory
-
-
-class HeaderExtension(Protocol):
-    """Adds columns to the status header of every round.
-
-    Either all ranks have one, or none. Run by the communicator.
-    """
-
-    @property
-    def is_urgent(self) -> bool:
-        """Whether the next round should begin without a pause."""
-        ...
-
-    def row(self) -> Sequence[float]:
-        """Returns this rank's values for the round that begins."""
-        ...
-
-    def set_members(self, members: Sequence[int]) -> None:
-        """Called after a membership change, before the next round."""
-        ...
-
-    def update(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Receives the values of all `members` after a round. Raises MalformedMessageError."""
-        ...
 
 
 @dataclass(eq=False)

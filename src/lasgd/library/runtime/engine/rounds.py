@@ -10,8 +10,6 @@ import time
 from collections.abc import Hashable
 from functools import partial
 
-import numpy as np
-import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
@@ -23,10 +21,10 @@ from lasgd.library.core.algorithm_requests import (
     RoundPurpose,
 )
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import HEADER_COLUMNS, RoundReport, check_header
+from lasgd.library.core.status_header import RoundReport, check_header
 from lasgd.library.core.timeouts import AdaptiveTimeout
 from lasgd.library.runtime.engine.averager import Averager
-from lasgd.library.runtime.engine.rank_context import HeaderExtension, RankContext
+from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.round_cost import RoundCost
 from lasgd.library.runtime.membership.manager import MembershipManager
 from lasgd.library.runtime.monitoring.round_warnings import RoundWarnings
@@ -35,19 +33,12 @@ from lasgd.library.runtime.monitoring.round_warnings import RoundWarnings
 class RoundExecutor:
     """Runs and times the all-reduce of each round on the communicator thread."""
 
-    def __init__(
-        self,
-        context: RankContext,
-        averager: Averager,
-        membership: MembershipManager,
-        extension: HeaderExtension | None = None,
-    ):
+    def __init__(self, context: RankContext, averager: Averager, membership: MembershipManager):
         self.arrived_s: float | None = None
         """The `time.perf_counter()` at which the latest mean arrived."""
         self._context = context
         self._averager = averager
         self._membership = membership
-        self._extension = extension
         self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None  # None if the next round has not been scheduled
         # The next header reports these two about the previous round, to let the ranks measure the
@@ -59,8 +50,6 @@ class RoundExecutor:
 
     def schedule(self, delay_s: float) -> float:
         """Returns the `time.perf_counter()` of the next round, `delay_s` after the previous one."""
-        if self._extension is not None and self._extension.is_urgent:
-            delay_s = 0.0
         previous_end_s = self.arrived_s or time.perf_counter()
         self._due_s = previous_end_s + delay_s
         return self._due_s
@@ -106,10 +95,10 @@ class RoundExecutor:
             self._timeout.reset()
             raise
 
-        status = self._read_header(header)
+        check_header(header.numpy(), context.run_state.members)
         self._timeout.record(kind, arrived_s - begin_s)
         self._warnings.check()
-        context.peer_stats.update(status)
+        context.peer_stats.update(header)
         context.scalars.update(context.run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)
@@ -121,7 +110,7 @@ class RoundExecutor:
     # The steps of a round
 
     def _own_header(self, sent: AllReduceInput) -> Tensor:
-        """Returns the status header with this rank's row, and with any extension's columns."""
+        """Returns the status header with this rank's row."""
         context = self._context
         counters = context.replica.counters
         health = context.replica.health
@@ -138,7 +127,7 @@ class RoundExecutor:
             upload_s=self._averager.upload_s,
             cpu_s=self._cost.measure_s(context.replica.layout),
         )
-        header = context.run_state.header(
+        return context.run_state.header(
             context.group.rank,
             counters,
             sent.weight,
@@ -147,16 +136,6 @@ class RoundExecutor:
             self._round_fragments,
             report,
         )
-        if self._extension is None:
-            return header
-
-        row = self._extension.row()
-        own_index = context.run_state.members.index(context.group.rank)
-        # NumPy holds the GIL, which PyTorch would release in every operation.
-        table = np.zeros((len(header), HEADER_COLUMNS + len(row)))
-        table[:, :HEADER_COLUMNS] = header.numpy()
-        table[own_index, HEADER_COLUMNS:] = row
-        return torch.from_numpy(table)
 
     def _kind_of(self, request: AllReduceMean) -> Hashable:
         """Returns a key that is equal for rounds that should take about equally long."""
@@ -176,20 +155,6 @@ class RoundExecutor:
             # The first round also waits for the slowest rank to begin training.
             configured_s = context.config.start_timeout_s
         return context.group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
-
-    def _read_header(self, header: Tensor) -> Tensor:
-        """Validates the summed header, and returns it without the columns of the extension.
-
-        Raises MalformedMessageError.
-        """
-        members = self._context.run_state.members
-        if self._extension is None:
-            check_header(header.numpy(), members)
-            return header
-        status = header[:, :HEADER_COLUMNS]
-        check_header(status.numpy(), members)
-        self._extension.update(members, header.numpy()[:, HEADER_COLUMNS:])
-        return status
 
     def _collect_mean(self, request: AllReduceMean, mean: AllReduceResult) -> None:
         is_ordinary = request.sent.purpose is RoundPurpose.ORDINARY and not request.exact

@@ -7,7 +7,7 @@ found by comparing a few of its elements now and then (docs/design/0037-external
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import compress
 
 import torch
@@ -81,13 +81,8 @@ class TrainedParameterMonitor(RuntimeComponent):
                 if _can_sample(parameter, layout.device):
                     self._watched[name] = parameter
         self._trainable: list[str] = []  # frozen until recently; the communicator reads it
-        self._ignored: frozenset[str] = frozenset()
         self._samples: Tensor | None = None
         self._has_changed: devices.HostCopy | None = None  # the communicator reads it
-
-    def ignore(self, names: Iterable[str]) -> None:
-        """Stops reporting these frozen parameters when the script changes them."""
-        self._ignored = self._ignored.union(names)
 
     def step_done(self) -> None:
         """Looks for frozen parameters that were trained, or that differ from the first step's."""
@@ -162,8 +157,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         has_changed = self._has_changed  # read once, because the training thread replaces it
         if has_changed is None:
             return []
-        changed = compress(self._watched, has_changed.wait().tolist())
-        return [name for name in changed if name not in self._ignored]
+        return list(compress(self._watched, has_changed.wait().tolist()))
 
     def _select_begun(self, changed: list[str]) -> list[str]:
         """Returns those of the `changed` parameters whose module all ranks have begun to update.

@@ -60,8 +60,7 @@ class RoundWarnings:
 
     def _warn_if_link_too_slow(self) -> None:
         benefit = self._run_state.benefit
-        # Without a budget, the run may still become long enough.
-        if self._has_reported_link or self._run_state.budget.is_unlimited or not benefit.is_useless:
+        if self._has_reported_link or not benefit.is_useless:
             return
         self._has_reported_link = True
         self._warn_on_lowest_rank(

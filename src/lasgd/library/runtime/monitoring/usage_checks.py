@@ -149,16 +149,7 @@ class DuplicateBatchDetector:
         self._counters = counters
         self._begin = begin
         self._is_compared = False
-        self._watch(model, _warn_of_duplicates)
-
-    def restart(self, model: nn.Module, report: Callable[[list[int]], None]) -> None:
-        """Hashes the next inputs of `model` instead, and passes duplicate ranks to `report`."""
-        self.close()
-        self._watch(model, report)
-
-    def _watch(self, model: nn.Module, report: Callable[[list[int]], None]) -> None:
         self._needs_batch = True
-        self._report = report
         self._handle = register_input_hook(model, self._observe_inputs)
 
     def observe(self, batch: Any) -> None:
@@ -184,7 +175,7 @@ class DuplicateBatchDetector:
                 duplicates.append(rank)
         if duplicates:
             self._is_compared = True
-            self._report(duplicates)
+            _warn_of_duplicates(duplicates)
         elif hashes and all(hashes):  # a slow rank reports its hash late
             self._is_compared = True
 

@@ -23,7 +23,6 @@ from lasgd.library.core.outer_momentum import (
     boost_strength,
     extra_sparse_gain,
     has_low_precision,
-    is_adam,
     local_hyperparameters,
     many_ranks_lr_scale,
     max_outer_momentum,
@@ -106,11 +105,11 @@ class HyperparameterOverride(RuntimeComponent):
         self._intervals: dict[int, deque[int]] = {}
 
         self._has_low_precision = False
-        self._uses_only_adam = False
+        self._uses_only_adam = all(rule_of(each) is Rule.ADAM for each in optimizers)
         self._has_stepped: set[Optimizer] = set()
         self._handles: list[RemovableHandle] = []
         self._choose_initial_momenta(optimizers, low_precision)
-        self.set_optimizers(optimizers)
+        self._register_hooks(optimizers)
 
     @property
     def _ranks(self) -> float:
@@ -134,15 +133,7 @@ class HyperparameterOverride(RuntimeComponent):
         # The choice is final, and an elastic run that starts with one rank may get more.
         return min(self._outer_momentum, max_outer_momentum(group, rule, max(2, self._ranks)))
 
-    def set_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
-        """Moves the hooks to these optimizers, and keeps no reference to others."""
-        self.close()
-        for optimizer, index in list(self._group_momenta):
-            if optimizer not in optimizers:
-                del self._group_momenta[optimizer, index]
-        self._has_stepped.intersection_update(optimizers)
-        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-        self._uses_only_adam = all(map(is_adam, groups))
+    def _register_hooks(self, optimizers: Sequence[Optimizer]) -> None:
         for optimizer in optimizers:
             # The communicator may ask for the outer momenta before the first step.
             for index in range(len(optimizer.param_groups)):
@@ -281,6 +272,8 @@ class HyperparameterOverride(RuntimeComponent):
         if rule_of(optimizer) is Rule.UNCHANGED and not scaling.is_by_shard:
             return {}
         values = self._local_values(optimizer, group, momentum)
+        if scaling.keeps_betas:
+            values.pop("betas", None)
         lr_scale = scaling.lr_scale
         if momentum and self._shortens_steps(scaling):
             lr_scale /= self.extra_gain()

@@ -133,9 +133,9 @@ class OptimizerHooks:
             # even be between a forward and a backward pass, whose saved weights must not change.
             self._writes.check()
             if updating is None:
-                self.is_in_use = _in_use_test(self._stepped)
+                self.is_in_use = in_use_test(self._stepped)
             else:
-                self.is_in_use = _in_use_test([updating])
+                self.is_in_use = in_use_test([updating])
         is_repeated = self._is_marked and self._steps_since_mark > 0
         self._in_step = False
         self._stepped = set()
@@ -243,7 +243,7 @@ def wrap_closure(
     return args, kwargs
 
 
-def _in_use_test(updating: Iterable[Optimizer]) -> Callable[[Tensor], bool]:
+def in_use_test(updating: Iterable[Optimizer]) -> Callable[[Tensor], bool]:
     """Returns a test for tensors that autograd has saved and that `updating` does not update.
 
     A tensor is referenced by its Python object and, if it requires a gradient, by the node that
@@ -266,6 +266,18 @@ def optimizer_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
         for group in optimizer.param_groups:
             parameters += group["params"]
     return parameters
+
+
+def clear_state(optimizer: Optimizer) -> None:
+    """Makes an optimizer forget its moments, which belong to weights that were replaced."""
+    if not isinstance(optimizer, torch.optim.Adagrad):
+        optimizer.state.clear()
+        return
+    # Adagrad is the only optimizer that does not create its state lazily.
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            optimizer.state[parameter]["step"].zero_()
+            optimizer.state[parameter]["sum"].fill_(group["initial_accumulator_value"])
 
 
 class SkippedStepCounter:

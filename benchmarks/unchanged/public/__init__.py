@@ -1,0 +1,1 @@
+"""How to prepare, start and evaluate each program that public_programs.py lists."""

@@ -1,0 +1,200 @@
+"""Shows that a helper does the same work as the main program, before it is given any.
+
+The helper bears all the risk. It runs its program forward to the main program's epoch, compares
+the stage and a batch, and tries small batches, which may make it fail. Its learning rate is 0
+meanwhile.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import math
+import random
+import statistics
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lasgd.launcher.instrumentation.passes import Pass
+from lasgd.launcher.instrumentation.protocol import Offer, Ready, Refusal, Summary
+from lasgd.launcher.instrumentation.stage import DATA, MODEL, Stage, checksum
+from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.library.core.model_fingerprint import sampling_stride
+from lasgd.library.runtime.data.fingerprint import differs, summarize
+from lasgd.library.runtime.monitoring.model_inputs import register_input_hook
+
+SUMMARIZED_ELEMENTS = 2**16
+"""The summary of a larger tensor covers this many evenly spaced elements."""
+READS = 3
+"""A helper loads a batch this many times, to find out which of its fields are augmented."""
+TRIAL_PARTS = (1, 1, 2)
+"""The sizes of the batches that a helper tries, in multiples of the smallest part."""
+MIN_SUMMED_RATIO = 2.0
+"""A loss counts as summed only if that of a whole batch is at least this many times as large."""
+
+RESEED_STEP = 2
+LAST_SAMPLED_STEP = 4
+"""Without a loader, the model's inputs are compared in these two steps. They must be equal in the
+first, after which a helper is reseeded, and differ in the second."""
+
+Trial = Generator[list[int], None, Any]
+"""Yields the indices of batches for the program to run on."""
+
+
+def summarize_batch(batch: Any) -> Summary:
+    """Returns a few numbers for each field of a batch. Synchronizes."""
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    summary = []
+    for field in batch if isinstance(batch, list | tuple) else [batch]:
+        if isinstance(field, Tensor) and field.layout == torch.strided and field.numel():
+            field = field.reshape(-1)[:: sampling_stride(field.numel(), SUMMARIZED_ELEMENTS)]
+        summary.append(summarize(field))
+    return summary
+
+
+class InputSampler:
+    """Summarizes the model's inputs in two early steps, if no loader says what its batches are."""
+
+    def __init__(self, loop: TrainingLoop):
+        self.summaries: list[Summary] = []
+        """It has fewer than two if the program does not call its model as a whole."""
+        self._loop = loop
+        self._hooks = ExitStack()
+
+    def step_done(self) -> None:
+        """Called after every step of the loop."""
+        self._hooks.close()
+        is_sampled = self._loop.steps + 1 in (RESEED_STEP, LAST_SAMPLED_STEP)
+        if is_sampled and self._loop.current is None:
+            for model in self._loop.stage.models:
+                self._hooks.enter_context(register_input_hook(model, self._observe))
+
+    def _observe(self, inputs: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+        self._hooks.close()
+        args, kwargs = inputs
+        self.summaries.append(summarize_batch([*args, *kwargs.values()]))
+
+
+def reseed(draws_own_batches: bool) -> None:
+    """Gives a helper other random numbers than the main program, for dropout, noise and sampling."""
+    torch.manual_seed(random.SystemRandom().getrandbits(63))
+    np.random.seed()
+    random.seed()
+    if not draws_own_batches:
+        return
+    containers = gc.get_objects()
+    for value in itertools.chain(containers, gc.get_referents(*containers)):
+        kind = type(value)  # `isinstance` would make lazy objects load themselves
+        if kind in (torch.Generator, random.Random, np.random.RandomState):
+            value.seed()
+        elif kind is np.random.Generator:
+            value.bit_generator.state = type(value.bit_generator)().state
+
+
+class Admission:
+    """Answers the offers that one helper receives."""
+
+    def __init__(self, loop: TrainingLoop, inputs: InputSampler):
+        self.pass_: Pass | None = None
+        """The pass in which the program is waiting. Set it before resuming `answer`."""
+        self._loop = loop
+        self._inputs = inputs
+        self._admitted: Stage | None = None
+        self._is_loss_summed: bool | None = None
+
+    def answer(self, offer: Offer) -> Trial:
+        """Runs the program as far as necessary, and returns Ready or Refusal."""
+        while self._is_behind(offer):
+            yield self._filler(offer)
+
+        stage = self._loop.stage
+        reason = self._compare_stage(offer)
+        if not reason and stage is not self._admitted:
+            reason = (
+                self._compare_inputs(offer) if self.pass_ is None else self._compare_batch(offer)
+            )
+        if reason:
+            return Refusal(offer.number, reason)
+
+        if offer.min_part and stage is not self._admitted:
+            yield from self._try_parts(offer)
+        self._admitted = stage
+        checksums = {key: checksum(tensor) for key, tensor in stage.untrained_tensors().items()}
+        return Ready(offer.number, checksums, bool(self._is_loss_summed))
+
+    def _is_behind(self, offer: Offer) -> bool:
+        """Returns whether this program has yet to reach the main program's epoch or stage."""
+        if self.pass_ is not None and self._loop.number_of(self.pass_) < offer.pass_number:
+            return True
+        own = self._loop.stage.description
+        is_same_program = all(own[key] == offer.description.get(key) for key in (MODEL, DATA))
+        return is_same_program and own != offer.description and self._loop.steps < offer.steps
+
+    def _filler(self, offer: Offer) -> list[int]:
+        """Returns the cheapest batch that advances the program."""
+        stage = self._loop.stage
+        size = stage.min_part if offer.min_part and stage.min_part else stage.batch_size
+        return _take(itertools.cycle(self._loop.latest_draw.indices), size)
+
+    def _compare_stage(self, offer: Offer) -> str:
+        for key, own in self._loop.stage.description.items():
+            theirs = offer.description.get(key)
+            if own != theirs:
+                return f"{key} differs. The main program has {theirs}, and the helper {own}"
+        return ""
+
+    def _compare_batch(self, offer: Offer) -> str:
+        assert self.pass_ is not None
+        reads = [summarize_batch(batch) for batch in self.pass_.load(offer.indices, READS)]
+        for index, (theirs, *own) in enumerate(zip(*offer.summaries, *reads, strict=False)):
+            is_augmented = any(read != own[0] for read in own)
+            if not is_augmented and differs(theirs, own[0]):
+                return (
+                    f"the data differs. The same indices give another batch (in its field {index}). "
+                    "Check the files, their order, and the seed of any split"
+                )
+        return ""
+
+    def _compare_inputs(self, offer: Offer) -> str:
+        pairs = zip(offer.summaries, self._inputs.summaries, strict=False)
+        are_equal = [not any(map(differs, theirs, own)) for theirs, own in pairs]
+        if are_equal[:1] == [False]:
+            return (
+                f"the data differs. With the same seed, the model gets other inputs in step "
+                f"{RESEED_STEP}. Check the files, and give every random generator a seed"
+            )
+        if are_equal[1:] == [True]:
+            return (
+                "it would train on the same batches as the main program. Use a DataLoader with a "
+                "map-style dataset, or draw the batches at random"
+            )
+        return ""
+
+    def _try_parts(self, offer: Offer) -> Trial:
+        """Runs the program on small batches, and finds out whether their loss is smaller."""
+        loop = self._loop
+        loop.assigned_losses.clear()
+        last_step = loop.steps + len(TRIAL_PARTS)
+        indices = itertools.cycle(offer.indices)
+        # A trainer may load several batches before it uses one, so the backward passes count.
+        for units in itertools.cycle(TRIAL_PARTS):
+            if len(loop.assigned_losses) >= len(TRIAL_PARTS) or loop.steps >= last_step:
+                break
+            yield _take(indices, units * offer.min_part)
+
+        # Later on, the weights are no longer those with which the whole batch was measured.
+        if self._is_loss_summed is None and loop.own_loss is not None and loop.assigned_losses:
+            part_loss = statistics.median(map(float, loop.assigned_losses))
+            # The ratio is about 1 for a mean, and the number of parts for a sum.
+            min_ratio = max(MIN_SUMMED_RATIO, math.sqrt(loop.stage.batch_size / offer.min_part))
+            self._is_loss_summed = 0 < min_ratio * part_loss < float(loop.own_loss)
+
+
+def _take(indices: Iterator[int], count: int) -> list[int]:
+    return list(itertools.islice(indices, count))

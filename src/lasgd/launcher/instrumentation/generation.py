@@ -1,0 +1,216 @@
+"""The main program's side of a generation: it sends its weights, and then hands out the work."""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from lasgd.launcher.instrumentation.batch_division import BatchDivision
+from lasgd.launcher.instrumentation.channel import Channel
+from lasgd.launcher.instrumentation.helper_list import HelperState
+from lasgd.launcher.instrumentation.hyperparameters import read_hyperparameters
+from lasgd.launcher.instrumentation.passes import Pass
+from lasgd.launcher.instrumentation.protocol import BATCHES_PER_REPORT, Progress, Start, Work
+from lasgd.launcher.instrumentation.stage import checksum
+from lasgd.launcher.instrumentation.step_clock import StepClock
+from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.library.core.optimizer_rules import Rule, rule_of
+from lasgd.library.runtime.generation import GenerationAveraging, GenerationSettings
+
+MAX_QUEUED_BATCHES = 3 + BATCHES_PER_REPORT
+"""A helper gets no more work while it is this far behind, apart from what its link and its loader
+hold. The main program then keeps that helper's part."""
+
+MAX_UNNOTICED_STEPS = 4
+"""If the weights arrive within this many steps, helpers start from them. Otherwise the first cycle
+of rounds has to bring them up to date."""
+
+MIN_STALL_STEPS = 20
+MIN_STALL_S = 1.0
+STALL_FACTOR = 3
+"""Rounds have stalled if one takes longer than both limits, and this many times its usual time."""
+
+
+@dataclass
+class Member:
+    """A helper within a generation."""
+
+    state: HelperState
+    given: int = 0
+    """The number of batches that it was sent."""
+    progress: Progress | None = None
+    """Its latest report, or None until it has the weights."""
+
+
+class Generation:
+    """A period in which the helpers, the stage and the watched weights stay the same."""
+
+    def __init__(
+        self,
+        number: int,
+        helpers: Sequence[HelperState],
+        channel: Channel,
+        loop: TrainingLoop,
+        min_part: int,
+        settings: GenerationSettings,
+    ):
+        """Copies the weights for the helpers. Call it within `optimizer.step()`.
+
+        Raises ConfigurationError if the model cannot be averaged.
+        """
+        self.number = number
+        self.stage = stage = loop.stage
+        self.members = {helper.address: Member(helper) for helper in helpers}
+        self.division = BatchDivision(min_part) if min_part else None
+        """None if helpers add whole batches."""
+        self.clock = StepClock()
+        """The main program's steps since helpers have had work."""
+        self.steps = 0
+        self.shared_steps = 0
+        """The steps since helpers have had work."""
+        self.transfer_steps = 0
+        """The steps until all helpers had the weights."""
+        self.shared_samples = 0
+        # Adam is indifferent to the scale of the loss.
+        is_scale_free = all(rule_of(optimizer) is Rule.ADAM for optimizer in stage.optimizers)
+        is_summed = any(helper.ready and helper.ready.is_loss_summed for helper in helpers)
+        self.is_loss_summed = is_summed and bool(min_part) and not is_scale_free
+        self._channel = channel
+        self._loop = loop
+        self._is_sharing = False
+        self._latest_round = 0, 0, time.perf_counter()  # its number, step and time
+
+        contacts = [channel.contact, *(helper.hello.contact for helper in helpers)]
+        hyperparameters = read_hyperparameters(stage.optimizers)
+        untrained = stage.untrained_tensors()
+        checksums = {key: checksum(tensor) for key, tensor in untrained.items()}
+        copy = functools.cache(_copy_to_host)  # once for all helpers
+        for helper in helpers:
+            assert helper.ready is not None
+            theirs = helper.ready.checksums
+            keys = [key for key, own in checksums.items() if theirs.get(key, own) != own]
+            start = Start(number, contacts, keys, hyperparameters, self.is_loss_summed, settings)
+            channel.send(helper.address, start)
+            tensors = stage.tensors_to_copy(untrained, keys)
+            channel.send_tensors(helper.address, number, list(map(copy, tensors)))
+        group = channel.create_group(number, contacts)
+        self.averaging = GenerationAveraging(
+            stage.parameters, stage.statistics, stage.optimizers, group, settings
+        )
+
+    @property
+    def waiting(self) -> list[HelperState]:
+        """The helpers that do not have the weights yet."""
+        return [member.state for member in self.members.values() if member.progress is None]
+
+    def record_progress(self, address: str, progress: Progress) -> None:
+        """Records a helper's report, and begins to average once all have the weights."""
+        if progress.generation != self.number or address not in self.members:
+            return
+        self.members[address].progress = progress
+        if not self._is_sharing and not self.waiting:
+            self.averaging.begin()
+            is_current = self.transfer_steps <= MAX_UNNOTICED_STEPS
+            self._is_sharing = is_current
+
+    def step_done(self) -> None:
+        """Counts a step of the main program."""
+        self.steps += 1
+        if self.waiting:
+            self.transfer_steps += 1
+        if self.waiting or self.averaging.run_state.round != self._latest_round[0]:
+            self._latest_round = self.averaging.run_state.round, self.steps, time.perf_counter()
+        self._is_sharing = self._is_sharing or self.averaging.has_completed_cycle
+        if self._is_sharing:
+            self.shared_steps += 1
+            self.clock.count_step(self._loop.step_samples)
+
+    @property
+    def has_stalled(self) -> bool:
+        """Whether a helper or its link holds up the rounds."""
+        _, step, time_s = self._latest_round
+        max_steps = max(MIN_STALL_STEPS, STALL_FACTOR * self.transfer_steps)
+        max_s = MIN_STALL_S + STALL_FACTOR * self.averaging.run_state.pace.round_interval_s
+        return self.steps - step > max_steps and time.perf_counter() - time_s > max_s
+
+    # Handing out work
+
+    def draw(self, pass_: Pass, next_index: Callable[[], Any]) -> Any:
+        """Returns the main program's indices of the next batch, and sends the helpers theirs."""
+        if not self._is_sharing:
+            return pass_.draw(next_index)
+        if self.division is None:
+            pass_.read_ahead(next_index)
+        available = self._available(len(pass_.in_flight))
+        try:
+            index = pass_.draw(next_index)
+        except StopIteration:
+            self._send({}, 0, pass_, ends_pass=True)
+            raise
+        indices = pass_.in_flight[-1].indices
+
+        parts = {}
+        if self.division is None:
+            parts = {address: pass_.take_from_far_end() for address in available}
+        elif indices:
+            # A helper counts as equally fast until it has been measured.
+            own_speed = self.clock.samples_per_s
+            speeds = {
+                address: (own_speed and speed) or own_speed or 1.0
+                for address, speed in available.items()
+            }
+            end = len(indices)
+            for address, size in self.division.divide(end, own_speed or 1.0, speeds).items():
+                parts[address] = indices[end - size : end]
+                end -= size
+            index = pass_.keep_first(end)
+        self._send(parts, len(indices), pass_, pass_.is_exhausted)
+        return index
+
+    def allow_step(self) -> None:
+        """Lets the helpers of a program without a loader take a step on batches of their own."""
+        if self._is_sharing:
+            self._send({address: [0] for address in self._available(0)}, 1, None, ends_pass=False)
+
+    def _available(self, in_flight: int) -> dict[str, float]:
+        """Returns the speeds of the helpers that have room for another batch."""
+        speeds = {}
+        for address, member in self.members.items():
+            assert member.progress is not None
+            room = MAX_QUEUED_BATCHES + in_flight
+            if self.clock.step_s:
+                steps = self._channel.round_trips_s.get(address, 0.0) / self.clock.step_s
+                room += math.ceil((1 + steps) * max(1, len(self._loop.step_draws)))
+            if member.given - member.progress.batches < room:
+                speeds[address] = member.progress.samples_per_s
+        return speeds
+
+    def _send(
+        self, parts: dict[str, list[int]], batch_size: int, pass_: Pass | None, ends_pass: bool
+    ) -> None:
+        """Sends every helper its part, or else only the position and the hyperparameters."""
+        pass_number = 0 if pass_ is None else self._loop.number_of(pass_)
+        hyperparameters = read_hyperparameters(self.stage.optimizers)
+        for address, member in self.members.items():
+            indices = parts.get(address, [])
+            member.given += bool(indices)
+            member.state.pass_number = pass_number
+            member.state.has_helped |= bool(indices)
+            self.shared_samples += len(indices)
+            work = Work(indices, batch_size, pass_number, ends_pass, hyperparameters)
+            self._channel.send(address, work)
+
+    def close(self, reason: str) -> None:
+        """Returns the main program to training alone. It does not wait."""
+        self._channel.cancel_tensors(self.number)
+        self.averaging.close(reason)
+
+
+def _copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)

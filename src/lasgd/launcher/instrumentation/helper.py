@@ -1,0 +1,265 @@
+"""The role of a helper, whose program trains only on what the main program gives it.
+
+The program waits for that in its loader, or in `optimizer.step()` if it draws its own batches.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import queue
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from torch.optim import Optimizer
+
+from lasgd.launcher.instrumentation.admission import (
+    LAST_SAMPLED_STEP,
+    RESEED_STEP,
+    Admission,
+    InputSampler,
+    Trial,
+    reseed,
+)
+from lasgd.launcher.instrumentation.channel import Channel
+from lasgd.launcher.instrumentation.hyperparameters import substitute
+from lasgd.launcher.instrumentation.passes import Draw, Pass
+from lasgd.launcher.instrumentation.protocol import (
+    BATCHES_PER_REPORT,
+    Hello,
+    Hyperparameters,
+    Message,
+    Notice,
+    Offer,
+    Progress,
+    Start,
+    Work,
+)
+from lasgd.launcher.instrumentation.settings import ProgramSettings
+from lasgd.launcher.instrumentation.stage import Stage
+from lasgd.launcher.instrumentation.step_clock import StepClock
+from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.library.common.errors import PeerError
+from lasgd.library.runtime.generation import GenerationAveraging
+from lasgd.library.runtime.optimizer.optimizer_hooks import clear_state
+
+HELLO_INTERVAL_S = 5.0
+"""An idle helper repeats its greeting, because the main program forgets it during an outage."""
+
+
+class Helper:
+    """Feeds the program with the main program's work. Only the training thread calls it."""
+
+    def __init__(self, settings: ProgramSettings, loop: TrainingLoop, inputs: InputSampler):
+        self.is_loss_summed = False
+        self._loop = loop
+        self._admission = Admission(loop, inputs)
+        self._channel = Channel(settings.lighthouse)
+        self._hello = Hello(self._channel.contact, settings.name, settings.machine)
+        self._main = ""  # the name of its messenger
+        self._notice = ""  # the latest one
+        self._trial: Trial | None = None  # the answer to an offer, while it is in progress
+        self._queue: deque[tuple[Draw, int]] = deque()  # each batch with the number of its pass
+        self._main_pass = 0  # the one that the main program has reached
+        self._has_idle_state = False  # whether the optimizers have seen batches that do not count
+        self._replaced: dict[Optimizer, list[dict[str, Any]]] = {}
+
+        # The current generation.
+        self._averaging: GenerationAveraging | None = None
+        self._stage: Stage | None = None
+        self._generation = 0
+        self._hyperparameters: dict[Optimizer, Hyperparameters] = {}
+        self._received = 0  # batches
+        self._reported = 0
+        self._clock = StepClock()
+
+    # Optimizer steps
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Substitutes the main program's hyperparameters, or else a learning rate of 0."""
+        if self._stage is not None and not self._loop.is_in(self._stage):
+            self._end_generation("it has begun another stage")
+        values = self._hyperparameters.get(optimizer, [])
+        if self._averaging is not None:
+            self._averaging.before_step(optimizer, self._loop.step_samples)
+        elif self._loop.current is not None:
+            values = [{"lr": 0.0}] * len(optimizer.param_groups)
+            self._has_idle_state = True
+        self._replaced[optimizer] = substitute(optimizer, values)
+
+    def after_step(self, optimizer: Optimizer, is_loop_step: bool) -> None:
+        """Restores the program's hyperparameters, and waits for work if it has no loader."""
+        substitute(optimizer, self._replaced.pop(optimizer))
+        if self._averaging is not None:
+            self._averaging.after_step()
+        if not is_loop_step:
+            return
+        loop = self._loop
+        self._clock.count_step(loop.step_samples)
+        if loop.steps == RESEED_STEP:
+            reseed(draws_own_batches=loop.current is None)
+        if loop.current is None and loop.steps >= LAST_SAMPLED_STEP:
+            self._wait_work(None)
+            self._queue.popleft()
+            self._report_progress(in_flight=0)
+
+    # The training loader
+
+    def wait_batch(self, pass_: Pass, iterator: Any, next_batch: Callable[[], Any]) -> None:
+        """Returns when the loader's next batch is an assigned one, or its pass should end."""
+        # Workers may have loaded batches of the program's own sampler in advance.
+        while pass_.in_flight and not pass_.in_flight[0].is_assigned:
+            pass_.deliver(next_batch)
+        self._read_messages(timeout_s=0.0)
+        if not pass_.in_flight:
+            self._wait_work(pass_)
+        # A loader requests a batch only when it delivers one, and there may have been none then.
+        for _ in range(pass_.max_in_flight - len(pass_.in_flight)):
+            iterator._try_put_index()
+        self._report_progress(len(pass_.in_flight))
+
+    def next_indices(self, pass_: Pass, next_index: Callable[[], Any]) -> Any:
+        """Returns the next assigned batch. Raises StopIteration instead of waiting for one."""
+        if not self._queue or self._is_over(pass_):
+            raise StopIteration
+        draw, _ = self._queue.popleft()
+        return pass_.assign(draw)
+
+    def _is_over(self, pass_: Pass | None) -> bool:
+        """Returns whether the main program has completed this pass.
+
+        A pass counts only once it has a step, so it must not end before that.
+        """
+        next_pass = self._queue[0][1] if self._queue else self._main_pass
+        return pass_ is not None and 0 < pass_.number < next_pass
+
+    def _wait_work(self, pass_: Pass | None) -> None:
+        """Waits until the queue has a batch or the pass is over. The launcher ends a vain wait."""
+        begin_s = time.perf_counter()
+        if not self._main:
+            self._main = self._channel.wait_main_contact().name
+            self._channel.send(self._main, self._hello)
+        self._read_messages(timeout_s=0.0)
+        while not self._queue and not self._is_over(pass_):
+            if self._trial is not None:
+                self._continue_trial(self._trial, pass_)
+            elif not self._read_messages(HELLO_INTERVAL_S):
+                self._channel.send(self._main, self._hello)
+        self._clock.exclude(time.perf_counter() - begin_s)
+
+    def _continue_trial(self, trial: Trial, pass_: Pass | None) -> None:
+        self._admission.pass_ = pass_
+        try:
+            indices = next(trial)
+            self._queue.append((Draw(indices, len(indices), is_assigned=True), self._main_pass))
+        except StopIteration as end:
+            self._trial = None
+            self._channel.send(self._main, end.value)
+
+    def _report_progress(self, in_flight: int) -> None:
+        done = self._received - len(self._queue) - in_flight
+        if self._averaging is not None and done >= self._reported + BATCHES_PER_REPORT:
+            self._reported = done
+            progress = Progress(
+                self._generation, done, self._clock.step_s, self._clock.samples_per_s
+            )
+            self._channel.send(self._main, progress)
+
+    # Messages
+
+    def _read_messages(self, timeout_s: float) -> bool:
+        """Handles all messages, waiting up to `timeout_s` for one. Returns whether there was any."""
+        has_read = False
+        with contextlib.suppress(queue.Empty):
+            while True:
+                sender, message = self._channel.inbox.get(timeout=0 if has_read else timeout_s)
+                has_read = True
+                if sender == self._main:
+                    self._handle(message)
+        if self._averaging is not None and self._averaging.problem:
+            self._end_generation(self._averaging.problem)
+        return has_read
+
+    def _handle(self, message: Message) -> None:
+        if isinstance(message, Work):
+            self._add_work(message)
+            return
+        self._end_generation("the main program has ended the generation")
+        if isinstance(message, Offer):
+            self._main_pass = message.pass_number
+            self._trial = self._admission.answer(message)
+        elif isinstance(message, Start):
+            with contextlib.suppress(PeerError):  # the next message says what happens instead
+                self._start_generation(message)
+        elif isinstance(message, Notice) and message.reason != self._notice:
+            self._notice = message.reason
+            print_notice(f"not helping for now: {message.reason}")
+
+    def _add_work(self, work: Work) -> None:
+        self._main_pass = work.pass_number + work.ends_pass
+        if self._averaging is None:
+            return
+        self._set_hyperparameters(work.hyperparameters)
+        if work.indices:
+            self._received += 1
+            draw = Draw(work.indices, work.batch_size, is_assigned=True)
+            self._queue.append((draw, work.pass_number))
+
+    def _set_hyperparameters(self, values: Hyperparameters) -> None:
+        groups = iter(values)
+        for optimizer in self._loop.stage.optimizers:
+            count = len(optimizer.param_groups)
+            self._hyperparameters[optimizer] = list(itertools.islice(groups, count))
+
+    # Generations
+
+    def _start_generation(self, start: Start) -> None:
+        """Takes the main program's weights, and begins to average. Raises PeerError."""
+        stage = self._loop.stage
+        for tensor in stage.tensors_to_copy(stage.untrained_tensors(), start.untrained):
+            # Through `data`, autograd does not object if a backward pass is still to come.
+            tensor.data.copy_(self._channel.wait_tensor(start.generation, like=tensor))
+        if self._has_idle_state:
+            self._has_idle_state = False
+            for optimizer in stage.optimizers:
+                clear_state(optimizer)
+
+        self._set_hyperparameters(start.hyperparameters)
+        # The outer momentum is derived from the groups, and must be that of the main program.
+        own = {each: substitute(each, values) for each, values in self._hyperparameters.items()}
+        group = self._channel.create_group(start.generation, start.contacts)
+        self._averaging = GenerationAveraging(
+            stage.parameters, stage.statistics, stage.optimizers, group, start.settings
+        )
+        for optimizer, values in own.items():
+            substitute(optimizer, values)
+        self._averaging.begin()
+        if not self._generation or self._notice:
+            print_notice("helping. Only the output and the files of the first machine count")
+        self._notice = ""
+        self._stage = stage
+        self._generation = start.generation
+        self._received = 0
+        self._clock = StepClock()
+        self.is_loss_summed = start.is_loss_summed
+        self._reported = 0
+        self._channel.send(self._main, Progress(self._generation, 0, 0.0, 0.0))
+
+    def _end_generation(self, reason: str) -> None:
+        self._queue.clear()
+        self._hyperparameters = {}
+        self._stage = None
+        self.is_loss_summed = False
+        if self._averaging is not None:
+            self._averaging.close(reason)
+            self._averaging = None
+
+    def close(self) -> None:
+        """Leaves the run, because the program has ended."""
+        averaging = self._averaging
+        self._end_generation("its program has ended")
+        if averaging is not None:
+            averaging.wait_closed()

@@ -1,0 +1,310 @@
+"""The role of the main program, which decides when helpers take part.
+
+Its safe state is to train alone, with whole batches and its own hyperparameters. It starts there,
+and returns there whenever a helper comes or goes, the stage changes, or anything fails. From there,
+it offers its stage to the helpers, and starts a generation with those that are ready.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.optim import Optimizer
+
+from lasgd.launcher.instrumentation.admission import (
+    LAST_SAMPLED_STEP,
+    InputSampler,
+    summarize_batch,
+)
+from lasgd.launcher.instrumentation.channel import POLL_INTERVAL_S, Channel
+from lasgd.launcher.instrumentation.generation import Generation
+from lasgd.launcher.instrumentation.helper_list import HelperList, HelperState
+from lasgd.launcher.instrumentation.passes import Pass
+from lasgd.launcher.instrumentation.protocol import (
+    Hello,
+    Lost,
+    Message,
+    Offer,
+    Progress,
+    Ready,
+    Refusal,
+    Summary,
+)
+from lasgd.launcher.instrumentation.reporter import Reporter
+from lasgd.launcher.instrumentation.settings import LEFT_KEY, ProgramSettings
+from lasgd.launcher.instrumentation.stage import Stage
+from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.library.common.errors import ConfigurationError, LasgdError, format_count
+from lasgd.library.runtime.generation import GenerationSettings
+
+START_TIMEOUT_S = 1800.0
+"""How long --machines waits for the first step of the others, which may have to prepare data."""
+GATHER_STEPS = 20
+"""Once a helper is ready, the answers of the others are awaited for this many steps."""
+MAX_TRANSFER_STEPS = 30
+"""A helper stays out if the weights take longer to reach it. Replicas would drift too far apart."""
+STABLE_STEPS = 50
+"""A generation that lasts this long was worth starting. Writes that recur sooner end no further
+ones, and are averaged like steps."""
+LONG_PAUSE_STEPS = 500
+"""A helper that has brought no gain is tried again after this many steps."""
+
+
+class MainProgram:
+    """Lets helpers share the program's batches. Only the training thread calls it."""
+
+    def __init__(self, settings: ProgramSettings, loop: TrainingLoop, inputs: InputSampler):
+        self._settings = settings
+        self._loop = loop
+        self._inputs = inputs
+        self._channel = Channel(settings.lighthouse)
+        self._channel.publish_contact()
+        self._helpers = HelperList(self._channel)
+        self._reporter = Reporter(settings, loop)
+        self._generation: Generation | None = None
+        self._ended: Generation | None = None  # whose thread may still be running
+        self._generations = 0
+        self._offered: Stage | None = None
+        self._first_ready_step = 0
+        self._unwatched: set[str] = set()
+        self._write_step = -STABLE_STEPS
+        self._has_waited = settings.machines == 1
+        self._has_failed = False
+        self._max_step_draws = 0
+        self._divides_before_step = True  # whether the first batches of a pass may be divided
+
+    @property
+    def is_loss_summed(self) -> bool:
+        """Whether the loss of a part must be scaled to that of its batch."""
+        return self._generation is not None and self._generation.is_loss_summed
+
+    # Calls of the program
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Returns to training alone if the step belongs to another stage."""
+        if self._offered is not None and not self._loop.is_in(self._offered):
+            self._offered = None
+            self._end_generation("the main program has begun another stage")
+            self._reporter.forget_speed()
+            for helper in self._helpers.states.values():
+                self._helpers.withdraw_offer(helper)
+        if self._generation is not None:
+            self._generation.averaging.before_step(optimizer, self._loop.step_samples)
+
+    def after_step(self, optimizer: Optimizer, is_loop_step: bool) -> None:
+        """Makes all decisions, at the end of a step of the loop."""
+        if self._generation is not None:
+            self._generation.averaging.after_step()
+        if not is_loop_step or self._has_failed:
+            return
+        loop = self._loop
+        self._max_step_draws = max(self._max_step_draws, len(loop.step_draws))
+        self._reporter.count_step(self._generation, list(self._helpers.states.values()))
+        with self._falling_back():
+            may_offer = loop.current is not None or loop.steps >= LAST_SAMPLED_STEP
+            if may_offer and not self._has_waited:
+                self._wait_machines()
+            self._read_messages()
+            if self._generation is not None:
+                self._check_generation(self._generation)
+            self._start_if_ready()
+            if loop.current is None and may_offer:
+                self._offer(None, lambda: self._inputs.summaries)
+                if self._generation is not None:
+                    self._generation.allow_step()
+
+    def next_indices(self, pass_: Pass, next_index: Callable[[], Any]) -> Any:
+        """Returns the main program's part of the next batch of the training loader."""
+        if self._generation is not None:
+            self._read_messages()
+        if self._generation is None or not self._is_training(pass_):
+            return pass_.draw(next_index)
+        return self._generation.draw(pass_, next_index)
+
+    def on_batch(self, pass_: Pass, batch: Any, iterator: Any) -> None:
+        """Offers the stage to helpers with this batch, before the program can change it."""
+        if self._has_failed or not self._helpers.states:
+            return
+        with self._falling_back():
+            if not self._min_part and (not pass_.length or hasattr(iterator, "state_dict")):
+                raise ConfigurationError(
+                    "helpers could only add whole batches, and this loader cannot be read ahead"
+                )
+            self._offer(pass_, lambda: [summarize_batch(batch)])
+            self._helpers.announce_pass(self._loop.number_of(pass_))
+
+    def close(self) -> None:
+        """Stops averaging, because the program has ended."""
+        self._end_generation("the main program has ended")
+        self._reporter.report_end()
+        if self._ended is not None:
+            self._ended.averaging.wait_closed()
+
+    @contextlib.contextmanager
+    def _falling_back(self) -> Iterator[None]:
+        """Continues alone for good after any error, which must never reach the program."""
+        try:
+            yield
+        except Exception as error:
+            self._has_failed = True
+            self._end_generation("the main program continues alone")
+            reason = str(error) if isinstance(error, LasgdError) else repr(error)
+            for helper in self._helpers.states.values():
+                self._helpers.report(helper, reason)
+
+    def _is_training(self, pass_: Pass) -> bool:
+        """Returns False once the program has shown that it reads its loader without steps."""
+        if len(self._loop.draws) <= 2 * self._max_step_draws + 2:
+            return self._divides_before_step or pass_.number > 0
+        draws = [*self._loop.draws, *pass_.in_flight]
+        missing = sum(draw.batch_size - len(draw.indices) for draw in draws)
+        if missing and self._divides_before_step and not pass_.number:
+            self._divides_before_step = False
+            print_notice(
+                f"warning: the program is reading its training loader without training, and "
+                f"{format_count(missing, 'sample')} of this pass went to helpers. Later passes are "
+                "complete. To avoid this, evaluate after model.eval() or under torch.no_grad()"
+            )
+        return False
+
+    # Helpers
+
+    @property
+    def _min_part(self) -> int:
+        if self._settings.keeps_batches_whole or self._settings.is_shortened:
+            return 0
+        return self._loop.stage.min_part
+
+    def _wait_machines(self) -> None:
+        """Waits until as many machines as --machines asks for have taken a step, or have failed."""
+        self._has_waited = True
+        expected = self._settings.machines
+        deadline_s = time.perf_counter() + START_TIMEOUT_S
+        has_announced = False
+        while time.perf_counter() < deadline_s:
+            has_read = self._read_messages(POLL_INTERVAL_S)
+            present = {helper.hello.machine for helper in self._helpers.states.values()}
+            missing = expected - len(present | {self._settings.machine})
+            if missing > 0 and not has_read:
+                missing -= self._channel.store.add(LEFT_KEY, 0)
+            if missing <= 0:
+                break
+            if not has_read and not has_announced:
+                has_announced = True
+                print_notice(f"waiting for {format_count(missing, 'more machine')}")
+        self._reporter.clock.restart()
+
+    def _read_messages(self, timeout_s: float = 0.0) -> bool:
+        """Handles all messages, waiting up to `timeout_s` for one. Returns whether there was any."""
+        has_read = False
+        with contextlib.suppress(queue.Empty):
+            while True:
+                self._handle(*self._channel.inbox.get(timeout=0 if has_read else timeout_s))
+                has_read = True
+        return has_read
+
+    def _handle(self, address: str, message: Message) -> None:
+        helper = self._helpers.states.get(address)
+        if helper is None:
+            if isinstance(message, Hello) and message.contact.name == address:
+                self._helpers.states[address] = HelperState(message)
+        elif isinstance(message, Ready | Refusal):
+            self._helpers.record_answer(helper, message, self._loop.steps)
+        elif isinstance(message, Progress) and self._generation is not None:
+            self._generation.record_progress(address, message)
+        elif isinstance(message, Lost):
+            del self._helpers.states[address]
+            is_member = self._generation is not None and address in self._generation.members
+            was_trying = bool(helper.offer and not is_member and not helper.has_helped)
+            self._reporter.report_loss(helper, was_trying and self._min_part > 0)
+            if is_member:
+                self._end_generation("a helper has left")
+
+    def _offer(self, pass_: Pass | None, summarize: Callable[[], list[Summary]]) -> None:
+        loop = self._loop
+        helpers = self._helpers.due_for_offer(loop.steps)
+        if not helpers:
+            return
+        self._offered = loop.stage
+        offer = Offer(
+            number=self._helpers.record_offer(helpers),
+            description=loop.stage.description,
+            steps=loop.steps,
+            pass_number=0 if pass_ is None else loop.number_of(pass_),
+            indices=[] if pass_ is None else loop.latest_draw.indices,
+            summaries=summarize(),
+            min_part=self._min_part,
+        )
+        for helper in helpers:
+            self._channel.send(helper.address, offer)
+
+    # Generations
+
+    def _start_if_ready(self) -> None:
+        steps = self._loop.steps
+        helpers = self._helpers.states.values()
+        ready = [helper for helper in helpers if helper.ready is not None]
+        if not ready or self._generation is not None:
+            self._first_ready_step = steps
+            if ready:  # the members need new offers, and then all start together
+                self._end_generation("a helper has come")
+            return
+        is_complete = all(helper.ready or helper.resume_step > steps for helper in helpers)
+        if not is_complete and steps - self._first_ready_step <= GATHER_STEPS:
+            return
+        self._generations += 1
+        step_s = self._reporter.clock.step_s
+        settings = GenerationSettings(step_s, sorted(self._unwatched), self._settings.is_shortened)
+        self._generation = Generation(
+            self._generations, ready, self._channel, self._loop, self._min_part, settings
+        )
+        self._reporter.report_optimizers(self._generation)
+        for helper in ready:
+            helper.ready = None
+
+    def _check_generation(self, generation: Generation) -> None:
+        """Ends the generation if it has failed or brings no gain."""
+        generation.step_done()
+        steps = self._loop.steps
+        members = [member.state for member in generation.members.values()]
+        if generation.shared_steps == STABLE_STEPS:
+            for helper in members:
+                helper.record_success()
+
+        if generation.averaging.written:
+            if steps - self._write_step < STABLE_STEPS:
+                self._unwatched.update(generation.averaging.written)
+            self._write_step = steps
+            self._end_generation("the main program has written to its weights")
+        elif generation.averaging.problem or generation.has_stalled:
+            problem = generation.averaging.problem or "a helper or its link has stalled"
+            self._leave_out(members, f"averaging has failed: {problem}", min_steps=1)
+        elif generation.transfer_steps > MAX_TRANSFER_STEPS:
+            reason = (
+                f"the link is too slow. The weights take more than {MAX_TRANSFER_STEPS} steps to "
+                "arrive, which would make the result worse. Train fewer parameters, as with LoRA, "
+                "or accumulate more batches in a step"
+            )
+            self._leave_out(generation.waiting, reason, LONG_PAUSE_STEPS)
+        elif reason := self._reporter.judge_speed(generation):
+            self._leave_out(members, reason, LONG_PAUSE_STEPS)
+
+    def _leave_out(self, helpers: list[HelperState], reason: str, min_steps: int) -> None:
+        self._end_generation(reason)
+        for helper in helpers:
+            self._helpers.leave_out(helper, reason, self._loop.steps, min_steps)
+
+    def _end_generation(self, reason: str) -> None:
+        generation, self._generation = self._generation, None
+        if generation is None:
+            return
+        generation.close(reason)
+        self._ended = generation
+        self._reporter.count_generation(generation)
+        for member in generation.members.values():
+            self._helpers.withdraw_offer(member.state)

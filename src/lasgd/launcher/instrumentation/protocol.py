@@ -1,0 +1,121 @@
+"""The messages between the main program and a helper, in the order of their use.
+
+    helper                                 main program
+    Hello            ───────────────>      at the helper's first step
+                     <───────────────      Offer: this is the current stage
+    Ready, Refusal   ───────────────>
+                     <───────────────      Start of a generation, followed by weights
+    Progress         ───────────────>      once it has the weights, and every few batches
+                     <───────────────      Work, for every batch
+
+An Offer or a Notice ends the helper's generation. The replicas are averaged by other messages.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from lasgd.library.common.protocol import Amount, Count, Label, PositiveCount, RandomId
+from lasgd.library.communication.network.messenger import Contact
+from lasgd.library.runtime.generation import GenerationSettings
+
+MAX_TEXT_LENGTH = 1000
+BATCHES_PER_REPORT = 3
+
+Text = Annotated[str, Meta(max_length=MAX_TEXT_LENGTH)]
+Summary = list[list[float]]
+"""The numbers that stand for each field of a batch, such as its images and its labels."""
+Hyperparameters = list[dict[str, float | list[float]]]
+"""The floating-point values in each parameter group of all optimizers."""
+
+
+class Message(Struct, tag=True, frozen=True):
+    """The base of all messages, whose encoded form names their class."""
+
+
+class Hello(Message):
+    """A helper has taken its first step."""
+
+    contact: Contact
+    name: Label
+    machine: RandomId
+
+
+class Offer(Message):
+    """The main program's current stage, which a helper must show to be its own too."""
+
+    number: PositiveCount
+    description: dict[str, str]
+    steps: Count
+    pass_number: Count
+    indices: list[int]
+    """The samples of the latest batch. It is empty if every program draws its own batches."""
+    summaries: list[Summary]
+    """That batch, or else the model's inputs in two early steps."""
+    min_part: Count
+    """The smallest part of a batch, of which all others are multiples; 0 for whole batches."""
+
+
+class Refusal(Message):
+    """Why a helper cannot do the work of an offer."""
+
+    offer: Count
+    reason: Text
+
+
+class Ready(Message):
+    """A helper can do the work of an offer."""
+
+    offer: Count
+    checksums: dict[str, int]
+    """One for each tensor that is not trained, by its key in `Stage.untrained_tensors`."""
+    is_loss_summed: bool
+
+
+class Start(Message):
+    """A generation begins. The trained parameters and then the `untrained` tensors follow."""
+
+    generation: PositiveCount
+    contacts: list[Contact]
+    """The members, of which the first is the main program."""
+    untrained: list[str]
+    hyperparameters: Hyperparameters
+    is_loss_summed: bool
+    settings: GenerationSettings
+
+
+class Progress(Message):
+    """How far a helper has come in a generation."""
+
+    generation: Count
+    batches: Count
+    """The number of its batches that have left its queue."""
+    step_s: Amount
+    samples_per_s: Amount
+    """Both exclude the time for which it has waited for work. They are 0 until they are known."""
+
+
+class Work(Message):
+    """A helper's part of one batch, which may be empty."""
+
+    indices: list[int]
+    batch_size: Count
+    """The size of the whole batch."""
+    pass_number: Count
+    ends_pass: bool
+    hyperparameters: Hyperparameters
+
+
+class Notice(Message):
+    """Why the main program does not use a helper for now."""
+
+    reason: Text
+
+
+class Lost(Message):
+    """A channel's report that a process has closed its connections or is silent. It is not sent."""
+
+
+AnyMessage = Hello | Offer | Refusal | Ready | Start | Progress | Work | Notice
