@@ -4,7 +4,7 @@ library.
 It is an ordinary single-process program, which `lasgd run` starts on several machines:
 
 lasgd run --machines 2 -- python finetune_lora.py
-    saves the adapter to smollm-lora/ on every machine
+    saves the adapter to smollm-lora/ on this machine
 lasgd run --join INVITATION -- python finetune_lora.py
 
 Repeat the same commands to resume. See docs/how-to/unchanged-programs.md.

@@ -17,6 +17,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 import lasgd
 from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.key_value_service import KeyValueService
@@ -53,9 +55,11 @@ def describe(schema: Any) -> str:
         return repr(schema)
     if issubclass(schema, Enum):
         return repr({member.name: member.value for member in schema})
-    if dataclasses.is_dataclass(schema) or issubclass(schema, dict | tuple):
+    if dataclasses.is_dataclass(schema) or issubclass(schema, dict | tuple | msgspec.Struct):
         hints = typing.get_type_hints(schema, include_extras=True)
         fields = ", ".join(f"{name}: {describe(hint)}" for name, hint in hints.items())
+        if issubclass(schema, msgspec.Struct):  # its name is sent as a tag
+            return f"{schema.__name__}{{{fields}}}"
         return f"({fields})" if issubclass(schema, tuple) else f"{{{fields}}}"
     return schema.__name__
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-import struct
 import tempfile
 import zlib
 from pathlib import Path
@@ -19,7 +18,6 @@ import msgspec
 import torch
 
 from decoders.network import Process
-from decoders.rounds import few_windows
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
 from lasgd.launcher.instrumentation import protocol
 from lasgd.library.checkpoint import selection, transfer

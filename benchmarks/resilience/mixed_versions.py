@@ -38,7 +38,10 @@ class Machine(NamedTuple):
 
 
 def train(machines: Sequence[Machine]) -> list[dict[str, Any]]:
-    """Runs `lasgd run` on each machine, of which the first hosts the run. Returns their results."""
+    """Runs `lasgd run` on each machine, of which the first hosts the run.
+
+    Returns the results of those that have stored one, which a helper does not.
+    """
     invitation = machines[0].folder / "invitation"
     options = ["--machines", len(machines), "--host", "127.0.0.1", "--port", 0]
     options += ["--invitation-file", invitation]
@@ -53,7 +56,8 @@ def train(machines: Sequence[Machine]) -> list[dict[str, Any]]:
         for machine, process in zip(machines, processes, strict=True):
             if process.wait(deadline_s - time.monotonic()) != 0:
                 raise RuntimeError((machine.folder / "output.txt").read_text(encoding="utf-8"))
-    return [json.loads((machine.folder / "result.json").read_bytes()) for machine in machines]
+    paths = [machine.folder / "result.json" for machine in machines]
+    return [json.loads(path.read_bytes()) for path in paths if path.exists()]
 
 
 def _start(machine: Machine, options: Sequence[object], stack: ExitStack) -> subprocess.Popen:
@@ -92,6 +96,18 @@ def compare(report: Report, name: str, mixed: list[Machine], folder: Path) -> li
     ratio = results[0]["loss"] / reference["loss"]
     report.add(Bar(f"{name}: loss relative to equal versions", ratio, at_most=MAX_LOSS_RATIO))
     return results
+
+
+def measure_unchanged(report: Report, pythons: Sequence[str], folder: Path) -> None:
+    """Compares an unchanged program that the second of `pythons` helps with one that is alone."""
+    program = [PROGRAMS / "unchanged.py", EPOCHS]
+    [alone] = train([Machine(pythons[0], folder / "alone", program)])
+    machines = [Machine(each, folder / str(index), program) for index, each in enumerate(pythons)]
+    helped = train(machines)[0]
+    report.figures["unchanged program"] = {"helped": helped, "alone": alone}
+    report.add(Bar("unchanged program: the helper's share", 1 - helped["share"], at_least=0.1))
+    ratio = helped["loss"] / alone["loss"]
+    report.add(Bar("unchanged program: loss relative to alone", ratio, at_most=MAX_LOSS_RATIO))
 
 
 def check_resumed(
@@ -138,20 +154,17 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        # Sums of three speeds are the first that round differently from Python 3.12 on.
-        unchanged = []
-        for index, python in enumerate([sys.executable, other, other]):
-            program = ["--speed", 0.9 + index / 10, PROGRAMS / "unchanged.py", EPOCHS]
-            unchanged.append(Machine(python, folder / f"unchanged {index}", program))
-        results = compare(report, "unchanged program", unchanged, folder)
+        measure_unchanged(report, [sys.executable, other], folder)
         if not arguments.quick:
             measure_attached(report, "fp32", [sys.executable, other], folder)
             measure_attached(report, "sparse", [other, sys.executable], folder)
 
-    report.notes.append(
-        f"This version is {results[0]['versions']}, and the other {results[1]['versions']}. In "
-        "fp32 and sparse rounds, the second machine uses autocast with bfloat16."
-    )
+    if not arguments.quick:
+        own, theirs = (each["versions"] for each in report.figures["fp32 rounds"]["machines"])
+        report.notes.append(
+            f"This version is {own}, and the other {theirs}. In fp32 and sparse rounds, the second "
+            "machine uses autocast with bfloat16."
+        )
     return report.finish(result_path("mixed_versions", arguments))
 
 

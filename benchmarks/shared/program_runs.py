@@ -1,6 +1,4 @@
-"""Runs the programs of benchmarks/unchanged alone, or under `lasgd run` with one folder and
-launcher per machine.
-"""
+"""Runs commands as the machines of a run, each in a folder of its own."""
 
 from __future__ import annotations
 
@@ -8,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,9 +15,6 @@ from typing import Any
 import psutil
 import torch
 
-from shared.reporting import FOLDER
-
-PROGRAMS = FOLDER / "unchanged" / "programs"
 TIMEOUT_S = 1200.0
 OFFLINE = {
     "HF_HUB_OFFLINE": "1",
@@ -30,20 +24,12 @@ OFFLINE = {
 }
 
 
-def program(name: str, **options: object) -> list[str]:
-    """Returns the command that runs one of the programs with these options."""
-    arguments = [f"--{option.replace('_', '-')}={value}" for option, value in options.items()]
-    return [sys.executable, str(PROGRAMS / f"{name}.py"), *arguments]
-
-
 @dataclass
 class Machine:
     """A command that runs in its own folder, and writes its output to the file `log` there."""
 
     folder: Path
     process: subprocess.Popen[bytes]
-    started_at: float
-    """The `time.time()` at its start."""
 
     @property
     def output(self) -> str:
@@ -89,20 +75,11 @@ class Machine:
 
 
 class Cluster:
-    """Starts commands in subfolders of `folder`, which remembers no speeds at first.
+    """Starts commands in subfolders of `folder`, and kills them on exit."""
 
-    It kills them on exit.
-    """
-
-    def __init__(
-        self,
-        folder: Path,
-        environment: Mapping[str, str] | None = None,
-        main: Sequence[str] = ("-m", "lasgd"),
-    ):
-        """`main` has the arguments of Python that start lasgd on the first machine."""
-        self._main = main
-        self._folder, self._machines = folder, []
+    def __init__(self, folder: Path, environment: Mapping[str, str] | None = None):
+        self._folder = folder
+        self._machines: list[Machine] = []
         cache = {"XDG_CACHE_HOME": str(folder / "cache"), "OMP_NUM_THREADS": "1"}
         self._environment = {**os.environ, **OFFLINE, **cache, **(environment or {})}
 
@@ -118,7 +95,6 @@ class Cluster:
         folder = self._folder / name
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / "log").open("w") as log:
-            started_at = time.time()
             process = subprocess.Popen(
                 command,
                 cwd=folder,
@@ -127,41 +103,8 @@ class Cluster:
                 stdout=log,
                 stderr=log,
             )
-        self._machines.append(Machine(folder, process, started_at))
+        self._machines.append(Machine(folder, process))
         return self._machines[-1]
-
-    def start_run(self, commands: Sequence[Sequence[str]]) -> list[Machine]:
-        """Starts one machine per command. Its words follow the options of `lasgd run`."""
-        invitation = self._folder / "invitation"
-        options = [
-            f"--machines={len(commands)}",
-            "--host=127.0.0.1",
-            "--port=0",
-            f"--invitation-file={invitation}",
-        ]
-        first = self.start("0", [sys.executable, *self._main, "run", *options, *commands[0]])
-        first.wait_until(invitation.exists)
-        return [first, *(self.join(str(index), each) for index, each in enumerate(commands[1:], 1))]
-
-    def join(self, name: str, command: Sequence[str]) -> Machine:
-        """Starts a machine that joins the run."""
-        return self.start(
-            name,
-            [sys.executable, "-m", "lasgd", "run", f"--join={self._folder}/invitation", *command],
-        )
-
-    def run_alone(self, command: Sequence[str], name: str = "alone") -> Machine:
-        """Runs `command` without lasgd."""
-        machine = self.start(name, command)
-        machine.wait_succeeded()
-        return machine
-
-    def run(self, commands: Sequence[Sequence[str]]) -> list[Machine]:
-        """Calls `start_run`, and waits until all machines have succeeded."""
-        machines = self.start_run(commands)
-        for machine in machines:
-            machine.wait_succeeded()
-        return machines
 
 
 def have_same_weights(machines: Sequence[Machine]) -> bool:

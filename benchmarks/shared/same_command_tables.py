@@ -166,7 +166,7 @@ def summary_rows(results: Mapping[str, Result]) -> Iterator[list[str]]:
     for program, entry in figures.items():
         found = {each.condition: each for each in comparisons({program: entry})}
         cells = [
-            f"{found[key].mean('metric'):.4g}, **{found[key].speedup:.1f} ×**"
+            f"{found[key].mean('metric'):.4g}, **{found[key].speedup:.1f} times as fast**"
             if key in found
             else ""
             for key in columns

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from shared import converged_tables, development_tables, slow_link_tables
-from shared.reporting import Result, format_value
+from shared import converged_tables, development_tables, same_command_tables, slow_link_tables
+from shared.reporting import Result
 
 COSTS = {
     "F = 4, outer momentum 0.8": "default, 4 fragments",
@@ -58,28 +58,6 @@ def optimizer_rules(results: Mapping[str, Result]) -> str:
         cells[figures["rule"]] = f"**{cells[figures['rule']]}**"
         rows.append((name, f"{mean:.3f} ({min(alone):.3f} to {max(alone):.3f})", *cells.values()))
     return table(("optimizer", "loss of one process", *rules.values()), rows)
-
-
-def unchanged_metrics(results: Mapping[str, Result]) -> str:
-    """Tabulates the final metric of the unchanged programs that hold their bar.
-
-    The programs that miss it are listed with the result's missed bars.
-    """
-    rows = [
-        (bar["what"], format_value(bar["value"]))
-        for bar in results["unchanged_trainers"]["bars"]
-        if bar["holds"] and not isinstance(bar["value"], bool)
-    ]
-    return table(("program that holds its bar", "two machines"), rows)
-
-
-def unchanged_speeds(results: Mapping[str, Result]) -> str:
-    """Tabulates the bars for unequal machines, restarts and cost that hold."""
-    rows = []
-    for bar in results["unchanged_machines"]["bars"]:
-        if bar["holds"]:
-            rows.append((bar["what"], format_value(bar["value"]) + bar["unit"]))
-    return table(("check that holds its bar", "measured"), rows)
 
 
 def rank_overhead(results: Mapping[str, Result]) -> str:
@@ -162,8 +140,8 @@ TABLES = {
     "speedups_over_rival": partial(_rows_table, development_tables.rival_rows),
     "sample_efficiency": sample_efficiency,
     "optimizer_rules": optimizer_rules,
-    "unchanged_metrics": unchanged_metrics,
-    "unchanged_speeds": unchanged_speeds,
+    "same_command_summary": partial(_rows_table, same_command_tables.summary_rows),
+    "same_command_details": partial(_rows_table, same_command_tables.detail_rows),
     "rank_overhead": rank_overhead,
     "throughput_retention": throughput_retention,
     "slow_link_losses": partial(_rows_table, slow_link_tables.loss_rows),

@@ -8,9 +8,7 @@ with `python benchmarks/shared/wine.py install`. Nothing here is timed.
 
 from __future__ import annotations
 
-import re
 import shutil
-import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -29,7 +27,6 @@ MAX_LOSS_PERCENT = 3
 PLATFORMS = {"Linux": "linux", "Windows": "win32"}
 MIXED_PAIRS = (("Linux", "Windows"), ("Windows", "Linux"))
 CASES = {
-    "an unchanged program": ["unchanged.py"],
     "dense rounds": ["attached.py", "--wire=fp32"],
     "sparse rounds": ["attached.py", "--wire=sparse"],
 }
@@ -53,9 +50,6 @@ def start_pair(
         if index == 0:
             options = ["--machines=2", "--host=127.0.0.1", "--port=0"]
             options.append("--invitation-file=../invitation")
-        # The speeds are equal by construction, and a benchmark would measure the host's load.
-        if program[0] == "unchanged.py":
-            options.append("--speed=1")
         machines.append(cluster.start(directory.name, [*lasgd, "run", *options, *program]))
         machines[0].wait_until((folder / "invitation").exists)
     return machines
@@ -79,31 +73,23 @@ def train(folder: Path, systems: Sequence[str], program: Sequence[str]) -> dict[
         return wait_outcome(start_pair(cluster, folder, systems, program), systems)
 
 
-def kill_windows_rank(folder: Path, options: Sequence[str]) -> dict[str, Any]:
-    """Kills the Windows rank of an unchanged program as the Task Manager does."""
-    systems = ("Linux", "Windows")
-    # The programs step slowly for as long as these files exist, so the run outlasts any restart.
+def help_and_kill(folder: Path, systems: Sequence[str], options: Sequence[str]) -> bool:
+    """Kills the helper of an unchanged program. Returns whether the main program has noticed it.
+
+    Raises RuntimeError unless the helper has trained before, and the main program then succeeds.
+    """
+    # The programs step slowly for as long as these files exist, so the run outlasts the kill.
     switches = [machine_folder(folder, name, index) / "slow" for index, name in enumerate(systems)]
     for switch in switches:
         switch.parent.mkdir(parents=True)
         switch.touch()
     with Cluster(folder) as cluster:
-        machines = start_pair(cluster, folder, systems, ["unchanged.py", *options])
-        windows = machines[1]
-        windows.wait_until(lambda: windows.output.count("a slow step") >= 5)
-        [pid] = re.findall(r"process (\d+) trains", windows.output)
-        kill = f"from lasgd.library.system import win32; win32.terminate_process({pid}, 1)"
-        subprocess.run(
-            [*wine.command("python"), "-c", kill],
-            stdout=subprocess.DEVNULL,
-            check=True,
-            timeout=120,
-        )
-        windows.wait_until(lambda: "has joined the run" in windows.output)
-        for switch in switches:
-            switch.unlink()
-        outcome = wait_outcome(machines, systems)
-    return outcome | {"was_replaced": "was killed by SIGKILL; rank 2 replaces it" in windows.output}
+        main, helper = start_pair(cluster, folder, systems, ["unchanged.py", *options])
+        helper.wait_until(lambda: helper.output.partition("helping")[2].count("a slow step") >= 10)
+        helper.kill()
+        switches[0].unlink()
+        main.wait_succeeded()
+    return "has left" in main.output and "averaging has failed" not in main.output
 
 
 def resume_checkpoint(
@@ -160,9 +146,9 @@ def main() -> int:
         for case in CASES:
             compare_case(report, folder / case, case, options)
 
-        killed = report.figures["killed"] = kill_windows_rank(folder / "killed", options)
-        what = "the Windows rank is killed and rejoins, and both end with identical weights"
-        report.add(Bar(what, killed["was_replaced"] and killed["is_identical"]))
+        for systems in MIXED_PAIRS:
+            what = f"{systems[1]} helps an unchanged program on {systems[0]}, until it is killed"
+            report.add(Bar(what, help_and_kill(folder / f"main {systems[0]}", systems, options)))
 
         longer = [*CASES["dense rounds"], *options, f"--epochs={2 * epochs}"]
         for writer, reader in MIXED_PAIRS:

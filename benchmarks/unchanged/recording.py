@@ -1,7 +1,8 @@
 """Records the README's animation: an unchanged script on two emulated machines. Needs root.
 
-Each machine is a network namespace with its own folder and a link of 100 Mbit/s. Their output is
-stored with the time of each line, and drawn as an animated SVG.
+Each machine is a network namespace with its own folder and a link of 100 Mbit/s, and its steps
+are padded per sample, as on a GPU. Their output is stored with the time of each line, and drawn as
+an animated SVG.
 
     python benchmarks/unchanged/recording.py
 """
@@ -17,8 +18,6 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-import torch
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.emulation.network_namespaces import ShapedNetwork
@@ -30,6 +29,7 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 EPOCHS = 5
 PROGRAM = ("--", "python", "digits.py", "--epochs", str(EPOCHS))
 LINK_BYTES_PER_S = 12.5e6
+PADDING = {"PYTHONPATH": str(Path(__file__).with_name("padding")), "SAMPLE_MS": "4"}
 
 COLUMNS = 72
 CHARACTER_PX = 7.25
@@ -42,14 +42,14 @@ Transcript = list[tuple[float, str]]
 """The lines of one terminal, each with the seconds since the start of the first command."""
 
 
-def record(folder: Path) -> tuple[list[Transcript], bool]:
-    """Returns the transcripts of both machines, and whether their final checkpoints are equal."""
+def record(folder: Path) -> list[Transcript]:
+    """Returns the transcripts of both machines."""
     for name in ("0", "1"):
         (folder / name).mkdir()
         shutil.copy(EXAMPLES / "plain" / "digits.py", folder / name)
     machines: list[Machine] = []
     transcripts: list[Transcript] = []
-    with ShapedNetwork(2, LINK_BYTES_PER_S) as network, Cluster(folder) as cluster:
+    with ShapedNetwork(2, LINK_BYTES_PER_S) as network, Cluster(folder, PADDING) as cluster:
         begin_s = time.monotonic()
 
         def start(*options: str) -> None:
@@ -75,8 +75,7 @@ def record(folder: Path) -> tuple[list[Transcript], bool]:
                 start("--join", "invitation")
         for machine in machines:
             machine.wait_succeeded()
-    first, second = (torch.load(each.folder / f"digits-{EPOCHS}.pt")["model"] for each in machines)
-    return transcripts, all(torch.equal(first[name], second[name]) for name in first)
+    return transcripts
 
 
 def draw(transcripts: Sequence[Transcript]) -> str:
@@ -127,10 +126,11 @@ def main() -> int:
     arguments = make_parser("recording", __doc__).parse_args()
     report = Report("recording", run_card({"epochs": EPOCHS, "link": "100 Mbit/s"}, []))
     with tempfile.TemporaryDirectory(prefix="lasgd-recording-") as folder:
-        transcripts, is_identical = record(Path(folder))
+        transcripts = record(Path(folder))
     rounded = [[(round(time_s, 1), line) for time_s, line in lines] for lines in transcripts]
     report.figures["transcripts"] = rounded
-    report.add(Bar("both machines have saved the same weights", is_identical))
+    was_helped = any("helpers have trained on" in line for _, line in transcripts[0])
+    report.add(Bar("the second machine has helped", was_helped))
     (IMAGES / "two_machines.svg").write_text(draw(rounded), encoding="utf-8")
     return report.finish(result_path("recording", arguments))
 

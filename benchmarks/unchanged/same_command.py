@@ -1,7 +1,7 @@
 """Compares public training programs under `lasgd run` with the same command on one machine.
 
-Machines are processes of one host, whose steps are padded per sample. A program whose batches cannot
-be divided is shortened as `lasgd run` advises. public_programs.py says how to set the programs up.
+Machines are processes of one host, whose steps are padded per sample. A program whose batches
+cannot be divided is shortened as `lasgd run` advises. public_programs.py says how to set them up.
 
 Every run is stored when it ends, and is not repeated unless you pass --again.
 
@@ -47,9 +47,7 @@ class Run:
         environment = program.environment(folders)
         python_path = [str(PADDING), environment["PYTHONPATH"], os.environ.get("PYTHONPATH")]
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, python_path))
-        environment["HF_HOME"] = os.environ.get(
-            "HF_HOME", str(Path.home() / ".cache" / "huggingface")
-        )
+        environment["HF_HOME"] = os.environ.get("HF_HOME", str(Path.home() / ".cache/huggingface"))
         self._cluster = Cluster(folder, environment | {"MICRO_BATCH_LOG": LOG})
         self._network: ShapedNetwork | None = None
 

@@ -33,9 +33,8 @@ def test_linux_resumes_the_sparse_run_that_windows_has_hosted(tmp_path):
     assert benchmark.has_resumed(resumed, earlier)
 
 
-def test_the_killed_windows_rank_of_an_unchanged_program_rejoins(tmp_path):
-    outcome = benchmark.kill_windows_rank(tmp_path, ["--epochs=3"])
-    assert outcome["was_replaced"] and outcome["is_identical"]
+def test_windows_helps_an_unchanged_program_until_it_is_killed(tmp_path):
+    assert benchmark.help_and_kill(tmp_path, ("Linux", "Windows"), ["--epochs=3"])
 
 
 def test_lasgd_train_finds_the_same_images_on_both_systems_and_ends_identical(tmp_path):

@@ -123,6 +123,7 @@ def test_every_stored_result_is_shown_on_a_page():
 def test_the_index_has_a_line_for_every_command():
     index = (BENCHMARKS / "README.md").read_text(encoding="utf-8")
     helper_folders = {"shared", "peers", "decoders", "programs"}
+    helper_folders |= {"padding", "public", "tiny_models"}
     paths = BENCHMARKS.rglob("*.py")
     scripts = [
         path for path in paths if not helper_folders & set(path.relative_to(BENCHMARKS).parts)

@@ -17,12 +17,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from PIL import Image
 
 from lasgd.commands.app import main
 from lasgd.library.run_folder.progress import read_progress
-from portable_processes import LIKE_MACOS, kill_as_the_task_manager_does, started, wait_gone
+from portable_processes import LIKE_MACOS, started, wait_gone
 
 pytestmark = [
     pytest.mark.processes,
@@ -34,7 +33,7 @@ pytestmark = [
 HOSTING = ("--host", "127.0.0.1", "--port", "0")
 
 UNCHANGED_PROGRAM = """
-import os, sys, time, torch
+import itertools, os, sys, time, torch
 
 def main():
     data = torch.utils.data.TensorDataset(torch.arange(4000.0).view(-1, 4) / 4000)
@@ -42,15 +41,21 @@ def main():
     loader = torch.utils.data.DataLoader(data, 4, shuffle=True, **workers)
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    for step, [x] in enumerate(loader):
+    was_helped = False
+    for [x] in itertools.chain.from_iterable(itertools.repeat(loader)):
         model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        if step == 5:
-            print(f"local rank {sys.argv[1]} trains in {os.getpid()}", flush=True)
-        if not os.path.exists("hurry"):
-            time.sleep(0.5)
-    torch.save(model.state_dict(), f"model-{sys.argv[1]}.pt")
+        time.sleep(0.05 * len(x))
+        if sys.argv[1] == "1":
+            torch.save(model.state_dict(), "helper.pt")
+            if os.path.exists("fail"):
+                os._exit(1)
+        elif len(x) < 4 and not was_helped:
+            was_helped = True
+            print("the main program is helped", flush=True)
+        elif os.path.exists("stop"):
+            break
 
 if __name__ == "__main__":
     main()
@@ -99,20 +104,16 @@ def lasgd(folder):
         shutil.rmtree(temporary)
 
 
-def test_a_killed_rank_of_an_unchanged_program_is_replaced(lasgd, folder):
+def test_a_second_rank_helps_an_unchanged_program_writes_no_file_and_may_fail(lasgd, folder):
     (folder / "my program.py").write_text(UNCHANGED_PROGRAM)
     command = (sys.executable, "my program.py", "{rank}")
     with lasgd("run", *HOSTING, "--ranks", "2", "--", *command) as run:
-        run.wait_printed("local rank 0 trains")
-        run.wait_printed("local rank 1 trains")
-        kill_as_the_task_manager_does(int(re.findall(r"rank 1 trains in (\d+)", run.output)[0]))
-        run.wait_printed("rank 2 has joined the run")
-        (folder / "hurry").touch()
+        run.wait_printed("the main program is helped")
+        (folder / "fail").touch()
+        run.wait_printed("has left")
+        (folder / "stop").touch()
         run.wait_exit(0)
-    assert "rank 1 was killed by SIGKILL; rank 2 replaces it" in run.output
-    assert "transport: ZeroMQ" in run.output
-    weights = [torch.load(folder / f"model-{local_rank}.pt") for local_rank in range(2)]
-    torch.testing.assert_close(*weights, rtol=0, atol=0)
+    assert not (folder / "helper.pt").exists()
 
 
 def test_ctrl_c_leaves_a_checkpoint_from_which_the_same_command_resumes(lasgd, folder):

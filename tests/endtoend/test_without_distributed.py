@@ -6,7 +6,6 @@ import os
 from pathlib import Path
 
 import pytest
-import torch
 
 from training_runs import Command, finished, running, wait_until
 
@@ -57,18 +56,19 @@ assert [result.remedy for result in check_devices(["fp32 rounds"])] == [""]
 UNCHANGED_PROGRAM = """
 import sys, time, torch
 
-print("distributed:", torch.distributed.is_available())
+print("distributed:", torch.distributed.is_available(), flush=True)
 x = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x), 4, shuffle=True)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-for epoch in range(2):
+shared_steps = 0
+while shared_steps < 20 or sys.argv[1] == "helper":
     for [x] in loader:
         model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(0.005)
-torch.save(model.state_dict(), sys.argv[1])
+        time.sleep(0.01 * len(x))
+        shared_steps += len(x) < 4
 """
 
 
@@ -97,15 +97,13 @@ def test_an_unchanged_program_trains_with_a_machine_that_has_torch_distributed(t
         "invitation",
     ]
     command = ("-m", "lasgd", "run")
-    with running(without_distributed(*command, *hosting, "program.py", "a.pt", **place)) as first:
+    with running(without_distributed(*command, *hosting, "program.py", "main", **place)) as first:
         wait_until((tmp_path / "invitation").exists, "the invitation")
-        joining = ("--join", "invitation", "program.py", "b.pt")
+        joining = ("--join", "invitation", "program.py", "helper")
         with running(Command(*joining, command=command, **place)) as second:
             assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
     assert "distributed: False" in first.out and "distributed: True" in second.out
-    assert "transport: ZeroMQ" in first.out + first.err
-    weights = [torch.load(tmp_path / name) for name in ("a.pt", "b.pt")]
-    torch.testing.assert_close(*weights, rtol=0, atol=0)
+    assert "helpers have trained on" in first.err and "training without" not in first.err
 
 
 def test_lasgd_train_runs_several_ranks(tmp_path):

@@ -6,7 +6,6 @@ import json
 from pathlib import Path
 
 import pytest
-import torch
 from safetensors.torch import load_file
 
 from training_runs import Command, running
@@ -19,7 +18,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.filterwarnings("ignore")  # those of the Hub's client
-def test_lora_lowers_the_loss_of_the_pretrained_model_and_all_ranks_save_the_same_adapter(tmp_path):
+def test_lora_lowers_the_loss_of_the_pretrained_model_and_saves_the_adapter(tmp_path):
     from huggingface_hub import snapshot_download
 
     try:
@@ -44,7 +43,4 @@ def test_lora_lowers_the_loss_of_the_pretrained_model_and_all_ranks_save_the_sam
     ]
     before, after = (line["eval_loss"] for line in history if "eval_loss" in line)
     assert after < before < 5  # a model with random weights has a loss of 10.8
-    folders = (tmp_path, tmp_path / "lasgd-ranks" / "1")
-    first, second = (folder / "smollm-lora" / "adapter_model.safetensors" for folder in folders)
-    assert not second.is_symlink()
-    torch.testing.assert_close(load_file(first), load_file(second), rtol=0, atol=0)
+    assert load_file(tmp_path / "smollm-lora" / "adapter_model.safetensors")

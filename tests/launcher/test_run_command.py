@@ -191,9 +191,10 @@ def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
 @pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="PyTorch counts the GPUs")
 def test_the_launcher_does_not_delay_the_program_by_importing_pytorch(tmp_path):
     code = "import sys; from lasgd.__main__ import main; main(); print('torch' in sys.modules)"
-    command = [sys.executable, "-c", code, "run", "--check", "--", sys.executable, "-V"]
+    hosting = "--host=127.0.0.1", "--port=0", "--invitation-file=invitation"
+    command = [sys.executable, "-c", code, "run", *hosting, "--", sys.executable, "-V"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-    assert "starting rank 0" in done.stdout, done.stderr
+    assert "Python 3" in done.stdout, done.stderr
     assert done.stdout.splitlines()[-1] == "False"
 
 

@@ -15,7 +15,6 @@ from lasgd.library.system import host
 with mock.patch.object(sys, "platform", "darwin"):
     importlib.reload(host)
 host.loopback_interface = lambda: "lo"  # the interface keeps Linux's name
-del host  # or `lasgd run` would conclude that the program calls lasgd itself
 
 del os.sched_getaffinity
 multiprocessing.context._default_context._default_context = multiprocessing.get_context("spawn")

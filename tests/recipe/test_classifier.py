@@ -20,7 +20,7 @@ from PIL import ExifTags, Image
 import lasgd
 from lasgd.commands.app import main
 from lasgd.library.run_folder.records import read_run
-from lasgd.library.system.files import can_create_symlinks
+from lasgd.library.system import host
 from lasgd.recipe.data.dataset import open_data
 
 
@@ -200,7 +200,7 @@ def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(
     }
 
 
-@pytest.mark.skipif(not can_create_symlinks(), reason="needs symbolic links")
+@pytest.mark.skipif(host.IS_WINDOWS, reason="symbolic links need a privilege")
 def test_linked_folders_are_searched_but_not_in_circles(run, data, tmp_path, capsys):
     (folder := tmp_path / "pictures").mkdir()
     shutil.copytree(data / "val" / "red", tmp_path / "red")

@@ -32,7 +32,7 @@ def step(model, optimizer, x, y, autocast: bool = False) -> None:
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
-    time.sleep(STEP_S)
+    time.sleep(STEP_S * len(x) / BATCH_SIZE)
 
 
 def describe(model: nn.Module) -> dict:

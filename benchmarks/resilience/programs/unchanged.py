@@ -10,10 +10,11 @@ model = make_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)
 loader = DataLoader(data, BATCH_SIZE, shuffle=True)
-steps = 0
-for _ in range(int(sys.argv[1])):
+samples = 0
+epochs = int(sys.argv[1])
+for _ in range(epochs):
     for x, y in loader:
         step(model, optimizer, x, y)
-        steps += 1
+        samples += len(x)
     scheduler.step()
-save_result(model, steps=steps)
+save_result(model, share=samples / (epochs * len(data)))

@@ -46,7 +46,7 @@ def step(model, optimizer, x, y):
     nn.functional.cross_entropy(model(x), y).backward()
     optimizer.step()
     optimizer.zero_grad()
-    time.sleep(STEP_S)
+    time.sleep(STEP_S * len(x) / BATCH_SIZE)
 
 
 @torch.no_grad()

@@ -25,7 +25,6 @@ def main():
     model = task.create_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=task.LR, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, options.epochs * len(loader))
-    print(f"process {os.getpid()} trains", flush=True)
     for _ in range(options.epochs):
         for x, y in loader:
             task.step(model, optimizer, x, y)
@@ -33,7 +32,7 @@ def main():
             # Whoever runs the program can make it last for as long as they need.
             if os.path.exists("slow"):
                 print("a slow step", flush=True)
-                time.sleep(0.5)
+                time.sleep(0.5 * len(x) / task.BATCH_SIZE)
     task.write_result(model)
 
 

@@ -6,16 +6,15 @@ import torch
 from torch.utils.data import DataLoader
 
 options = tasks.parse_options()
-pad = tasks.StepPadding(options.step_s, options.batch_size)
 
 
 class Classifier(lightning.LightningModule):
     def __init__(self):
         super().__init__()
-        self.network = tasks.classifier(options.norm)
+        self.network = tasks.classifier()
 
     def training_step(self, batch):
-        pad.record(self.current_epoch, batch[2])
+        tasks.pad(options, len(batch[0]))
         return torch.nn.functional.cross_entropy(self.network(batch[0]), batch[1])
 
     def validation_step(self, batch):
@@ -35,10 +34,5 @@ trainer = lightning.Trainer(
     max_epochs=options.epochs, logger=False, callbacks=checkpoints, enable_progress_bar=False
 )
 loaders = DataLoader(train_set, options.batch_size, shuffle=True), DataLoader(validation_set, 500)
-trainer.fit(Classifier(), *loaders, ckpt_path=options.resume)
-torch.save(torch.load("last.ckpt")["state_dict"], "model.pt")
-tasks.write_result(
-    loss=trainer.callback_metrics["loss"].item(),
-    steps=trainer.global_step,
-    **pad.results(),
-)
+trainer.fit(Classifier(), *loaders)
+tasks.write_result(loss=trainer.callback_metrics["loss"].item())

@@ -1,26 +1,30 @@
-"""An ordinary loop over epochs, with a scheduler that steps with every batch."""
+"""A plain loop with dropout and 100 modules, which stores its median step time."""
+
+import statistics
+import time
 
 import tasks
 import torch
+from torch import nn
 from torch.utils.data import DataLoader
 
 options = tasks.parse_options()
-train_set, validation_set = tasks.classification_data(options.samples)
+train_set, _ = tasks.classification_data(options.samples)
 loader = DataLoader(train_set, options.batch_size, shuffle=True)
-validation_loader = DataLoader(validation_set, 500)
-model = tasks.classifier(options.norm)
-pad = tasks.StepPadding(options.step_s, options.batch_size)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, options.epochs * len(loader))
+# Most modules do nothing. They cost lasgd as much as any, and add no noise to the step time.
+model = nn.Sequential(nn.Dropout(0.1), *(nn.Identity() for _ in range(93)), tasks.classifier())
+optimizer = torch.optim.AdamW(model.parameters())
 
-for epoch in range(options.epochs):
-    for x, y, indices in loader:
-        torch.nn.functional.cross_entropy(model(x), y).backward()
+durations_s = []
+previous_s = time.perf_counter()
+for _ in range(options.epochs):
+    for x, y in loader:
+        nn.functional.cross_entropy(model(x), y).backward()
+        tasks.pad(options, len(x))
         optimizer.step()
         optimizer.zero_grad()
-        scheduler.step()
-        pad.record(epoch, indices)
-    loss = tasks.validation_loss(model, validation_loader)
-    print(f"epoch {epoch}: validation loss {loss:.4f}", flush=True)
+        now_s = time.perf_counter()
+        durations_s.append(now_s - previous_s)
+        previous_s = now_s
 torch.save(model.state_dict(), "model.pt")
-tasks.write_result(loss=loss, **pad.results())
+tasks.write_result(step_s=statistics.median(durations_s))

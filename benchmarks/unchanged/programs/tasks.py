@@ -17,79 +17,35 @@ def parse_options():
     parser.add_argument("--batch-size", type=int, default=16)
     parser.add_argument("--epochs", type=int, default=4)
     parser.add_argument("--samples", type=int, default=3200)
-    parser.add_argument(
-        "--step-s", type=float, default=0.02, help="lengthens every step by this many seconds"
-    )
-    parser.add_argument(
-        "--norm", choices=NORMALIZATIONS, default="batch", help="the classifier's normalization"
-    )
-    parser.add_argument("--resume", help="a checkpoint")
+    parser.add_argument("--step-s", type=float, default=0.02, help="the sleep of a whole batch")
     options = parser.parse_args()
     torch.manual_seed(options.seed)
     return options
 
 
-class StepPadding:
-    """Sleeps in every step, as if an accelerator were computing. Any overhead adds to that time."""
-
-    def __init__(self, step_s, batch_size=None):
-        self.step_s = step_s
-        self.batch_size = batch_size
-        self.first_step_at = None
-        self.batches = []  # the time, the epoch and the indices of each
-
-    def __call__(self, scale=1):
-        self.first_step_at = self.first_step_at or time.time()
-        time.sleep(scale * self.step_s)
-
-    def record(self, epoch, indices):
-        """Records a batch, and sleeps in proportion to its size."""
-        self.batches.append((time.time(), epoch, indices.tolist()))
-        self(len(indices) / self.batch_size)
-
-    def results(self):
-        """Returns the batches, and the times of the first step and of this call."""
-        return {
-            "batches": self.batches,
-            "first_step_at": self.first_step_at,
-            "ended_at": time.time(),
-        }
+def pad(options, samples):
+    """Sleeps as if an accelerator were computing. Any overhead adds to that time."""
+    time.sleep(options.step_s * samples / options.batch_size)
 
 
 def classification_data(samples):
-    """Returns a training and a validation set of (features, label, index), labeled by a random
-    network.
-    """
+    """Returns a training and a validation set, which a random network has labeled."""
     generator = torch.Generator().manual_seed(1234)
     features = torch.randn(samples + 2000, 16, generator=generator)
     hidden = (features @ torch.randn(16, 12, generator=generator) / 3).tanh()
     labels = (hidden @ torch.randn(12, 6, generator=generator)).argmax(1)
-    columns = features, labels, torch.arange(len(labels))
-    return TensorDataset(*(each[:samples] for each in columns)), TensorDataset(
-        *(each[samples:] for each in columns)
-    )
+    training = TensorDataset(features[:samples], labels[:samples])
+    return training, TensorDataset(features[samples:], labels[samples:])
 
 
-class HalfBatchNorm(nn.BatchNorm1d):
-    """Normalizes each half of a batch separately, as DDP does on two ranks."""
-
-    def forward(self, x):
-        normalize = super().forward
-        return torch.cat([normalize(half) for half in x.chunk(2)])
-
-
-NORMALIZATIONS = {"batch": nn.BatchNorm1d, "half-batch": HalfBatchNorm, "layer": nn.LayerNorm}
-
-
-def classifier(norm):
-    normalization = NORMALIZATIONS[norm](128)
-    return nn.Sequential(nn.Linear(16, 128), normalization, nn.ReLU(), nn.Linear(128, 6))
+def classifier():
+    return nn.Sequential(nn.Linear(16, 128), nn.BatchNorm1d(128), nn.ReLU(), nn.Linear(128, 6))
 
 
 @torch.no_grad()
 def validation_loss(model, loader):
     model.eval()
-    loss = sum(nn.functional.cross_entropy(model(x), y).item() for x, y, _ in loader) / len(loader)
+    loss = sum(nn.functional.cross_entropy(model(x), y).item() for x, y in loader) / len(loader)
     model.train()
     return loss
 

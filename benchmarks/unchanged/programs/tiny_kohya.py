@@ -1,7 +1,7 @@
 """Runs a script of kohya's sd-scripts with a tiny U-Net: tiny_kohya.py SCRIPT ARGUMENTS...
 
 sd-scripts has the sizes of Stable Diffusion's U-Net as constants, and ignores those of a model.
-These agree with tools/tiny_diffusion.py.
+These agree with tiny_models/tiny_diffusion.py.
 """
 
 import runpy

@@ -2,14 +2,11 @@
 
 import peft
 import tasks
-import torch
 import transformers
-from safetensors.torch import load_file
 
 options = tasks.parse_options()
-pad = tasks.StepPadding(options.step_s, options.batch_size)
 tokens = tasks.markov_tokens(options.samples + 500)
-rows = [{"input_ids": row, "labels": row, "index": index} for index, row in enumerate(tokens)]
+rows = [{"input_ids": row, "labels": row} for row in tokens]
 sizes = {
     "n_positions": tasks.CONTEXT,
     "n_embd": 32,
@@ -26,9 +23,8 @@ model = peft.get_peft_model(transformers.GPT2LMHeadModel(config), lora)
 
 class PaddedTrainer(transformers.Trainer):
     def compute_loss(self, model, inputs, *args, **kwargs):
-        indices = inputs.pop("index")
         if model.training:
-            pad.record(int(self.state.epoch), indices)
+            tasks.pad(options, len(inputs["labels"]))
         return super().compute_loss(model, inputs, *args, **kwargs)
 
 
@@ -44,13 +40,9 @@ arguments = transformers.TrainingArguments(
     report_to=[],
     disable_tqdm=True,
     use_cpu=True,
-    remove_unused_columns=False,
 )
 datasets = {"train_dataset": rows[: options.samples], "eval_dataset": rows[options.samples :]}
 trainer = PaddedTrainer(model, arguments, **datasets)
-trainer.train(resume_from_checkpoint=options.resume)
+trainer.train()
 trainer.save_model("output/final")
-torch.save(load_file("output/final/adapter_model.safetensors"), "model.pt")
-tasks.write_result(
-    loss=trainer.evaluate()["eval_loss"], steps=trainer.state.global_step, **pad.results()
-)
+tasks.write_result(loss=trainer.evaluate()["eval_loss"])

@@ -6,7 +6,7 @@ from PIL import Image
 
 from public.program import (
     BENCHMARK,
-    TOOLS,
+    TINY_MODELS,
     TORCHVISION_PATH,
     Program,
     cifar_images,
@@ -19,7 +19,7 @@ HELD_OUT_IMAGES = 500
 
 
 class Diffusion(Program):
-    """A program whose model tools/tiny_diffusion.py creates and evaluates."""
+    """A program whose model tiny_models/tiny_diffusion.py creates and evaluates."""
 
     def write_images(self, folders, train_folder, count, size):
         """Writes the training and held-out images, and returns the former's captions by name."""
@@ -34,15 +34,15 @@ class Diffusion(Program):
                 image.save(folder / f"{path.parent.name}_{index}.png")
         return {path.name: path.name.split("_")[0] for path in sorted(train_folder.iterdir())}
 
-    def run_tool(self, folders, action, *paths):
-        tool = TOOLS / "tiny_diffusion.py"
-        return self.run(folders, python(tool, action, self.name, self.assets(folders), *paths))
+    def run_script(self, folders, action, *paths):
+        script = TINY_MODELS / "tiny_diffusion.py"
+        return self.run(folders, python(script, action, self.name, self.assets(folders), *paths))
 
     def python_path(self, folders):
         return [self.checkout(folders) / "src", folders.packages("diffusers"), *TORCHVISION_PATH]
 
     def evaluate(self, folders, run_folder):
-        return float(self.run_tool(folders, "evaluate", run_folder / "output"))
+        return float(self.run_script(folders, "evaluate", run_folder / "output"))
 
 
 class Unconditional(Diffusion):
@@ -50,7 +50,7 @@ class Unconditional(Diffusion):
 
     def create_assets(self, folders):
         self.write_images(folders, self.assets(folders) / "train", count=1200, size=8)
-        self.run_tool(folders, "create")
+        self.run_script(folders, "create")
 
     def command(self, folders, seed, fraction=1.0):
         settings = {
@@ -79,7 +79,7 @@ class TextToImageLora(Diffusion):
         captions = self.write_images(folders, train, count=1200, size=4)
         rows = [json.dumps({"file_name": name, "text": text}) for name, text in captions.items()]
         (train / "metadata.jsonl").write_text("\n".join(rows))
-        self.run_tool(folders, "create")
+        self.run_script(folders, "create")
 
     def command(self, folders, seed, fraction=1.0):
         settings = {
@@ -107,7 +107,7 @@ class Kohya(Diffusion):
         captions = self.write_images(folders, train, count=100, size=64)
         for name, text in captions.items():
             (train / name).with_suffix(".txt").write_text(text)
-        self.run_tool(folders, "create")
+        self.run_script(folders, "create")
 
     def python_path(self, folders):
         return [self.checkout(folders), folders.packages("kohya"), *TORCHVISION_PATH]

@@ -8,7 +8,7 @@ from pydoc_data.topics import topics
 
 import numpy as np
 
-from public.program import BENCHMARK, TOOLS, TORCHVISION_PATH, Program, flags, python, shorten
+from public.program import BENCHMARK, TINY_MODELS, TORCHVISION_PATH, Program, flags, python, shorten
 
 ROW_CHARACTERS = 32
 HELD_OUT_ROWS = 1000
@@ -33,7 +33,7 @@ class TinyLlama(Program):
         random.Random(0).shuffle(rows)
         assets = self.assets(folders)
         (assets / "held_out.json").write_text(json.dumps(rows[-HELD_OUT_ROWS:]))
-        self.run(folders, python(TOOLS / "tiny_llama.py", assets))
+        self.run(folders, python(TINY_MODELS / "tiny_llama.py", assets))
         return rows[:train_rows]
 
     def trainer_settings(self, folders, seed):
@@ -53,7 +53,7 @@ class TinyLlama(Program):
 
     def evaluate(self, folders, run_folder):
         # Not in a subprocess, so that the slow import of Transformers is paid only once.
-        from tools import tiny_llama
+        from tiny_models import tiny_llama
 
         return tiny_llama.evaluate(self.assets(folders), run_folder / "output")
 
@@ -155,7 +155,7 @@ class NanoGpt(Program):
             "beta2": 0.99,
             "max_iters": steps,
             "lr_decay_iters": steps,
-            "warmup_iters": steps // 20,
+            "warmup_iters": 15,
             "eval_interval": steps,  # the checkpoint is saved only after an evaluation
             "eval_iters": 2,
             "log_interval": 50,
@@ -171,7 +171,7 @@ class NanoGpt(Program):
 
     def evaluate(self, folders, run_folder):
         arguments = [self.assets(folders) / "0" / "val.bin", run_folder / "output" / "ckpt.pt"]
-        return float(self.run(folders, python(TOOLS / "nanogpt_loss.py", *arguments)))
+        return float(self.run(folders, python(TINY_MODELS / "nanogpt_loss.py", *arguments)))
 
 
 class DistilGpt2(Program):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 BENCHMARK = Path(__file__).resolve().parents[1]
-TOOLS = BENCHMARK / "tools"  # scripts that create and evaluate tiny models
+TINY_MODELS = BENCHMARK / "tiny_models"  # scripts that create and evaluate them
 ROOT = BENCHMARK.parents[1]
 VISION_PACKAGES = ROOT / ".venv" / "vision"  # made by `make .venv/vision`
 TORCHVISION_PATH = [ROOT / "tests" / "cpu_torchvision", VISION_PACKAGES]

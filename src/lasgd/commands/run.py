@@ -28,8 +28,8 @@ from lasgd.library.common.errors import ConfigurationError, LasgdError, format_r
 from lasgd.library.system.terminal import portable_path, quote_command
 
 HELP = (
-    "Run a PyTorch training program on several machines, with the same command on each.\n\nThe first "
-    "machine runs the main program, and prints an invitation with which the others --join as "
+    "Run a PyTorch training program on several machines, with the same command on each.\n\nThe "
+    "first machine runs the main program, and prints an invitation with which the others --join as "
     "helpers. They take a part of each batch, so the main program gets its usual result sooner. "
     "A program that calls lasgd.attach is instead started as one rank per GPU, and lost ranks are "
     "restarted."
@@ -84,7 +84,7 @@ def _add_attach_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--attach",
         action="store_true",
-        help="The program calls lasgd.attach. Needed only if COMMAND names no Python script that does.",
+        help="The program calls lasgd.attach. Needed only if COMMAND does not name its script.",
     )
     add(
         "--within-node",

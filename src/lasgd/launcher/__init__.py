@@ -8,6 +8,7 @@ Read the modules in this order:
 3. `local_ranks` and `rank_outcomes`: starting and replacing ranks, and the exit code.
 4. `machine_link` and `machine_registry`: how all launchers learn the outcome of the run.
 
-`processes` manages child processes, `instrumentation` turns an unchanged program into a rank, and
-`ray` starts the ranks with Ray Train instead.
+Those are for programs that call `attach`. `program_launcher` starts an unchanged program instead,
+which `instrumentation` makes the main program or a helper. `processes` manages child processes, and
+`ray` starts ranks with Ray Train.
 """

@@ -1,7 +1,7 @@
-"""Runs an unchanged program on one machine: as the main program, and as a helper on every other GPU.
+"""Runs an unchanged program on each GPU of one machine, as the main program or as a helper.
 
-The main program's exit ends the run. Its launcher then stores the exit code in the lighthouse, where
-the launchers of the other machines are waiting for it. A helper that ends is not replaced.
+The main program's exit ends the run. Its launcher then stores the exit code in the lighthouse,
+where the launchers of the other machines wait for it. A helper that ends is not replaced.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class ProgramLauncher:
             self._store.wait([SEED_KEY], timedelta(seconds=4 * WAIT_S))
         except TimeoutError:
             raise ConfigurationError(
-                "the first machine's program calls lasgd.attach, and this one does not. Use the same "
-                "command on every machine"
+                "the first machine's program calls lasgd.attach, and this one does not. Use the "
+                "same command on every machine"
             ) from None
         self.seed = self._read_number(SEED_KEY)
 

@@ -27,7 +27,6 @@ def _run_shadowed_module():
 
 finders = list(sys.meta_path)
 after_import("torch", _install)
-del after_import  # or `lasgd run` would conclude that the program uses lasgd itself
 # Of the finders that wait for PyTorch, the last one calls back first. The device has to be there
 # before `lasgd run` instruments PyTorch.
 if len(sys.meta_path) > len(finders):

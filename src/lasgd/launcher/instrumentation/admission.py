@@ -82,7 +82,7 @@ class InputSampler:
 
 
 def reseed(draws_own_batches: bool) -> None:
-    """Gives a helper other random numbers than the main program, for dropout, noise and sampling."""
+    """Gives a helper its own random numbers, for dropout, noise and sampling."""
     torch.manual_seed(random.SystemRandom().getrandbits(63))
     np.random.seed()
     random.seed()
@@ -156,7 +156,7 @@ class Admission:
             is_augmented = any(read != own[0] for read in own)
             if not is_augmented and differs(theirs, own[0]):
                 return (
-                    f"the data differs. The same indices give another batch (in its field {index}). "
+                    f"the data differs. The same indices give another batch (in field {index}). "
                     "Check the files, their order, and the seed of any split"
                 )
         return ""

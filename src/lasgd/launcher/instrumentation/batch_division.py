@@ -44,16 +44,16 @@ class BatchDivision:
     def divide(self, size: int, own_speed: float, speeds: Mapping[str, float]) -> dict[str, int]:
         """Returns each helper's samples. The main program keeps the rest, which is never empty."""
         units = size / self._min_part
-        total_speed = own_speed + sum(speeds.values())
-        for name, speed in speeds.items():
-            self._owed[name] += units * speed / total_speed
-
         available = max(0, int(units) - 1)
+        helpers_speed = sum(speeds.values())
+        shared = min(available, units * helpers_speed / (own_speed + helpers_speed))
+        for name, speed in speeds.items():
+            self._owed[name] += shared * speed / helpers_speed
+
         parts = {}
         for name in sorted(speeds, key=self._owed.__getitem__, reverse=True):
             part = min(available, max(0, round(self._owed[name])))
             available -= part
-            # What cannot be given, because there are more machines than parts, is not owed for long.
-            self._owed[name] = min(1.0, self._owed[name] - part)
+            self._owed[name] -= part
             parts[name] = part * self._min_part
         return parts

@@ -171,7 +171,7 @@ class Helper:
     # Messages
 
     def _read_messages(self, timeout_s: float) -> bool:
-        """Handles all messages, waiting up to `timeout_s` for one. Returns whether there was any."""
+        """Handles all messages, waiting up to `timeout_s` for one. Returns whether any came."""
         has_read = False
         with contextlib.suppress(queue.Empty):
             while True:

@@ -200,7 +200,7 @@ class MainProgram:
         self._reporter.clock.restart()
 
     def _read_messages(self, timeout_s: float = 0.0) -> bool:
-        """Handles all messages, waiting up to `timeout_s` for one. Returns whether there was any."""
+        """Handles all messages, waiting up to `timeout_s` for one. Returns whether any came."""
         has_read = False
         with contextlib.suppress(queue.Empty):
             while True:
@@ -258,8 +258,9 @@ class MainProgram:
         if not is_complete and steps - self._first_ready_step <= GATHER_STEPS:
             return
         self._generations += 1
-        step_s = self._reporter.clock.step_s
-        settings = GenerationSettings(step_s, sorted(self._unwatched), self._settings.is_shortened)
+        settings = GenerationSettings(
+            self._reporter.clock.step_s, sorted(self._unwatched), self._settings.is_shortened, steps
+        )
         self._generation = Generation(
             self._generations, ready, self._channel, self._loop, self._min_part, settings
         )

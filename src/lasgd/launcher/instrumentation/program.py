@@ -31,8 +31,8 @@ from lasgd.launcher.processes.safe_output import print_notice
 from lasgd.library.common.rank_state_file import STATE_FILE, announce_process
 
 MIN_BYPASSING_CHANGES = 4
-"""Weights are compared after 1, 2, 4, ... backward passes. Updates bypass `optimizer.step()` if they
-change this many times in a row without one. An initialization may change them once."""
+"""Weights are compared after 1, 2, 4, ... backward passes. Updates bypass `optimizer.step()` if
+they change this many times in a row without one. An initialization may change them once."""
 
 Original = Callable[..., Any]
 
@@ -93,7 +93,7 @@ class Program:
         original(tensors, *args, **kwargs)
 
     def _take_role(self) -> bool:
-        """Makes this process the one of its command that takes part, unless another one is or was."""
+        """Gives this process a role, unless another one of the command has or had it."""
         try:
             if multiprocessing.parent_process() is not None:  # a pool may train several models
                 raise FileExistsError
@@ -125,8 +125,8 @@ class Program:
         self._checksums = checksums
         if self._changes == MIN_BYPASSING_CHANGES + 1:  # the first comparison is with nothing
             self._report_alone(
-                "the program updates its weights without calling step() of a torch.optim.Optimizer. "
-                "If it has an option such as a fused backward pass, turn that off"
+                "the program updates its weights without calling step() of a "
+                "torch.optim.Optimizer. If it has an option for a fused backward pass, turn it off"
             )
 
     def _report_alone(self, reason: str) -> None:

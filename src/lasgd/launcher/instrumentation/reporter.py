@@ -1,4 +1,4 @@
-"""Tells the user of the main program what the helpers are worth, and what to do if that is little."""
+"""Tells the user how much the helpers gain, and what to do if that is little."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lasgd.library.core.optimizer_rules import Rule, rule_of
 
 ADVICE_STEPS = 8
 VERDICT_STEPS = 40
-"""The steps with helpers after which their speed is known, and after which the parts have settled."""
+"""The shared steps after which the speeds are known, and after which the parts have settled."""
 MIN_SPEEDUP = 1.1
 """Dividing batches is given up below this, which is about the error of its measurement."""
 SILENCE_S = 45.0

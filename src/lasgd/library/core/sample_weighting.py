@@ -46,6 +46,11 @@ class SampleWeighting(SpeedWeighting):
         self._scalings = [LocalScaling(1.0)] + [LocalScaling(world_size)] * (world_size - 1)
         self._weights = dict.fromkeys(range(1, world_size), MIN_WEIGHT)
 
+    @property
+    def main_steps(self) -> float:
+        """The steps that rank 0 had taken in the latest round."""
+        return float(self._totals[1, 0])
+
     def weight(self, rank: int, has_update: bool = True) -> float:
         """Returns the fraction of the recent samples that `rank` has trained on."""
         return self._weights.get(rank, 1.0)

@@ -48,8 +48,11 @@ THREAD_TIMEOUT_S = 2.0
 MIN_RANKS_FOR_MOMENTUM = 3
 """Outer momentum gains nothing with two ranks, and what it holds is lost when a generation ends."""
 SHORT_STEP_S = 1.0
-"""With shorter steps, a small model is averaged as a whole in every fourth step, instead of a quarter
-in each. That is as often, and saves three quarters of the rounds' fixed costs."""
+"""With shorter steps, a small model is averaged as a whole in every fourth step, instead of a
+quarter in each. That is as often, and saves three quarters of the rounds' fixed costs."""
+WARMUP_STEPS = 100
+"""The learning rate of a shortened program rises to that of the joint batch within its first steps.
+Early gradients agree between the ranks, so a larger batch does not yet allow longer steps."""
 
 
 class GenerationSettings(NamedTuple):
@@ -62,6 +65,8 @@ class GenerationSettings(NamedTuple):
     and nothing gets outer momentum, which would amplify them."""
     is_shortened: bool
     """Whether the program takes fewer steps than its learning rate was chosen for."""
+    first_step: int
+    """The number of steps that the main program has taken before."""
 
 
 class GenerationAveraging:
@@ -250,9 +255,11 @@ class GenerationAveraging:
             return LocalScaling(1, is_averaged=False)
         scaling = self._weighting.scaling(self._group.rank)
         scaling = scaling._replace(keeps_betas=not self._context.algorithm.outer_momentum)
-        if self._lengthens_steps:
-            return scaling._replace(lr_scale=scaling.lr_scale * math.sqrt(scaling.ranks))
-        return scaling
+        if not self._lengthens_steps:
+            return scaling
+        steps = self._settings.first_step + self._weighting.main_steps
+        ranks = scaling.ranks ** min(1.0, steps / WARMUP_STEPS)
+        return scaling._replace(ranks=ranks, lr_scale=scaling.lr_scale * math.sqrt(ranks))
 
     @contextlib.contextmanager
     def _recording_errors(self) -> Iterator[None]:

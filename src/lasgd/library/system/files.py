@@ -98,17 +98,6 @@ def unlock(descriptor: int) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
-def can_create_symlinks() -> bool:
-    """Returns whether this user may create symbolic links, which is a privilege on Windows."""
-    if not host.IS_WINDOWS:
-        return True
-    with tempfile.TemporaryDirectory() as folder, contextlib.suppress(OSError):
-        link = Path(folder, "link")
-        link.symlink_to("target")
-        return link.is_symlink()
-    return False
-
-
 def is_executable(path: str) -> bool:
     """Returns whether the system can start a file by itself, without being told the interpreter."""
     if host.IS_WINDOWS:
