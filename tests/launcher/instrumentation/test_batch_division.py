@@ -45,7 +45,7 @@ def test_helpers_take_turns_if_there_are_more_of_them_than_parts():
     given = Counter()
     for _ in range(90):
         given.update(division.divide(2, 1.0, dict.fromkeys("abc", 1.0)))
-    assert given.total() == 90 and min(given.values()) >= 20
+    assert dict(given) == pytest.approx(dict.fromkeys("abc", 30), abs=1)
 
 
 def test_the_short_last_batch_of_an_epoch_stays_whole():

@@ -73,6 +73,20 @@ def test_an_evaluation_on_the_training_loader_expects_no_step(program):
     assert not program.loop.expects_step(program.begin())
 
 
+def test_a_pass_continues_after_an_evaluation_that_leaves_the_model_in_its_mode(program):
+    pass_ = program.begin()
+    program.step(pass_)
+    program.loop.stage.models[0].eval()
+    assert program.loop.expects_step(pass_)
+
+
+def test_an_evaluation_before_a_step_whose_batch_was_loaded_ahead_begins_no_stage(program):
+    training, validation = program.begin(), program.begin(torch.zeros(16, 2))
+    program.step(training, training)
+    program.step(validation, validation)
+    assert program.loop.current is training and program.loop.passes == 1
+
+
 def test_two_loaders_that_supply_every_step_are_not_divided_also_in_the_next_epoch(program):
     first, second = program.begin(), program.begin()
     program.step(first, second)

@@ -265,6 +265,46 @@ for _ in range(2):
 
 
 @slow
+def test_a_pass_without_steps_that_precedes_the_helper_keeps_later_ones_whole(machines):
+    body = """
+def each_epoch():
+    epoch()
+    note(evaluated=sum(len(batch[0]) for batch in loader))
+
+train(50, each_epoch)
+"""
+    machines.write(body)
+    machines.start(options="")
+    wait_until(lambda: machines.values("a", "evaluated"), "an evaluation")
+    machines.start()
+    machines.wait_succeeded()
+    assert set(machines.values("a", "evaluated")) == {SIZE}
+
+
+@slow
+def test_a_program_that_repeats_divided_batches_is_warned(machines):
+    body = """
+loader = DataLoader(Subset(data, list(range(len(x))) * 5), 16)
+epoch(itertools.islice(itertools.cycle(loader), 120))
+"""
+    machines.train(body)
+    assert "as itertools.cycle does" in machines.commands[0].err
+
+
+@slow
+@smoke
+def test_a_deleted_model_is_freed_when_the_program_creates_another_one(machines):
+    body = """
+train()
+deleted = __import__("weakref").ref(model[0].weight)
+del model, optimizer
+nn.Linear(1, 1)
+assert deleted() is None
+"""
+    machines.train(body)
+
+
+@slow
 def test_ctrl_c_reaches_the_program_as_usual(machines):
     machines.write("try: train(10**9)\nexcept KeyboardInterrupt: print('saved'); raise")
     command = machines.start(options="")
@@ -295,6 +335,35 @@ def test_a_late_helper_catches_up_with_the_epoch_and_its_loss_returns_the_whole_
     helper_epochs = machines.values("b", "epoch")
     assert helper_epochs.count(1) == 1 and helper_epochs[-1] >= 3
     assert machines.values("a", "loss")[0] < 0.5
+
+
+@slow
+def test_a_late_helper_catches_up_when_an_endless_loader_is_restarted(machines):
+    body = """
+class Endless:
+    def __iter__(self):
+        while True:
+            yield from BatchSampler(RandomSampler(data), 16, False)
+
+class Loader(DataLoader):
+    __len__ = lambda _: 20
+
+for count in (200, 10**9):
+    loader = Loader(data, batch_sampler=Endless())
+    batches = iter(loader)
+    shared_steps = 0
+    for _ in range(count):
+        step(*next(batches))
+        if count > 200 and shared_steps > 30:
+            break
+    epoch_number += 1
+"""
+    machines.write(body)
+    machines.start(options="")
+    wait_until(lambda: len(machines.sizes("a")) > 30, "some steps")
+    machines.start()
+    machines.wait_succeeded()
+    assert machines.values("b", "epoch")[-1] == 1
 
 
 @slow
@@ -420,7 +489,18 @@ train(1)
 @slow
 @smoke
 def test_a_program_that_fails_on_smaller_batches_fails_only_on_the_helper(machines):
-    body = "model.insert(0, nn.Unflatten(0, (16,))); " + UNTIL_STOPPED
+    # Like the Trainer of Transformers, it loads all batches of a step, and one more, in advance.
+    body = """
+model.insert(0, nn.Unflatten(0, (16,)))
+batches = itertools.chain.from_iterable(itertools.repeat(loader))
+loaded = [next(batches)]
+while not os.path.exists("../stop"):
+    loaded = [loaded[-1], *itertools.islice(batches, 4)]
+    for inputs, *_ in loaded[:4]:
+        model(inputs).mean().backward()
+    time.sleep(0.05)
+    optimizer.step()
+"""
     first, second = machines.start_pair(body)
     wait_output(first, "add --whole-batches")
     machines.stop()
@@ -476,7 +556,7 @@ while not os.path.exists("../stop"):
 @smoke
 def test_batches_of_one_sample_get_advice_and_helpers_begin_at_the_far_end(machines):
     body = """
-loader = DataLoader(data, 1)
+loader = DataLoader(data, batch_sampler=list(torch.arange(len(x)).view(-1, 1).numpy()))
 epoch(itertools.takewhile(lambda _: not os.path.exists("../stop"), loader))
 """
     first, _ = machines.start_pair(body, both={"BATCH": "1"})

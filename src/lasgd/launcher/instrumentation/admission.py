@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import gc
 import itertools
-import math
 import random
-import statistics
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
@@ -25,6 +23,7 @@ from lasgd.launcher.instrumentation.protocol import Offer, Ready, Refusal, Summa
 from lasgd.launcher.instrumentation.stage import DATA, MODEL, Stage, checksum
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
 from lasgd.library.core.model_fingerprint import sampling_stride
+from lasgd.library.core.optimizer_rules import Rule, rule_of
 from lasgd.library.runtime.data.fingerprint import differs, summarize
 from lasgd.library.runtime.monitoring.model_inputs import register_input_hook
 
@@ -32,10 +31,12 @@ SUMMARIZED_ELEMENTS = 2**16
 """The summary of a larger tensor covers this many evenly spaced elements."""
 READS = 3
 """A helper loads a batch this many times, to find out which of its fields are augmented."""
-TRIAL_PARTS = (1, 1, 2)
-"""The sizes of the batches that a helper tries, in multiples of the smallest part."""
-MIN_SUMMED_RATIO = 2.0
-"""A loss counts as summed only if that of a whole batch is at least this many times as large."""
+TRIAL_STEPS = 3
+"""A batch is tried for this many steps. The first may still use batches that were loaded before."""
+MAX_REPEATS = 4
+LOSS_TOLERANCE = 1.4
+"""A loss is a sum if repeating the samples of a batch multiplies it accordingly, within this
+factor. Noise, such as that of augmentation, therefore makes it count as a mean."""
 
 RESEED_STEP = 2
 LAST_SAMPLED_STEP = 4
@@ -106,7 +107,7 @@ class Admission:
         self._loop = loop
         self._inputs = inputs
         self._admitted: Stage | None = None
-        self._is_loss_summed: bool | None = None
+        self._is_loss_summed = False
 
     def answer(self, offer: Offer) -> Trial:
         """Runs the program as far as necessary, and returns Ready or Refusal."""
@@ -126,7 +127,7 @@ class Admission:
             yield from self._try_parts(offer)
         self._admitted = stage
         checksums = {key: checksum(tensor) for key, tensor in stage.untrained_tensors().items()}
-        return Ready(offer.number, checksums, bool(self._is_loss_summed))
+        return Ready(offer.number, checksums, self._is_loss_summed)
 
     def _is_behind(self, offer: Offer) -> bool:
         """Returns whether this program has yet to reach the main program's epoch or stage."""
@@ -177,23 +178,27 @@ class Admission:
         return ""
 
     def _try_parts(self, offer: Offer) -> Trial:
-        """Runs the program on small batches, and finds out whether their loss is smaller."""
-        loop = self._loop
-        loop.assigned_losses.clear()
-        last_step = loop.steps + len(TRIAL_PARTS)
-        indices = itertools.cycle(offer.indices)
-        # A trainer may load several batches before it uses one, so the backward passes count.
-        for units in itertools.cycle(TRIAL_PARTS):
-            if len(loop.assigned_losses) >= len(TRIAL_PARTS) or loop.steps >= last_step:
-                break
-            yield _take(indices, units * offer.min_part)
+        """Runs the program on the smallest part, and finds out whether its loss is a sum."""
+        part = _take(itertools.cycle(offer.indices), offer.min_part)
+        part_losses = yield from self._try_batch(part)
+        stage = self._loop.stage
+        self._is_loss_summed = False
+        # Adam is indifferent to the scale of the loss.
+        if all(rule_of(optimizer) is Rule.ADAM for optimizer in stage.optimizers):
+            return
+        repeats = min(MAX_REPEATS, stage.batch_size // offer.min_part)
+        losses = yield from self._try_batch(repeats * part)
+        self._is_loss_summed = bool(losses) and all(
+            loss / LOSS_TOLERANCE < repeats * part_loss < loss * LOSS_TOLERANCE
+            for loss, part_loss in itertools.product(losses, part_losses)
+        )
 
-        # Later on, the weights are no longer those with which the whole batch was measured.
-        if self._is_loss_summed is None and loop.own_loss is not None and loop.assigned_losses:
-            part_loss = statistics.median(map(float, loop.assigned_losses))
-            # The ratio is about 1 for a mean, and the number of parts for a sum.
-            min_ratio = max(MIN_SUMMED_RATIO, math.sqrt(loop.stage.batch_size / offer.min_part))
-            self._is_loss_summed = 0 < min_ratio * part_loss < float(loop.own_loss)
+    def _try_batch(self, indices: list[int]) -> Trial:
+        """Runs the program on one batch, and returns the magnitudes of its latest losses."""
+        last_step = self._loop.steps + TRIAL_STEPS
+        while self._loop.steps < last_step:
+            yield indices
+        return [abs(float(loss)) for loss in self._loop.losses]
 
 
 def _take(indices: Iterator[int], count: int) -> list[int]:

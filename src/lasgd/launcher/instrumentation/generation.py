@@ -20,7 +20,6 @@ from lasgd.launcher.instrumentation.protocol import BATCHES_PER_REPORT, Progress
 from lasgd.launcher.instrumentation.stage import checksum
 from lasgd.launcher.instrumentation.step_clock import StepClock
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.library.core.optimizer_rules import Rule, rule_of
 from lasgd.library.runtime.generation import GenerationAveraging, GenerationSettings
 
 MAX_QUEUED_BATCHES = 3 + BATCHES_PER_REPORT
@@ -77,10 +76,8 @@ class Generation:
         self.transfer_steps = 0
         """The steps until all helpers had the weights."""
         self.shared_samples = 0
-        # Adam is indifferent to the scale of the loss.
-        is_scale_free = all(rule_of(optimizer) is Rule.ADAM for optimizer in stage.optimizers)
         is_summed = any(helper.ready and helper.ready.is_loss_summed for helper in helpers)
-        self.is_loss_summed = is_summed and bool(min_part) and not is_scale_free
+        self.is_loss_summed = is_summed and bool(min_part)
         self._channel = channel
         self._loop = loop
         self._is_sharing = False

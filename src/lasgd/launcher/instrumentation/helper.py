@@ -114,6 +114,8 @@ class Helper:
         while pass_.in_flight and not pass_.in_flight[0].is_assigned:
             pass_.deliver(next_batch)
         self._read_messages(timeout_s=0.0)
+        if self._averaging is not None and pass_.is_endless and self._is_behind(pass_):
+            self._end_generation("it has to catch up with the main program's loader")
         if not pass_.in_flight:
             self._wait_work(pass_)
         # A loader requests a batch only when it delivers one, and there may have been none then.
@@ -129,12 +131,16 @@ class Helper:
         return pass_.assign(draw)
 
     def _is_over(self, pass_: Pass | None) -> bool:
+        """Returns whether a pass should end. No program expects that of an endless one."""
+        return pass_ is not None and self._is_behind(pass_) and not pass_.is_endless
+
+    def _is_behind(self, pass_: Pass) -> bool:
         """Returns whether the main program has completed this pass.
 
         A pass counts only once it has a step, so it must not end before that.
         """
         next_pass = self._queue[0][1] if self._queue else self._main_pass
-        return pass_ is not None and 0 < pass_.number < next_pass
+        return 0 < pass_.number < next_pass
 
     def _wait_work(self, pass_: Pass | None) -> None:
         """Waits until the queue has a batch or the pass is over. The launcher ends a vain wait."""

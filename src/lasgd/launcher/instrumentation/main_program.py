@@ -8,6 +8,7 @@ it offers its stage to the helpers, and starts a generation with those that are 
 from __future__ import annotations
 
 import contextlib
+import gc
 import queue
 import time
 from collections.abc import Callable, Iterator
@@ -75,8 +76,6 @@ class MainProgram:
         self._write_step = -STABLE_STEPS
         self._has_waited = settings.machines == 1
         self._has_failed = False
-        self._max_step_draws = 0
-        self._divides_before_step = True  # whether the first batches of a pass may be divided
 
     @property
     def is_loss_summed(self) -> bool:
@@ -88,11 +87,7 @@ class MainProgram:
     def before_step(self, optimizer: Optimizer) -> None:
         """Returns to training alone if the step belongs to another stage."""
         if self._offered is not None and not self._loop.is_in(self._offered):
-            self._offered = None
-            self._end_generation("the main program has begun another stage")
-            self._reporter.forget_speed()
-            for helper in self._helpers.states.values():
-                self._helpers.withdraw_offer(helper)
+            self._leave_stage()
         if self._generation is not None:
             self._generation.averaging.before_step(optimizer, self._loop.step_samples)
 
@@ -103,7 +98,6 @@ class MainProgram:
         if not is_loop_step or self._has_failed:
             return
         loop = self._loop
-        self._max_step_draws = max(self._max_step_draws, len(loop.step_draws))
         self._reporter.count_step(self._generation, list(self._helpers.states.values()))
         with self._falling_back():
             may_offer = loop.current is not None or loop.steps >= LAST_SAMPLED_STEP
@@ -122,7 +116,7 @@ class MainProgram:
         """Returns the main program's part of the next batch of the training loader."""
         if self._generation is not None:
             self._read_messages()
-        if self._generation is None or not self._is_training(pass_):
+        if self._generation is None:
             return pass_.draw(next_index)
         return self._generation.draw(pass_, next_index)
 
@@ -138,12 +132,30 @@ class MainProgram:
             self._offer(pass_, lambda: [summarize_batch(batch)])
             self._helpers.announce_pass(self._loop.number_of(pass_))
 
+    def release_models(self) -> None:
+        """Frees the models that the program has deleted, because it is creating another one."""
+        if self._loop.release_stage():
+            self._leave_stage()
+            self._wait_ended()
+            gc.collect()
+
     def close(self) -> None:
         """Stops averaging, because the program has ended."""
         self._end_generation("the main program has ended")
         self._reporter.report_end()
-        if self._ended is not None:
-            self._ended.averaging.wait_closed()
+        self._wait_ended()
+
+    def _wait_ended(self) -> None:
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended.averaging.wait_closed()
+
+    def _leave_stage(self) -> None:
+        self._offered = None
+        self._end_generation("the main program has begun another stage")
+        self._reporter.change_stage()
+        for helper in self._helpers.states.values():
+            self._helpers.withdraw_offer(helper)
 
     @contextlib.contextmanager
     def _falling_back(self) -> Iterator[None]:
@@ -156,21 +168,6 @@ class MainProgram:
             reason = str(error) if isinstance(error, LasgdError) else repr(error)
             for helper in self._helpers.states.values():
                 self._helpers.report(helper, reason)
-
-    def _is_training(self, pass_: Pass) -> bool:
-        """Returns False once the program has shown that it reads its loader without steps."""
-        if len(self._loop.draws) <= 2 * self._max_step_draws + 2:
-            return self._divides_before_step or pass_.number > 0
-        draws = [*self._loop.draws, *pass_.in_flight]
-        missing = sum(draw.batch_size - len(draw.indices) for draw in draws)
-        if missing and self._divides_before_step and not pass_.number:
-            self._divides_before_step = False
-            print_notice(
-                f"warning: the program is reading its training loader without training, and "
-                f"{format_count(missing, 'sample')} of this pass went to helpers. Later passes are "
-                "complete. To avoid this, evaluate after model.eval() or under torch.no_grad()"
-            )
-        return False
 
     # Helpers
 

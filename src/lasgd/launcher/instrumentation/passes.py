@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import operator
 import weakref
@@ -52,7 +53,7 @@ class Pass:
             "num_workers": min(1, loader.num_workers),
         }
         self._loader = weakref.ref(loader)
-        self._sampler = loader._index_sampler
+        self._sampler: Any = loader._index_sampler
         self._drawn = 0
         self._upcoming: deque[Any] = deque()
         self._from_far_end: Iterator[Any] = iter(())
@@ -92,7 +93,9 @@ class Pass:
         """Takes the rest of the epoch from the sampler, unless that has been done."""
         if not self._upcoming:
             remaining = self.length - self._drawn % self.length
-            self._upcoming.extend(itertools.islice(iter(next_index, None), remaining))
+            with contextlib.suppress(StopIteration):
+                for _ in range(remaining):
+                    self._upcoming.append(next_index())
             self._from_far_end = itertools.cycle(list(reversed(self._upcoming)))
 
     def take_from_far_end(self) -> list[int]:
@@ -112,6 +115,11 @@ class Pass:
     def is_exhausted(self) -> bool:
         """Whether the last batch has been drawn. Some trainers never ask for another one."""
         return isinstance(self._sampler, Sized) and self._drawn == self.length
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the loader has a length, but its sampler goes on, as that of Ultralytics does."""
+        return not isinstance(self._sampler, Sized) and self.length > 0
 
     def load(self, indices: list[int], times: int) -> Iterator[Any]:
         """Loads one batch several times, as the program's loader would."""

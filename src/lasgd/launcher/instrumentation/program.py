@@ -58,6 +58,11 @@ class Program:
         # A forked worker inherits the patches and their state.
         return not self._is_passive and os.getpid() == self._pid
 
+    @property
+    def _is_training_thread(self) -> bool:
+        # A thread that loads in the background would race with the steps.
+        return self._is_active and threading.current_thread() is threading.main_thread()
+
     # Optimizer steps
 
     def before_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -85,7 +90,7 @@ class Program:
         if self._is_active and self._role is None:
             self._check_bypassing()
         if self._is_active and is_loss:
-            self.loop.record_loss(tensors)
+            self.loop.losses.append(tensors.detach())
             if self._role is not None and self._role.is_loss_summed:
                 # The gradient of a part then has the size of that of the whole batch.
                 draw = self.loop.latest_draw
@@ -134,6 +139,11 @@ class Program:
             exit_with_error(f"it cannot help, because {reason}")
         print_notice(f"training alone, because {reason}")
 
+    def on_new_parameter(self, *_: Any) -> None:
+        """Called when a module gets a parameter."""
+        if isinstance(self._role, MainProgram) and self._is_training_thread and not self._stepping:
+            self._role.release_models()
+
     # Data loaders
 
     def begin_pass(self, iterator: Any, loader: DataLoader[Any], *_: Any) -> None:
@@ -169,7 +179,4 @@ class Program:
             self._is_loading = False
 
     def _pass_of(self, iterator: Any) -> Pass | None:
-        # A thread that loads in the background would race with the steps.
-        if not self._is_active or threading.current_thread() is not threading.main_thread():
-            return None
-        return iterator._lasgd_pass
+        return iterator._lasgd_pass if self._is_training_thread else None

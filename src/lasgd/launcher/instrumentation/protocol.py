@@ -31,7 +31,7 @@ Hyperparameters = list[dict[str, float | list[float]]]
 """The floating-point values in each parameter group of all optimizers."""
 
 
-class Message(Struct, tag=True, frozen=True):
+class Message(Struct, tag=True):
     """The base of all messages, whose encoded form names their class."""
 
 

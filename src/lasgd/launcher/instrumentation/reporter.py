@@ -33,16 +33,25 @@ class Reporter:
         self._shared_samples = 0
         self._reported: set[tuple[str, ...]] = set()  # optimizers and groups of helpers
         self._has_judged = False  # in this generation
+        self._has_divided = False  # in this stage
 
-    def forget_speed(self) -> None:
+    def change_stage(self) -> None:
         """Called when the stage has changed."""
         self.clock = StepClock()
+        if self._has_divided and self._loop.current is None:
+            print_notice(
+                "warning: the batches no longer come from a single DataLoader. If the program "
+                "repeats stored ones, as itertools.cycle does, they lack the helpers' samples. In "
+                "that case, start again with --whole-batches"
+            )
+        self._has_divided = False
 
     def count_step(self, generation: Generation | None, helpers: list[HelperState]) -> None:
         """Called after every step of the loop."""
         loop = self._loop
         self._own_samples += loop.step_samples
         is_whole = all(len(draw.indices) == draw.batch_size for draw in loop.step_draws)
+        self._has_divided |= not is_whole
         if is_whole and (generation is None or not generation.shared_steps):
             self.clock.count_step(loop.step_samples)
         else:
@@ -123,7 +132,7 @@ class Reporter:
         advice = ""
         if was_trying_parts:
             advice = (
-                " before it could help. If its output shows that the program fails on smaller "
+                " before it could help. Its output says why. If the program fails on smaller "
                 "batches, add --whole-batches"
             )
         print_notice(f"{helper.hello.name} has left{advice}")

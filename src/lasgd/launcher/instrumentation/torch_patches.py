@@ -48,11 +48,13 @@ def patch_torch(settings: ProgramSettings) -> None:
     @functools.cache
     def register_step_hooks() -> None:
         # This imports the compiler, which takes a second, but so does creating any optimizer.
-        register_optimizer_step_pre_hook(torch.compiler.disable(program.before_step))
-        register_optimizer_step_post_hook(torch.compiler.disable(program.after_step))
+        uncompiled: Any = torch.compiler.disable
+        register_optimizer_step_pre_hook(uncompiled(program.before_step))
+        register_optimizer_step_post_hook(uncompiled(program.after_step))
 
     _patch(nn.Module, "__init__", _then(add_module))
     _patch(nn.Module, "__setstate__", _then(add_module))  # copied and unpickled modules
+    _patch(nn.Module, "register_parameter", _then(program.on_new_parameter))
     _patch(Optimizer, "__init__", _then(lambda *_: register_step_hooks()))
     _patch(torch.autograd, "backward", program.backward)
     _patch(_BaseDataLoaderIter, "__init__", _then(program.begin_pass))

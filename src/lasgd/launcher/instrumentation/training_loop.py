@@ -17,6 +17,8 @@ from torch.optim import Optimizer
 
 from lasgd.launcher.instrumentation.passes import Draw, Pass
 from lasgd.launcher.instrumentation.stage import Stage
+from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.library.common.errors import format_count
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
 MAX_IDLE_STEPS = 8
@@ -48,13 +50,11 @@ class TrainingLoop:
         self.latest_draw = Draw([], 0)
         """The latest batch that the training loader has delivered."""
         self.draws: list[Draw] = []
-        """All those that it has delivered since the latest step."""
+        """All those that its latest pass has delivered since the latest step."""
         self.step_draws: list[Draw] = []
         """The same for the latest step that had any."""
-        self.own_loss: Tensor | None = None
-        """The latest loss on a batch of the program's own sampler."""
-        self.assigned_losses: deque[Tensor] = deque(maxlen=MAX_IDLE_STEPS)
-        """The latest losses on batches that a helper was given."""
+        self.losses: deque[Tensor] = deque(maxlen=2)
+        """Those of the latest backward passes."""
         self._modules = weakref.WeakValueDictionary[int, nn.Module]()
         self._module_numbers = itertools.count()
         self._optimizers = weakref.WeakKeyDictionary[Optimizer, _OptimizerUse]()
@@ -64,6 +64,8 @@ class TrainingLoop:
         self._has_several_loaders = False
         self._steps_without_batch = 0
         self._training_mode: _Mode = ()
+        self._mode_shows_training = True
+        self._max_step_draws = 0
         self._stage: Stage | None = None
 
     def add_module(self, module: nn.Module) -> None:
@@ -83,6 +85,11 @@ class TrainingLoop:
             self._training_mode = self._mode()
         return self._stage
 
+    def release_stage(self) -> bool:
+        """Drops the references to the program's models, and returns whether there were any."""
+        stage, self._stage = self._stage, None
+        return stage is not None
+
     def is_in(self, stage: Stage) -> bool:
         """Returns whether `stage` is still the current one."""
         return stage is self._stage
@@ -100,24 +107,37 @@ class TrainingLoop:
         """Returns whether the program is about to train on a batch of `pass_`.
 
         That excludes an evaluation on the training loader, which changes the mode of the model or
-        of autograd.
+        of autograd. A pass that is under way counts in any mode, because a trainer may load its
+        next batch before it returns from an evaluation to training mode.
         """
-        return self._is_training_data(pass_) and self._mode() == self._training_mode
+        if pass_ is self.current:
+            return True
+        is_known = self._mode_shows_training and self._is_training_data(pass_)
+        return is_known and self._mode() == self._training_mode
 
     def record_batch(self, pass_: Pass, draw: Draw) -> None:
         """Records that the program has received a batch."""
         if self.expects_step(pass_):
+            if pass_ not in self._deliveries:
+                self.draws = []
             self.latest_draw = draw
             self.draws.append(draw)
+            if not pass_.number and len(self.draws) > 2 * self._max_step_draws + 2:
+                self._distrust_mode(pass_)
         self._deliveries.pop(pass_, None)  # the latest one must come last
         self._deliveries[pass_] = draw, self._mode()
 
-    def record_loss(self, loss: Tensor) -> None:
-        """Records the loss of a backward pass, without waiting for its device."""
-        if self.latest_draw.is_assigned:
-            self.assigned_losses.append(loss.detach())
-        else:
-            self.own_loss = loss.detach()
+    def _distrust_mode(self, pass_: Pass) -> None:
+        """Lets passes count only from their first step on, because this one has none."""
+        self._mode_shows_training = False
+        draws = [draw for draw in (*self.draws, *pass_.in_flight) if not draw.is_assigned]
+        if missing := sum(draw.batch_size - len(draw.indices) for draw in draws):
+            print_notice(
+                f"warning: the program is reading its training loader without training, and "
+                f"{format_count(missing, 'sample')} of this pass went to helpers. Later passes are "
+                "complete. To avoid this, evaluate after model.eval() or under torch.no_grad()"
+            )
+        self.draws = []
 
     def record_step(self, optimizer: Optimizer) -> bool:
         """Records that `optimizer` begins a step, and returns whether that is one of the loop."""
@@ -164,7 +184,12 @@ class TrainingLoop:
 
     def _update_pass(self) -> None:
         """Finds the pass that has supplied the step that begins."""
-        deliveries, self._deliveries = self._deliveries, {}
+        deliveries = {
+            pass_: delivery
+            for pass_, delivery in self._deliveries.items()
+            if not self._is_evaluation(pass_)
+        }
+        self._deliveries = {}
         draws, self.draws = self.draws, []
         if not deliveries:  # a trainer may load ahead, or take several steps on one batch
             self._steps_without_batch += 1
@@ -186,6 +211,7 @@ class TrainingLoop:
         self._set_pass(latest)
         self.latest_draw, self._training_mode = deliveries[latest]
         self.step_draws = draws or [self.latest_draw]
+        self._max_step_draws = max(self._max_step_draws, len(draws))
         if not latest.number:
             self.passes += 1
             latest.number = self.passes
@@ -202,6 +228,12 @@ class TrainingLoop:
 
     def _is_training_data(self, pass_: Pass) -> bool:
         return self.current is not None and pass_.source == self.current.source
+
+    def _is_evaluation(self, pass_: Pass) -> bool:
+        """Returns whether other data than the loop's was read completely between two steps."""
+        if self.current is None or pass_.number or self._is_training_data(pass_):
+            return False
+        return pass_.is_exhausted
 
     def _mode(self) -> _Mode:
         layers = () if self._stage is None else self._stage.layers
