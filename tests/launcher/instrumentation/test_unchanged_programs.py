@@ -716,7 +716,7 @@ note(loss=nn.functional.mse_loss(model(x.to(device)).cpu(), data.tensors[1]).ite
         machines.start(**simulated_device.environment(kind, rounding=rounding, log_file=log_file))
     machines.wait_succeeded()
     assert machines.values("a", "loss")[0] < 1 and "averaging has failed" not in machines.errors
-    assert_used_without_hazards(log_file, "cuda")
+    assert_used_without_hazards(log_file, "cuda", "mps")
 
 
 @slow
@@ -774,8 +774,8 @@ def test_a_program_that_is_distributed_itself_gets_one_error_with_the_remedy(
 @slow
 def test_a_hidden_call_of_attach_needs_an_option(machines):
     body = """
-import lasgd
-epoch(lasgd.attach(model, optimizer, samples=64, batch_size=16).batches(loader))
+attach = __import__("lasgd").attach
+epoch(attach(model, optimizer, samples=64, batch_size=16).batches(loader))
 """
     machines.write(body)
     words = "--", "env", sys.executable, "../program.py"

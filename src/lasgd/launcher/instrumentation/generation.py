@@ -21,6 +21,7 @@ from lasgd.launcher.instrumentation.stage import checksum
 from lasgd.launcher.instrumentation.step_clock import StepClock
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
 from lasgd.library.runtime.generation import GenerationAveraging, GenerationSettings
+from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers
 
 MAX_QUEUED_BATCHES = 3 + BATCHES_PER_REPORT
 """A helper gets no more work while it is this far behind, apart from what its link and its loader
@@ -84,6 +85,7 @@ class Generation:
         self._latest_round = 0, 0, time.perf_counter()  # its number, step and time
 
         contacts = [channel.contact, *(helper.hello.contact for helper in helpers)]
+        check_optimizers(stage.optimizers)  # before a helper fails on them
         hyperparameters = read_hyperparameters(stage.optimizers)
         untrained = stage.untrained_tensors()
         checksums = {key: checksum(tensor) for key, tensor in untrained.items()}
