@@ -18,6 +18,7 @@ from lasgd.commands.app import main
 from lasgd.commands.run import build_parser
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
+from lasgd.launcher.program_launcher import ProgramLauncher
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.secret import Secret
@@ -145,16 +146,21 @@ def test_a_port_on_which_nothing_answers_is_no_lighthouse():
         Invitation(f"127.0.0.1:{silent.getsockname()[1]}", SECRET).wait_checked(timeout_s=0.1)
 
 
+@pytest.mark.parametrize("options", [[], ["--attach"]])
 def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(
-    capsys, monkeypatch
+    capsys, monkeypatch, tmp_path, options
 ):
     monkeypatch.setattr(
         "lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999
     )
     with host() as lighthouse:
+        with monkeypatch.context() as patch:
+            patch.setattr("lasgd.launcher.program_launcher.PROTOCOL_VERSION", 999)
+            first_machine = ProgramLauncher(lighthouse.local, tmp_path, is_first=True)
+        first_machine._store.client.close()
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
         assert "has version 999 of the lasgd protocol, but this machine has" in refusal(
-            capsys, "run", "train.py"
+            capsys, "run", *options, "train.py"
         )
 
 

@@ -21,6 +21,7 @@ from lasgd.launcher.instrumentation.settings import (
     JOINED_KEY,
     LEFT_KEY,
     SEED_KEY,
+    VERSION_KEY,
     ProgramSettings,
 )
 from lasgd.launcher.invitation import Invitation
@@ -31,7 +32,7 @@ from lasgd.launcher.processes.safe_output import print_notice
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand, RankExit
 from lasgd.launcher.program_command import ProgramCommand
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.common.protocol import Count, decode
+from lasgd.library.common.protocol import PROTOCOL_VERSION, Count, check_protocol, decode
 from lasgd.library.common.rank_state_file import STATE_FILE
 from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.store_client import StoreClient
@@ -69,7 +70,7 @@ class ProgramLauncher:
         self._warning_s = time.perf_counter() + SILENCE_WARNING_S
         if is_first:
             self.seed = random.SystemRandom().getrandbits(31)
-            self._store.set(SEED_KEY, str(self.seed))
+            self._store.multi_set([VERSION_KEY, SEED_KEY], [str(PROTOCOL_VERSION), str(self.seed)])
             return
         try:
             self._store.wait([SEED_KEY], timedelta(seconds=4 * WAIT_S))
@@ -78,6 +79,7 @@ class ProgramLauncher:
                 "the first machine's program calls lasgd.attach, and this one does not. Use the "
                 "same command on every machine"
             ) from None
+        check_protocol(self._read_number(VERSION_KEY), "the first machine")
         self.seed = self._read_number(SEED_KEY)
 
     def run(
@@ -140,7 +142,9 @@ class ProgramLauncher:
                 supervisor.signal_rank(index, SIGKILL)
             return
         for index, code in codes.items():
-            if index and code and index not in reported and not supervisor.is_ending:
+            # An error at the start usually ends the first program too, which then shows it.
+            is_news = index not in reported and self._has_stepped and not supervisor.is_ending
+            if index and code and is_news:
                 reported.add(index)
                 log = (self._folder / f"{index}.log").read_text(encoding="utf-8", errors="replace")
                 lines = "".join(f"\n    {line}" for line in log.splitlines()[-LOG_LINES:])

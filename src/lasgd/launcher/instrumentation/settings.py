@@ -10,6 +10,7 @@ from pathlib import Path
 SETTINGS_VARIABLE = "LASGD_INSTRUMENTATION"
 
 # The keys that an unchanged program's run has in the store of the lighthouse.
+VERSION_KEY = "program/protocol version"
 SEED_KEY = "program/seed"
 CONTACT_KEY = "program/contact"  # of the main program, from its first step on
 EXIT_CODE_KEY = "program/exit code"

@@ -10,9 +10,10 @@ from __future__ import annotations
 import enum
 import inspect
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torch.optim import Optimizer
+if TYPE_CHECKING:  # the command line imports this module before it needs PyTorch
+    from torch.optim import Optimizer
 
 
 class Rule(enum.Enum):
