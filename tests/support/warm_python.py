@@ -195,6 +195,7 @@ class _Forking(subprocess.Popen):
         if (
             program != sys.executable
             or not arguments
+            or "LASGD_INSTRUMENTATION" in (asked["env"] or os.environ)  # it must precede imports
             or (arguments[0][0] == "-" and arguments[0] not in ("-c", "-m", "-P"))
         ):
             _execute_child(self, *given)
@@ -285,9 +286,6 @@ def _become(
     torch.set_num_threads(int(environment.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0))))
     if "SIMULATED_DEVICE" in environment:  # what its sitecustomize does
         importlib.import_module("shared.simulated_device").install_from_environment()
-    if "lasgd.launcher.processes.command_process" not in arguments:  # which would not import torch
-        # what its sitecustomize does, if anything
-        importlib.import_module("lasgd.launcher.instrumentation.startup").install()
     code = _run(arguments)
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()

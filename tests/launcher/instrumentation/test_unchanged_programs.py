@@ -728,9 +728,8 @@ note(loss=nn.functional.mse_loss(model(x.to(device)).cpu(), data.tensors[1]).ite
         pytest.param("lightning_trainer.py", marks=smoke),
     ],
 )
-def test_a_framework_in_a_new_interpreter_is_helped(machines, program):
-    # Without `env`, the interpreter would be forked from one that has imported PyTorch.
-    words = ["--", "env", sys.executable, str(PROGRAMS / program), "--samples=1280", "--epochs=3"]
+def test_a_framework_is_helped(machines, program):
+    words = ["--", sys.executable, str(PROGRAMS / program), "--samples=1280", "--epochs=3"]
     for _ in range(2):
         machines.start(*words, "--batch-size=32", "--step-s=0.1")
     machines.wait_succeeded()

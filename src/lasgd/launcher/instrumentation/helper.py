@@ -116,8 +116,7 @@ class Helper:
         self._read_messages(timeout_s=0.0)
         if self._averaging is not None and pass_.is_endless and self._is_behind(pass_):
             self._end_generation("it has to catch up with the main program's loader")
-        if not pass_.in_flight:
-            self._wait_work(pass_)
+        self._wait_work(pass_)
         # A loader requests a batch only when it delivers one, and there may have been none then.
         for _ in range(pass_.max_in_flight - len(pass_.in_flight)):
             iterator._try_put_index()
@@ -143,18 +142,26 @@ class Helper:
         return 0 < pass_.number < next_pass
 
     def _wait_work(self, pass_: Pass | None) -> None:
-        """Waits until the queue has a batch or the pass is over. The launcher ends a vain wait."""
+        """Waits until there is work or the pass is over. The launcher ends a vain wait."""
         begin_s = time.perf_counter()
         if not self._main:
             self._main = self._channel.wait_main_contact().name
             self._channel.send(self._main, self._hello)
         self._read_messages(timeout_s=0.0)
-        while not self._queue and not self._is_over(pass_):
+        while not self._has_work(pass_) and not self._is_over(pass_):
             if self._trial is not None:
                 self._continue_trial(self._trial, pass_)
             elif not self._read_messages(HELLO_INTERVAL_S):
                 self._channel.send(self._main, self._hello)
         self._clock.exclude(time.perf_counter() - begin_s)
+
+    def _has_work(self, pass_: Pass | None) -> bool:
+        """Returns whether there is a batch, and another one for workers to load meanwhile."""
+        if pass_ is None:
+            return bool(self._queue)
+        is_more_coming = self._averaging is not None and self._main_pass <= pass_.number
+        needed = 2 if pass_.max_in_flight and is_more_coming else 1
+        return len(self._queue) + len(pass_.in_flight) >= needed
 
     def _continue_trial(self, trial: Trial, pass_: Pass | None) -> None:
         self._admission.pass_ = pass_
