@@ -99,6 +99,8 @@ class MainProgram:
             return
         loop = self._loop
         self._reporter.count_step(self._generation, list(self._helpers.states.values()))
+        if self._has_waited and not self._helpers.states and self._channel.inbox.empty():
+            return
         with self._falling_back():
             may_offer = loop.current is not None or loop.steps >= LAST_SAMPLED_STEP
             if may_offer and not self._has_waited:

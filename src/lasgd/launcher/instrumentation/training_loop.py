@@ -144,17 +144,22 @@ class TrainingLoop:
         use = self._update_parameters(optimizer)
         use.repeats = use.repeats + 1 if use.step == self.steps else 0
         use.step = self.steps
-        first = next(iter(self._optimizers))
-        if use.repeats > MAX_IDLE_STEPS and optimizer is not first:
-            self._forget(first)
-        if optimizer is not first:
+        if len(self._optimizers) > 1 and not self._leads(optimizer, use):
             return False
-
         self.steps += 1
-        for other, other_use in list(self._optimizers.items()):
-            if self.steps - other_use.step > MAX_IDLE_STEPS:
-                self._forget(other)
         self._update_pass()
+        return True
+
+    def _leads(self, optimizer: Optimizer, use: _OptimizerUse) -> bool:
+        """Returns whether `optimizer` is the first of several, and forgets those that are idle."""
+        first = next(iter(self._optimizers))
+        if optimizer is not first:
+            if use.repeats > MAX_IDLE_STEPS:
+                self._forget(first)
+            return False
+        for other, other_use in list(self._optimizers.items()):
+            if self.steps - other_use.step >= MAX_IDLE_STEPS:
+                self._forget(other)
         return True
 
     def _update_parameters(self, optimizer: Optimizer) -> _OptimizerUse:
