@@ -21,11 +21,14 @@ multiprocessing.context._default_context._default_context = multiprocessing.get_
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
 
+_PASSING_ON = ("pathlib", "lasgd.launcher.instrumentation.private_files")  # for their callers
+
+
 def _forbid_proc(event, arguments):
     """Ends the process if lasgd itself uses /proc. psutil would use something else on a Mac."""
     if event in ("open", "os.listdir") and str(arguments[0]).startswith("/proc"):
         frame = sys._getframe(1)
-        while frame.f_globals["__name__"].startswith("pathlib"):
+        while frame.f_globals["__name__"].startswith(_PASSING_ON):
             frame = frame.f_back
         if frame.f_globals["__name__"].startswith("lasgd"):
             print(f"{frame.f_globals['__name__']} has used {arguments[0]}", flush=True)
