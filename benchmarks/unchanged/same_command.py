@@ -94,12 +94,11 @@ class Run:
         joining = [*lasgd, f"--join={invitation}", "--", *command]
         if not is_visit:
             return [main, *(self._start_machine(index, joining) for index in range(1, len(speeds)))]
-        # The helper is started so early that it takes its first step at about 30 %.
-        start_up_batches = (
-            (alone["command_seconds"] - alone["seconds"]) * alone["batches"] / alone["seconds"]
-        )
-        main.wait_until(lambda: len(_read_log(main)) >= 0.3 * alone["batches"] - start_up_batches)
-        helper = self._start_machine(1, joining)
+        # Loading takes as long as a third of the training, so the helper does that in advance.
+        start_file = self._folder / "start"
+        helper = self._start_machine(1, ["env", f"START_FILE={start_file}", *joining])
+        main.wait_until(lambda: len(_read_log(main)) >= 0.3 * alone["batches"])
+        start_file.touch()
         main.wait_until(lambda: len(_read_log(main)) >= 0.7 * alone["batches"])
         helper.kill()
         return [main, helper]

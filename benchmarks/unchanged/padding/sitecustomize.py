@@ -4,7 +4,8 @@ has this folder on PYTHONPATH.
 A micro-batch lasts from the first forward call with gradients enabled until the end of the backward
 pass, which sleeps until samples x SAMPLE_MS have passed. Data loading, the optimizer and evaluation
 are not padded. If MICRO_BATCH_LOG names a file, each micro-batch appends "start end samples" to it,
-with the times of `time.time()`. Models under `torch.compile` are not supported.
+with the times of `time.time()`. If START_FILE names one, the first micro-batch waits until it
+exists. Models under `torch.compile` are not supported.
 """
 
 import functools
@@ -23,6 +24,7 @@ class Padding:
         self.torch = torch
         self.sample_s = float(os.environ.get("SAMPLE_MS", 0)) / 1000
         self.log_path = os.environ.get("MICRO_BATCH_LOG")
+        self.start_file = os.environ.get("START_FILE")
         self.is_in_forward = False
         self.started_at = 0.0
         self.samples = None  # None between micro-batches
@@ -57,6 +59,8 @@ class Padding:
         tensors = list(self.batched_tensors(inputs))
         if not tensors:
             return
+        while self.start_file and not os.path.exists(self.start_file):
+            time.sleep(0.05)
         # A detector's boxes have another first dimension than its images.
         samples = len(max(tensors, key=lambda tensor: tensor.ndim))
         # The same size continues the micro-batch, as a U-Net does after a text encoder. Another

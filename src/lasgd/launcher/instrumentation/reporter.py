@@ -17,6 +17,8 @@ VERDICT_STEPS = 40
 """The shared steps after which the speeds are known, and after which the parts have settled."""
 MIN_SPEEDUP = 1.1
 """Dividing batches is given up below this, which is about the error of its measurement."""
+SMALL_BATCH_NORM_SAMPLES = 24
+"""The user is told if BatchNorm gets fewer samples. Parts of 16 can cost 4 % of the result."""
 SILENCE_S = 45.0
 """If a helper has not been used or refused for this long, the user is told."""
 
@@ -91,6 +93,12 @@ class Reporter:
             if speedup < MIN_SPEEDUP:
                 return f"smaller batches are hardly faster: {times}. {advice}"
             message = f"{times}, so training is {speedup:.1f} times as fast"
+            part = generation.stage.batch_size / (1 + len(members))
+            if generation.stage.has_batch_norm and part < SMALL_BATCH_NORM_SAMPLES:
+                message += (
+                    f". BatchNorm now sees about {part:.0f} samples at a time, as it would under "
+                    "DDP. That can make the result several percent worse"
+                )
         elif self._settings.is_shortened:
             message = (
                 f"together the machines train on {1 / fraction:.2f} times this program's samples"

@@ -60,8 +60,10 @@ class Stage:
         self.layers = [layer for model in self.models for layer in model.modules()]
 
         self.batch_size = 0 if pass_ is None else pass_.batch_size
-        has_batch_norm = any(isinstance(each, _BatchNorm) and each.training for each in self.layers)
-        self.min_part = smallest_part(self.batch_size, has_batch_norm)
+        self.has_batch_norm = any(
+            isinstance(layer, _BatchNorm) and layer.training for layer in self.layers
+        )
+        self.min_part = smallest_part(self.batch_size, self.has_batch_norm)
         """The smallest part of a batch, or 0 if batches cannot be divided."""
 
     def _add_model(self, model: nn.Module, remaining: dict[int, Tensor]) -> None:

@@ -77,8 +77,8 @@ class LocalScaling(NamedTuple):
     """If False, the rank trains alone, with the user's hyperparameters."""
     is_by_shard: bool = False
     """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
-    keeps_betas: bool = False
-    """Whether Adam keeps the user's first moment, which is otherwise shortened."""
+    beta_exponent: float | None = None
+    """If it is given, Adam has the user's betas to this power, in place of the local ones."""
 
 
 class SpeedWeighting:

@@ -50,7 +50,7 @@ MIN_RANKS_FOR_MOMENTUM = 3
 SHORT_STEP_S = 1.0
 """With shorter steps, a small model is averaged as a whole in every fourth step, instead of a
 quarter in each. That is as often, and saves three quarters of the rounds' fixed costs."""
-WARMUP_STEPS = 100
+WARMUP_STEPS = 50
 """The learning rate of a shortened program rises to that of the joint batch within its first steps.
 Early gradients agree between the ranks, so a larger batch does not yet allow longer steps."""
 
@@ -95,7 +95,8 @@ class GenerationAveraging:
         self._optimizers = optimizers
         self._stepping = optimizers[0]
         self._weighting = SampleWeighting(group.world_size)
-        # The square-root rule for a larger batch. SGD gained nothing from a higher rate.
+        # The square-root rule for a larger batch (arXiv 2205.10287), which also changes the betas.
+        # SGD gained nothing from a higher rate.
         is_adam = all(rule_of(optimizer) is Rule.ADAM for optimizer in optimizers)
         self._lengthens_steps = settings.is_shortened and is_adam
 
@@ -254,7 +255,10 @@ class GenerationAveraging:
         if not self._communicator.has_begun:
             return LocalScaling(1, is_averaged=False)
         scaling = self._weighting.scaling(self._group.rank)
-        scaling = scaling._replace(keeps_betas=not self._context.algorithm.outer_momentum)
+        if not self._context.algorithm.outer_momentum:
+            # One step of a shortened program stands for several, so its moments must decay faster.
+            exponent = scaling.ranks if self._lengthens_steps else 1.0
+            scaling = scaling._replace(beta_exponent=exponent)
         if not self._lengthens_steps:
             return scaling
         steps = self._settings.first_step + self._weighting.main_steps

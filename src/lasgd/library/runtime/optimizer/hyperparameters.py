@@ -272,8 +272,8 @@ class HyperparameterOverride(RuntimeComponent):
         if rule_of(optimizer) is Rule.UNCHANGED and not scaling.is_by_shard:
             return {}
         values = self._local_values(optimizer, group, momentum)
-        if scaling.keeps_betas:
-            values.pop("betas", None)
+        if scaling.beta_exponent is not None and "betas" in values:
+            values["betas"] = tuple(beta**scaling.beta_exponent for beta in group["betas"])
         lr_scale = scaling.lr_scale
         if momentum and self._shortens_steps(scaling):
             lr_scale /= self.extra_gain()
