@@ -30,6 +30,9 @@ from lasgd.launcher.import_search import imports_package
         ),
         ({"main.py": "'''\nimport lasgd\n'''\nimport lasgd_notes"}, False),
         ({"main.py": "import helper", "helper.py": "import (\0"}, False),
+        ({"main.py": "import os  # lasgd\n# import lasgd"}, False),
+        ({"main.py": "import os; import lasgd"}, True),
+        ({"main.py": "from app import (\n    a,\n    b,\n)", "app/b.py": "import lasgd"}, True),
         ({}, False),
     ],
 )

@@ -83,7 +83,7 @@ class Ultralytics(Program):
         return TORCHVISION_PATH
 
     def environment(self, folders):
-        variables = {"YOLO_CONFIG_DIR": str(self.assets(folders)), "CPU_NMS": "1"}
+        variables = {"YOLO_CONFIG_DIR": str(self.assets(folders))}
         return super().environment(folders) | variables
 
     def train_command(self, folders, task, settings):
