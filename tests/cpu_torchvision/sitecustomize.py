@@ -6,7 +6,6 @@ at least declared. Classifiers and transforms use none of them. Detectors get a 
 suppression.
 """
 
-import os
 import sys
 
 

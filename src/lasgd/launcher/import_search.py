@@ -11,7 +11,7 @@ _DOCSTRING = re.compile(r"""("{3}|'{3}).*?\1""", re.DOTALL)
 _IMPORT = re.compile(
     r"(?:^|;)[ \t]*(?:from (\.*)([\w.]*) )?import (\([^)]*\)|[^#;\n]*)", re.MULTILINE
 )
-_NAME = re.compile(r"\w[\w.]*")
+_NAME = re.compile(r"[\w.]+|\*")
 
 
 def imports_package(script: Path, package: str, root: Path) -> bool:

@@ -89,13 +89,15 @@ def reseed(draws_own_batches: bool) -> None:
     random.seed()
     if not draws_own_batches:
         return
-    containers = gc.get_objects()
-    for value in itertools.chain(containers, gc.get_referents(*containers)):
-        kind = type(value)  # `isinstance` would make lazy objects load themselves
-        if kind in (torch.Generator, random.Random, np.random.RandomState):
-            value.seed()
-        elif kind is np.random.Generator:
-            value.bit_generator.state = type(value.bit_generator)().state
+    kinds = {torch.Generator, random.Random, np.random.RandomState, np.random.Generator}
+    objects = gc.get_objects()
+    objects += gc.get_referents(*objects)
+    # There are millions. `isinstance` would be slower, and make lazy objects load themselves.
+    for generator in [each for each in objects if type(each) in kinds]:
+        if type(generator) is np.random.Generator:
+            generator.bit_generator.state = type(generator.bit_generator)().state
+        else:
+            generator.seed()
 
 
 class Admission:
