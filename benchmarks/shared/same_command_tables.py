@@ -30,7 +30,6 @@ CONDITIONS = {
     "1+1/3": Condition((1, 1 / 3)),
     "1+1+1+1": Condition((1, 1, 1, 1), padding_factor=3.5),
     VISIT: Condition((1, 1)),  # the helper joins at 30 % and is killed at 70 %
-    "link-20": Condition((1, 1), link_steps=20),
     SLOW_LINK: Condition((1, 1), link_steps=400),
 }
 
@@ -72,17 +71,32 @@ class Comparison:
         return min(alone) <= self.mean("metric") <= max(alone)
 
     @property
+    def timed_seeds(self) -> list[str]:
+        """Those whose two runs have one commit. Others may come from different hosts."""
+        runs = self.entry["runs"]
+        return [
+            seed
+            for seed in self.seeds
+            if runs[self.condition][seed]["commit"] == runs[ALONE][seed]["commit"]
+        ] or self.seeds
+
+    def _mean_time(self, key: str, condition: str) -> float:
+        runs = self.entry["runs"][condition]
+        return statistics.fmean(runs[seed][key] for seed in self.timed_seeds)
+
+    @property
     def speedup(self) -> float:
-        return self._alone_s / self.mean("seconds")
+        return self._alone_s / self._mean_time("seconds", self.condition)
 
     @property
     def _padded_s(self) -> float:
         """The seconds of one machine's forward and backward passes, with this padding."""
-        return CONDITIONS[self.condition].padding_factor * self.mean("padded_seconds", ALONE)
+        return CONDITIONS[self.condition].padding_factor * self._mean_time("padded_seconds", ALONE)
 
     @property
     def _alone_s(self) -> float:
-        return self.mean("seconds", ALONE) - self.mean("padded_seconds", ALONE) + self._padded_s
+        unpadded_s = self._mean_time("seconds", ALONE) - self._mean_time("padded_seconds", ALONE)
+        return unpadded_s + self._padded_s
 
     @property
     def possible_speedup(self) -> float:
@@ -125,7 +139,7 @@ def _bars_of(each: Comparison) -> Iterator[Bar]:
         yield Bar(f"{name}: speed-up with the helper", each.mean("middle_speedup"), at_least=1.1)
     elif not each.entry["sample_ms"]:
         yield Bar(f"{name}: speed-up", each.speedup, at_least=MIN_UNPADDED_SPEEDUP)
-    elif not CONDITIONS[each.condition].link_steps:
+    else:
         reached = 100 * each.speedup / each.possible_speedup
         yield Bar(f"{name}: part of the possible speed-up", reached, at_least=90, unit=" %")
     if each.entry["is_divisible"]:
@@ -163,7 +177,7 @@ def summary_rows(results: Mapping[str, Result]) -> Iterator[list[str]]:
     columns = {"1+1": "two equal", "1+1/3": "the second at a third", "1+1+1+1": "four equal"}
     yield ["program", "metric", "one machine", *columns.values()]
     figures = results["same_command"]["figures"]
-    for program, entry in figures.items():
+    for program, entry in sorted(figures.items(), key=lambda item: item[1]["title"].lower()):
         found = {each.condition: each for each in comparisons({program: entry})}
         cells = [
             f"{found[key].mean('metric'):.4g}, **{found[key].speedup:.1f} times as fast**"

@@ -41,7 +41,7 @@ PROGRAMS: dict[str, Program] = {
             batch_size=64,
             sample_ms=3,
             trained_bytes=4 * 106_274,
-            more_conditions=("visit", "link-20", "link-400"),
+            more_conditions=("visit", "link-400"),
         ),
         vision.UltralyticsClassification(
             name="ultralytics-classify",

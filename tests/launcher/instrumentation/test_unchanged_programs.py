@@ -549,6 +549,14 @@ while not os.path.exists("../stop"):
     machines.wait_succeeded()
 
 
+@slow
+def test_the_user_is_told_if_batch_norm_gets_few_samples(machines):
+    first, _ = machines.start_pair(f"model.insert(1, nn.BatchNorm1d(8)); {UNTIL_STOPPED}")
+    wait_output(first, "BatchNorm now sees about 8 samples")
+    machines.stop()
+    machines.wait_succeeded()
+
+
 # Whole batches
 
 
@@ -582,6 +590,7 @@ for batch in itertools.chain.from_iterable(itertools.repeat(loader)):
     optimizer.step()
     optimizer.zero_grad()
     note(weight=weight.item(), size=len(batch[0]), lr=optimizer.param_groups[0]["lr"])
+    note(moment=optimizer.state[weight]["exp_avg_sq"].item())
     if os.path.exists("../stop"):
         break
 """
@@ -592,6 +601,9 @@ for batch in itertools.chain.from_iterable(itertools.repeat(loader)):
     machines.wait_succeeded()
     weights = machines.values("a", "weight")
     assert 1.5 < (weights[-21] - weights[-1]) / 20 < 2.2  # 2^(1/2) x 2^(3/8)
+    # The second moment approaches 1 at the rate of beta2, which should be squared.
+    *_, before, after = machines.values("a", "moment")
+    assert 0.9975 < (1 - after) / (1 - before) < 0.9985
     assert set(machines.values("a", "size")) == {16} and set(machines.values("a", "lr")) == {1.0}
 
 
