@@ -18,7 +18,7 @@ VERDICT_STEPS = 40
 MIN_SPEEDUP = 1.1
 """Dividing batches is given up below this, which is about the error of its measurement."""
 SMALL_BATCH_NORM_SAMPLES = 24
-"""The user is told if BatchNorm gets fewer samples. Parts of 16 can cost 4 % of the result."""
+"""The user is told if BatchNorm gets fewer samples. See docs/results/unchanged.md."""
 SILENCE_S = 45.0
 """If a helper has not been used or refused for this long, the user is told."""
 
