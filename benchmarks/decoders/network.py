@@ -6,11 +6,11 @@ No input reaches a socket.
 from __future__ import annotations
 
 import base64
+import binascii
 import contextlib
 import math
 import re
 import time
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -296,7 +296,7 @@ def lighthouse_replies() -> Process:
 
     with (
         mock.patch.object(
-            lighthouse_client, "create_messenger", return_value=SimpleNamespace(contact=OWN)
+            lighthouse_client, "create_messenger", return_value=mock.Mock(contact=OWN)
         ),
         mock.patch.object(lighthouse_client.LighthouseRendezvous, "_send_heartbeats"),
     ):
@@ -338,17 +338,17 @@ def lighthouse_reply_seeds() -> list[bytes]:
 def invitations() -> Process:
     """One message is an invitation.
 
-    Two are its version and its content, to which the right checksum is added.
+    A second one is its content, to which the right checksum is added.
     """
 
     def process(data: bytes) -> None:
         text, *contents = messages_of(data)
         for content in contents[:1]:
-            text += b"-" + base64.b32encode(zlib.crc32(content).to_bytes(4) + content).rstrip(b"=")
+            checksum = binascii.crc_hqx(content, 0xFFFF).to_bytes(2)
+            text = base64.b32encode(content + checksum).rstrip(b"=")
         # the prefix rules out existing files
         invitation = Invitation.read("lasgd-" + text.decode(errors="replace"))
         assert_usable(invitation.address)
-        assert_printable(invitation.version)
         assert "\0" not in invitation.secret.environment()["LASGD_SECRET"]
 
     yield process
@@ -358,8 +358,8 @@ def invitation_seeds() -> list[bytes]:
     complete = Invitation(OWN.address, SECRET).encode().removeprefix("lasgd-").encode()
     return [
         complete,
-        sequence(1, b"[fd00::1]:1 a passphrase with spaces"),
-        sequence(1, b"a.example:80 " + b"x" * 16),
+        sequence(1, b"\x01\x01a passphrase with spaces\0[fd00::1]:1"),
+        sequence(1, b"\x01\x10" + b"x" * 16 + b"a.example:80"),
     ]
 
 

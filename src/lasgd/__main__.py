@@ -8,6 +8,7 @@ if __name__ == "__main__" and sys.path[0] == os.getcwd():
     # the package. This must happen before the imports below.
     sys.path.pop(0)
 
+import re
 import signal
 
 from lasgd.library.common.errors import ConfigurationError
@@ -24,6 +25,7 @@ def main() -> int:
     # to clean up uses `raise_on_sigint` to get KeyboardInterrupt back.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    _hide_invitation()
     signals.receive_signals()
     terminal.use_utf8_output()
     host.raise_open_file_limit()
@@ -45,6 +47,23 @@ def main() -> int:
     from lasgd.commands import app
 
     return app.main()
+
+
+def _hide_invitation() -> None:
+    """Starts this process anew with the invitation in its environment, instead of its arguments.
+
+    Every user of a machine can list the arguments of its processes.
+    """
+    words = sys.orig_argv
+    for index, word in enumerate(words):
+        invitation = re.fullmatch(r"(--join=)?(lasgd-[A-Z2-7]{40,})", word)
+        is_script = word.endswith(".py") and index > len(words) - len(sys.argv)
+        if word == "--" or is_script:  # what follows is the program's
+            return
+        if invitation and (invitation[1] or words[index - 1] == "--join"):
+            begin = index if invitation[1] else index - 1
+            arguments = [*words[1:begin], *words[index + 1 :]]
+            host.restart_python(arguments, {"LASGD_INVITATION": invitation[2]})
 
 
 if __name__ == "__main__":

@@ -5,29 +5,34 @@ No rank is started.
 
 from __future__ import annotations
 
+import io
+import os
 import socket
+import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from lasgd.commands.app import main
 from lasgd.commands.run import build_parser
+from lasgd.launcher.helper_registry import HelperRegistry
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
-from lasgd.launcher.program_launcher import ProgramLauncher
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.common.protocol import PROTOCOL_VERSION
+from lasgd.library.communication.network.proxy import PROXIED_ADDRESS
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.system import private_files
 from lasgd.library.system.terminal import quote_command
 from ports import free_port
 
-SECRET = Secret("0123456789abcdef" * 4)
+SECRET = Secret("0123456789abcdef" * 2)
 TEXT = Invitation("127.0.0.1:9", SECRET).encode()
 
 
@@ -35,6 +40,8 @@ TEXT = Invitation("127.0.0.1:9", SECRET).encode()
 def machine(monkeypatch, tmp_path):
     for name in ("LASGD_SECRET", "LASGD_SECRET_FILE", "LASGD_INVITATION"):
         monkeypatch.delenv(name, raising=False)
+    for name in ("all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY", PROXIED_ADDRESS):
+        monkeypatch.setenv(name, "")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr("lasgd.launcher.invitation.STARTUP_RETRIES", 0)
     monkeypatch.chdir(tmp_path)
@@ -68,9 +75,48 @@ def test_an_invitation_is_read_back_from_text_from_wrapped_lines_and_from_a_file
     invitation = Invitation(address, secret)
     text = invitation.encode()
     (tmp_path / "file").write_text(f"{text}\r\n")
-    assert [Invitation.read(each) for each in (text, f"{text[:50]}\n {text[50:]}", "file")] == [
-        invitation
-    ] * 3
+    assert [
+        Invitation.read(each) for each in (text, f"{text[:30]}\n {text[30:].lower()}", "file")
+    ] == [invitation] * 3
+
+
+def test_an_invitation_to_an_ipv4_address_has_at_most_50_characters_and_128_random_bits():
+    secrets = [Secret.generate() for _ in range(40)]
+    numbers = [int(secret.environment()["LASGD_SECRET"], 16) for secret in secrets]
+    assert max(numbers).bit_length() == 128
+    for secret in secrets:
+        invitation = Invitation("255.255.255.255:65535", secret, system="wsl_mirrored")
+        assert len(invitation.encode()) <= 50 and Invitation.read(invitation.encode()) == invitation
+
+
+@pytest.mark.parametrize("options", ["--join --", "--join -"])
+def test_without_a_value_the_invitation_is_read_from_the_input(capsys, monkeypatch, options):
+    monkeypatch.setattr(sys, "stdin", io.StringIO(f"{TEXT}\n"))
+    assert "127.0.0.1:9" in refusal(capsys, "run", *options.split(), "train.py")
+
+
+@pytest.mark.linux
+def test_an_invitation_does_not_stay_in_the_list_of_processes():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        text = Invitation(f"127.0.0.1:{server.getsockname()[1]}", SECRET).encode()
+        words = [sys.executable, "-m", "lasgd", "run", "--join", text, "train.py"]
+        with subprocess.Popen(words) as process, ExitStack() as stack:
+            stack.callback(process.kill)
+            server.settimeout(60)
+            with server.accept()[0]:
+                assert psutil.Process(process.pid).cmdline() == [*words[:4], "train.py"]
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("option", ["--join", "--invitation-file"])
+def test_the_invitation_file_of_another_user_is_refused(capsys, monkeypatch, tmp_path, option):
+    private_files.write(tmp_path / "file", TEXT)
+    if os.getuid() == 0:
+        os.chown(tmp_path / "file", 12345, -1)
+    else:
+        monkeypatch.setattr(os, "getuid", lambda: 12345)
+        monkeypatch.setattr("lasgd.launcher.lighthouse.private_folder", lambda: tmp_path)
+    assert "belongs to another user" in refusal(capsys, "run", option, "file", "train.py")
 
 
 def test_every_truncation_and_every_changed_character_is_noticed():
@@ -87,25 +133,27 @@ def test_every_truncation_and_every_changed_character_is_noticed():
         (f"run --join {TEXT[:-5]} train.py", "incomplete or mistyped"),
         (f"train --join {TEXT[:-5]}", "incomplete or mistyped"),
         (
-            f"run --join {TEXT.replace(str(PROTOCOL_VERSION), '0.1.0', 1)} train.py",
-            "version 0.1.0 of the lasgd protocol",
+            f"run --join {Invitation('127.0.0.1:9', SECRET, version=200).encode()} train.py",
+            "version 200 of the lasgd protocol",
         ),
+        (f"run --join lasgd-15+linux-{TEXT[6:]} train.py", "older version"),
+        ("run --wait nan train.py", "--wait should be"),
         (
             f"run --join {TEXT} train.py",
-            "no lighthouse can be reached at 127.0.0.1:9 (Connection refused)",
+            "the first machine cannot be reached at 127.0.0.1:9 (Connection refused)",
         ),
         (f"run train.py --join {TEXT}", "belongs before the script"),
         (f"run {TEXT} train.py", "belongs before the script"),
         (f"train {TEXT}", "INVITATION"),
         ("run --join= train.py", "incomplete or mistyped"),
-        ("run --join . train.py", "--join: cannot read .: "),
+        ("run --join . train.py", "--join: . cannot be read: "),
         ("run --join 127.0.0.1:9 train.py", "set LASGD_SECRET"),
         ("run trian.py", "there is no file trian.py"),
         ("run", "the command is missing"),
         ("run --ranks 0 train.py", "at least 1"),
         ("run --address http://x train.py", "HOST or HOST:PORT"),
         ("run --host 192.0.2.1 train.py", "Check --host"),
-        ("run --invitation-file train.py train.py", "--invitation-file: train.py"),
+        ("run --invitation-file train.py train.py", "choose another --invitation-file"),
     ],
     ids=lambda value: value[-30:],
 )
@@ -141,7 +189,7 @@ def test_a_machine_waits_briefly_for_a_lighthouse_that_starts_at_the_same_time(m
 def test_a_port_on_which_nothing_answers_is_no_lighthouse():
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        pytest.raises(PeerError, match="no lighthouse answers"),
+        pytest.raises(PeerError, match="no run answers"),
     ):
         Invitation(f"127.0.0.1:{silent.getsockname()[1]}", SECRET).wait_checked(timeout_s=0.1)
 
@@ -153,19 +201,17 @@ def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has
     monkeypatch.setattr(
         "lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999
     )
-    with host() as lighthouse:
-        with monkeypatch.context() as patch:
-            patch.setattr("lasgd.launcher.program_launcher.PROTOCOL_VERSION", 999)
-            first_machine = ProgramLauncher(lighthouse.local, tmp_path, is_first=True)
-        first_machine._store.client.close()
+    monkeypatch.setattr("lasgd.launcher.helper_registry.PROTOCOL_VERSION", 999)
+    options_of_host = LighthouseOptions(host="127.0.0.1", port=0)
+    with Lighthouse(options_of_host, "", services=[HelperRegistry("first", 1)]) as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
         assert "has version 999 of the lasgd protocol, but this machine has" in refusal(
             capsys, "run", *options, "train.py"
         )
 
 
-def forward(listener: socket.socket, port: int, delay_s: float) -> None:
-    """Forwards the connections of `listener` to a loopback port with a delay, until closed."""
+def connect(client: socket.socket, port: int, delay_s: float) -> None:
+    """Forwards a connection to a loopback port with a delay, in the background."""
 
     def copy(source: socket.socket, target: socket.socket) -> None:
         with source, suppress(OSError):
@@ -174,11 +220,60 @@ def forward(listener: socket.socket, port: int, delay_s: float) -> None:
                 target.sendall(data)
             target.shutdown(socket.SHUT_RDWR)
 
+    ends = client, socket.create_connection(("127.0.0.1", port))
+    for pair in (ends, ends[::-1]):
+        threading.Thread(target=copy, args=pair, daemon=True).start()
+
+
+def forward(listener: socket.socket, port: int, delay_s: float) -> None:
+    """Forwards the connections of `listener`, until it is closed."""
     with suppress(OSError):
         while True:
-            ends = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
-            for pair in (ends, ends[::-1]):
-                threading.Thread(target=copy, args=pair, daemon=True).start()
+            connect(listener.accept()[0], port, delay_s)
+
+
+def serve_socks(listener: socket.socket, ports: dict[bytes, int], requests: list[bytes]) -> None:
+    """Acts as a SOCKS5 proxy that knows only the hosts in `ports`, until `listener` is closed."""
+    with suppress(OSError):
+        while True:
+            client = listener.accept()[0]
+            client.recv(3)
+            client.sendall(b"\5\0")
+            requests.append(client.recv(300)[5:-2])
+            is_known = requests[-1] in ports
+            client.sendall(b"\5%c\0\1" % (0 if is_known else 2) + bytes(6))
+            if is_known:
+                connect(client, ports[requests[-1]], 0.0)
+            else:
+                client.close()
+
+
+@pytest.mark.linux  # ends `accept` with `shutdown`
+def test_a_machine_joins_through_the_proxy_in_all_proxy_and_names_one_that_fails(
+    capsys, monkeypatch
+):
+    requests: list[bytes] = []
+    with socket.create_server(("127.0.0.1", 0)) as proxy, host() as lighthouse:
+        ports = {b"first.invalid": parse_address(lighthouse.local.address)[1]}
+        threading.Thread(target=serve_socks, args=(proxy, ports, requests), daemon=True).start()
+        monkeypatch.setenv("ALL_PROXY", f"socks5://127.0.0.1:{proxy.getsockname()[1]}/")
+        invitation = lighthouse.local._replace(address="first.invalid:1")
+        invitation.wait_checked()
+        with closing(StoreClient(invitation.address, invitation.secret)) as client:
+            assert client.request("count", timeout_s=60) == [b"0"]
+        # The processes of the first machine connect directly.
+        with closing(StoreClient(lighthouse.local.address, invitation.secret)) as client:
+            client.request("count", timeout_s=60)
+        assert set(requests) == {b"first.invalid"}
+
+        assert "refuses to connect to 127.0.0.1:9" in refusal(capsys, "run", "--join", TEXT, "env")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        lighthouse.local.wait_checked()
+        proxy.shutdown(socket.SHUT_RDWR)
+    monkeypatch.setenv("no_proxy", "")
+    assert "which ALL_PROXY names, cannot be" in refusal(capsys, "run", "--join", TEXT, "env")
+    monkeypatch.setenv("ALL_PROXY", "socks5://user:password@127.0.0.1:1")
+    assert "without a user name" in refusal(capsys, "run", "--join", TEXT, "env")
 
 
 @pytest.mark.linux  # listens at 127.0.0.2, and ends `accept` with `shutdown`

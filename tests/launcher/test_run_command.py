@@ -218,8 +218,34 @@ def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_pat
     assert "it must call lasgd.attach" in command.err
 
 
+def test_a_script_that_closes_its_averaging_without_finishing_fails(run):
+    command = run("script.py", BEHAVIOR=TRAINING)
+    assert command.wait() == 1 and "Call averaging.finish()" in command.err
+
+
+PAUSE = """
+    if averaging.rank == 0 and step == 20:
+        __import__("ctypes").PyDLL(None).sleep(30)  # this holds the GIL
+        print("is the leader:", averaging.is_leader)
+        open("stop", "w").close()
+"""
+
+
+@pytest.mark.slow
+def test_a_rank_that_holds_the_gil_for_half_a_minute_stays_a_member(run, tmp_path):
+    loop = LOOP.replace("    optimizer.step()\n", "    optimizer.step()" + PAUSE)
+    (tmp_path / "loop.py").write_text(loop)
+    first = run("--machines 2 --invitation-file invitation loop.py first")
+    wait_output(first, "starting rank 0")
+    second = run("--join invitation loop.py second")
+    assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
+    assert "is the leader: True" in first.out and "was lost" not in first.out
+    assert "trained 0.0 with 2" in first.out and "trained 0.0 with 2" in second.out
+
+
 def test_the_processes_of_a_synchronous_node_share_a_group_and_are_replaced_together(run, tmp_path):
-    behavior = TRAINING + "os.environ['LASGD_RANK'] in '01' and time.sleep(600)"
+    behavior = TRAINING + "os.environ['LASGD_RANK'] in '01' and time.sleep(600); "
+    behavior += TRAINING.replace("training", "left")
     command = run("--within-node sync --ranks 2 script.py", BEHAVIOR=behavior)
     wait_until(
         lambda: (tmp_path / "starts").exists() and len(starts(tmp_path)) == 2, "both have started"

@@ -160,6 +160,9 @@ class VirtualMessenger:
     def add(self, contact: Contact) -> None:
         self._network.stream(self._network.messengers[contact.name].process, self.process)
 
+    def answer_echoes(self) -> None:
+        """Does nothing, because a virtual process has no GIL."""
+
     def limit_queueing(self, name: str, max_s: float) -> None:
         """Does nothing, because streams do not share their bandwidth."""
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from rich.text import Text
@@ -11,13 +11,13 @@ from rich.text import Text
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.processes.escaping_console import EscapingConsole
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.launcher.processes.safe_output import print_error, print_line
 
 HELP = (
-    "Check this host and its devices, or its links to a run.\n\nWithout arguments, it checks this "
-    "host, trains on its GPUs or its CPU, and prints a report for an issue. With --join, it "
-    "measures the route, rate and round trip to each rank of a run instead, also through NAT, or "
-    "names the likely cause if it cannot connect. The exit code is 0 if no check fails."
+    "Say whether this machine can train, or can join a run.\n\nNo run needs this check first. "
+    "Without arguments, it checks this machine, trains on its GPUs or its CPU, and prints a report "
+    "for an issue. With --join, it measures the connection to a run instead, or names the likely "
+    "cause if there is none. The exit code is 0 unless something prevents a run."
 )
 
 
@@ -32,42 +32,50 @@ def doctor(
 
     Args:
         join: The invitation of a run, or a file that holds it. Default: LASGD_INVITATION.
-        address: HOST:PORT of that run's lighthouse, if this host reaches it at another address than
-            the invitation's.
+        address: HOST:PORT of that run's first machine, if this one reaches it at another address
+            than the invitation's.
         out: Folder whose disk is checked.
         skip_devices: Do not train on this host's devices, which takes about a minute. --join
             implies it.
     """
     invitation = Invitation.given(join, address)
     host_results = check_host(out)
-    is_healthy = print_results(host_results)
-    # A run in progress may need the devices.
-    if not skip_devices and invitation is None:
-        is_healthy &= _print_device_checks(host_results)
-    if invitation is not None:
+    other_results = []
+    if invitation is not None:  # the run may need the devices, so they are not checked
         from lasgd.commands.diagnostics.run_checks import check_invitation
 
-        print_line(f"\nbetween this host and the run at {invitation.address}")
-        is_healthy &= print_results(check_invitation(invitation))
+        other_results = list(check_invitation(invitation))
+    elif not skip_devices:
+        from lasgd.commands.diagnostics.device_processes import check_devices
+
+        if sys.stderr is not None and sys.stderr.isatty():
+            print_error("Training a small model on each kind of device, for about a minute...")
+        other_results = list(check_devices())
+
+    results = [*host_results, *other_results]
+    task = "train" if invitation is None else f"join the run at {invitation.address}"
+    print_line(f"{_verdict(results, task)}\n")
+    is_healthy = print_results(results)
+    if invitation is None and not skip_devices:
+        from lasgd.commands.diagnostics.issue_report import format_report
+
+        print_line("\nthe report for an issue, without names, addresses or folders:\n")
+        for line in format_report(host_results, other_results).splitlines():
+            print_line(line)
     return 0 if is_healthy else 1
 
 
-def _print_device_checks(host_results: list[DiagnosticResult]) -> bool:
-    """Checks the devices, and prints a report of all results. Returns True if none has failed."""
-    from lasgd.commands.diagnostics.device_processes import check_devices
-    from lasgd.commands.diagnostics.issue_report import format_report
-
-    print_line("\ntraining on each kind of device beside a CPU, which takes about a minute")
-    printed, reported = itertools.tee(check_devices())
-    is_healthy = print_results(printed)
-    print_line("\nthe report for an issue, without names, addresses or folders:\n")
-    for line in format_report(host_results, list(reported)).splitlines():
-        print_line(line)
-    return is_healthy
+def _verdict(results: Sequence[DiagnosticResult], task: str) -> str:
+    for result in results:
+        if result.is_error:
+            return f"This machine cannot {task}: {result.detail}. {result.remedy}"
+    if any(result.remedy for result in results):
+        return f"This machine can {task}. The notes below may matter for some programs."
+    return f"This machine can {task}."
 
 
 def print_results(results: Iterable[DiagnosticResult]) -> bool:
-    """Prints each check result as it arrives. Returns True if none is an error."""
+    """Prints each check result. Returns True if none is an error."""
     console = EscapingConsole(highlight=False)
     is_healthy = True
     for result in results:

@@ -11,20 +11,28 @@ import re
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
 from lasgd.launcher.gpus import visible_gpus
-from lasgd.launcher.instrumentation.settings import ProgramSettings
-from lasgd.launcher.invitation import INVITATION, Invitation
+from lasgd.launcher.helper_machine import DEFAULT_WAIT_S, HelperMachine
+from lasgd.launcher.helper_registry import HelperRegistry
+from lasgd.launcher.instrumentation.settings import MAX_WAIT_S, STARTUP_S, ProgramSettings
+from lasgd.launcher.invitation import INVITATION, PROMPT, Invitation
 from lasgd.launcher.lighthouse import ANNOUNCE_AFTER_S, Lighthouse, LighthouseOptions
 from lasgd.launcher.local_ranks import RankLauncher
+from lasgd.launcher.main_machine import run_main_program
+from lasgd.launcher.processes import notices
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
 from lasgd.launcher.program_command import ProgramCommand
-from lasgd.launcher.program_launcher import ProgramLauncher
+from lasgd.launcher.program_processes import ProgramProcesses
 from lasgd.library.common.errors import ConfigurationError, LasgdError, format_ranks
+from lasgd.library.common.protocol import MAX_SECONDS
+from lasgd.library.common.rank_state_file import QUIET
+from lasgd.library.system.host import host_name
 from lasgd.library.system.terminal import portable_path, quote_command
 
 HELP = (
@@ -51,6 +59,7 @@ def build_parser() -> argparse.ArgumentParser:
     usage = "lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
     parser = _Parser("lasgd run", usage, HELP, allow_abbrev=False)
     _add_common_options(parser)
+    _add_helper_options(parser)
     _add_attach_options(parser)
     _add_first_machine_options(parser)
     return parser
@@ -67,8 +76,11 @@ def _add_common_options(parser: argparse.ArgumentParser) -> None:
     add("-m", "--module", action="store_true", help="Run COMMAND as a module, like `python -m`.")
     add(
         "--join",
+        nargs="?",
+        const=PROMPT,
         metavar="INVITATION",
-        help="Invitation, or a file that holds it. Default: $LASGD_INVITATION.",
+        help="Invitation, or a file that holds it. `--join -- COMMAND` asks for it. Default: "
+        "$LASGD_INVITATION.",
     )
     add(
         "--ranks",
@@ -76,6 +88,24 @@ def _add_common_options(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="N",
         help="Processes to start. Default: one per GPU, or 1.",
+    )
+    add("--verbose", action="store_true", help="Also print how the machines are averaged.")
+
+
+def _add_helper_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("options of a helper").add_argument
+    add(
+        "--allow-differences",
+        action="store_true",
+        help="Help although the command, the code or the augmentation differs from the first "
+        "machine's.",
+    )
+    add(
+        "--wait",
+        type=float,
+        default=DEFAULT_WAIT_S,
+        metavar="SECONDS",
+        help=f"Time to wait for the return of a lost first machine. Default: {DEFAULT_WAIT_S:g}.",
     )
 
 
@@ -163,38 +193,57 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
     gpus = visible_gpus()
     count = options.ranks or max(1, len(gpus))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
-    lighthouse = invitation or stack.enter_context(_start_lighthouse(options, words))
+    _set_variable(stack, QUIET, "" if options.verbose else "1")
 
     # A single process sees all GPUs, as without lasgd. Those of a node choose theirs by LOCAL_RANK.
     devices: list[Mapping[str, str]] = [{}] * count
     if gpus and options.within_node != "sync" and (calls_attach or count > 1):
         devices = [gpus[index % len(gpus)] for index in range(count)]
     if calls_attach:
+        lighthouse = invitation or stack.enter_context(_start_lighthouse(options, words))
         return _run_ranks(options, command, lighthouse, devices, folder, stack)
-    return _run_unchanged(options, command, lighthouse, devices, folder)
+    exit_code = _run_unchanged(options, command, invitation, devices, folder, stack)
+    notices.record("exit", str(exit_code))
+    return exit_code
+
+
+def _set_variable(stack: ExitStack, name: str, value: str) -> None:
+    """Sets an environment variable for this process and its children, until `stack` is closed."""
+    os.environ[name] = value
+    stack.callback(os.environ.pop, name, None)
 
 
 def _run_unchanged(
     options: argparse.Namespace,
     command: ProgramCommand,
-    lighthouse: Invitation | Lighthouse,
+    invitation: Invitation | None,
     devices: Sequence[Mapping[str, str]],
     folder: Path,
+    stack: ExitStack,
 ) -> int:
-    """Runs the main program or helpers."""
-    is_first = isinstance(lighthouse, Lighthouse)
-    invitation = lighthouse.local if is_first else lighthouse
-    launcher = ProgramLauncher(invitation, folder, is_first)
+    """Runs helpers for the run of `invitation`, or else the main program."""
     settings = ProgramSettings(
-        lighthouse=invitation.address,
-        seed=launcher.seed,
-        machine=os.urandom(8).hex(),
+        command=list(map(portable_path, command.words)),
         machines=options.machines or 1,
         keeps_batches_whole=options.whole_batches,
         is_shortened=options.shortened,
+        allows_differences=options.allow_differences,
     )
-    exit_code = launcher.run(command, settings, devices)
-    if is_first and exit_code == 0:
+    if invitation is not None:
+        machine = stack.enter_context(closing(HelperMachine(invitation, options.wait)))
+        _set_variable(stack, notices.LOG_VARIABLE, str(notices.start_log()))
+        processes = ProgramProcesses(command, devices, invitation.secret, folder)
+        return machine.run(processes, replace(settings, lighthouse=invitation.address))
+
+    # A shortened program that begins without its helpers loses training, not only time.
+    registry = HelperRegistry(host_name(), MAX_WAIT_S if options.shortened else STARTUP_S)
+    lighthouse = stack.enter_context(_start_lighthouse(options, command.words, registry))
+    _set_variable(stack, notices.LOG_VARIABLE, str(notices.start_log()))
+    address, secret, *_ = lighthouse.local
+    settings = replace(settings, lighthouse=address, seed=registry.seed, machine=registry.name)
+    processes = ProgramProcesses(command, devices, secret, folder)
+    exit_code = run_main_program(processes, settings, registry)
+    if exit_code == 0:
         lighthouse.retire_invitation()
     return exit_code
 
@@ -232,13 +281,17 @@ def _run_ranks(
 def _check_options(options: argparse.Namespace, calls_attach: bool) -> None:
     if (options.ranks is not None and options.ranks < 1) or (options.max_restarts or 0) < 0:
         raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
+    if not 0 <= options.wait <= MAX_SECONDS:
+        raise ConfigurationError(f"--wait should be a number of seconds, got {options.wait:g}")
     if calls_attach and (options.whole_batches or options.shortened):
         raise ConfigurationError(
             "--whole-batches and --shortened are for programs that do not call lasgd.attach"
         )
 
 
-def _start_lighthouse(options: argparse.Namespace, words: Sequence[str]) -> Lighthouse:
+def _start_lighthouse(
+    options: argparse.Namespace, words: Sequence[str], *services: HelperRegistry
+) -> Lighthouse:
     given = {}
     for name in vars(LighthouseOptions()):
         value = getattr(options, name)
@@ -256,7 +309,7 @@ def _start_lighthouse(options: argparse.Namespace, words: Sequence[str]) -> Ligh
         prefix.append("--")
     arguments = quote_command([*prefix, *map(portable_path, words)])
     template = f"lasgd run --join {{}} {arguments}"
-    return Lighthouse(LighthouseOptions(**given), template, words[0])
+    return Lighthouse(LighthouseOptions(**given), template, words[0], services=services)
 
 
 def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:

@@ -1,4 +1,4 @@
-"""The `lasgd watch` command, which displays the live progress of a run from its run folder."""
+"""The `lasgd watch` command, which displays the live progress of a run."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from json import dumps
 from pathlib import Path
 from typing import Any
 
+from lasgd.commands.program_display import watch_program
+from lasgd.launcher.processes.notices import list_logs
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.run_folder.records import as_json
@@ -15,10 +17,11 @@ from lasgd.library.run_folder.status import RunStatus, newest_run, read_status
 from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay, print_summary, show_status
 
 HELP = (
-    "Monitor a training run: its progress, its loss and the state of each rank.\n\nWorks for "
-    "`lasgd train` and for your own loop with lasgd.attach(run=...). It only reads the run folder, "
-    "so you can start and stop it at any time. It exits when the run ends, with code 0 if the run "
-    "finished and 1 otherwise."
+    "Monitor a training run.\n\nFor an unchanged program under `lasgd run`, it shows who has "
+    "joined or left, each machine's share and the speed-up. For `lasgd train` and for your own "
+    "loop with lasgd.attach(run=...), it shows the progress, the loss and the state of each rank. "
+    "It only reads files, so you can start and stop it at any time. It exits when the run ends, "
+    "with code 0 if the run finished and 1 otherwise."
 )
 
 
@@ -26,9 +29,12 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
     """Runs `lasgd watch` and returns its exit code.
 
     Args:
-        run: The run folder. Default: the newest one in runs/.
+        run: The run folder. Default: the newest one in runs/, or this user's newest `lasgd run`.
         json: Print the current state once, as a JSON object.
     """
+    log = None if run else _newer_log(Path("runs"))
+    if log is not None:
+        return watch_program(log, json)
     folder = run or newest_run(Path("runs"))
     if json:
         print_line(_format_json(folder, read_status(folder)))
@@ -42,6 +48,15 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
             f"the run in {folder} has stopped: all its processes exited without recording a reason"
         )
     return 0 if current.status == "finished" else 1
+
+
+def _newer_log(runs: Path) -> Path | None:
+    """Returns the log of an unchanged program, unless a folder in `runs` has been written since."""
+    logs = list_logs()
+    times_s = [path.stat().st_mtime for path in runs.glob("*/*") if path.is_file()]
+    if logs and logs[-1].stat().st_mtime > max(times_s, default=0.0):
+        return logs[-1]
+    return None
 
 
 def _wait_end(folder: Path) -> RunStatus:

@@ -8,7 +8,8 @@ Read the modules in this order:
 3. `local_ranks` and `rank_outcomes`: starting and replacing ranks, and the exit code.
 4. `machine_link` and `machine_registry`: how all launchers learn the outcome of the run.
 
-Those are for programs that call `attach`. `program_launcher` starts an unchanged program instead,
-which `instrumentation` makes the main program or a helper. `processes` manages child processes, and
-`ray` starts ranks with Ray Train.
+Those are for programs that call `attach`. An unchanged program is started by `program_processes`,
+and `instrumentation` makes it the main program or a helper. `main_machine` and `helper_machine` are
+the launchers around it, which meet in `helper_registry`. `processes` manages child processes and
+their output, and `ray` starts ranks with Ray Train.
 """

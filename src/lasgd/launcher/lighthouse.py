@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,12 +29,13 @@ from lasgd.library.communication.network.interfaces import (
     local_address,
 )
 from lasgd.library.communication.network.secret import Secret, private_folder
-from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.network.store_server import StoreServer, StoreService
 from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     MembershipService,
 )
 from lasgd.library.system import private_files
+from lasgd.library.system.host import host_name
 from lasgd.library.system.terminal import quote_command
 
 POLL_INTERVAL_S = 0.2
@@ -72,11 +74,19 @@ class Lighthouse(contextlib.AbstractContextManager):
     A restart reads the secret and port from the invitation file.
     """
 
-    def __init__(self, options: LighthouseOptions, command: str, name: str = "", ranks: int = 1):
+    def __init__(
+        self,
+        options: LighthouseOptions,
+        command: str,
+        name: str = "",
+        ranks: int = 1,
+        services: Sequence[StoreService] = (),
+    ):
         """Starts the server, and prints `command`, in which "{}" stands for the invitation.
 
         The working directory, `name` and the port identify the run. Its start waits for at least
-        `ranks` ranks. An empty `command` is not printed. Raises ConfigurationError.
+        `ranks` ranks. An empty `command` is not printed. The server also hosts `services`. Raises
+        ConfigurationError.
         """
         announced = _ANNOUNCED_ADDRESS.fullmatch(options.address or "")
         if announced is None:
@@ -92,13 +102,14 @@ class Lighthouse(contextlib.AbstractContextManager):
         self._file = options.invitation_file or folder / f"invitation-{key}"
         self._marker = folder / f"serving-{key}"  # exists while ranks depend on this lighthouse
         self._status = ""  # the line that `report` has printed last
+        self._members: tuple[int, ...] = ()  # of that line
         self._reported_failures: set[str] = set()  # by the name of the machine
 
         # After a restart, the other machines still use the secret and port of the old invitation.
         stored = None
         port = options.port
         if self._file.exists():
-            stored = Invitation.read(str(self._file), "--invitation-file")
+            stored = _read_stored(self._file)
             port = port or sockets.parse_address(stored.address)[1]
         if supplied:
             secret = supplied
@@ -125,7 +136,8 @@ class Lighthouse(contextlib.AbstractContextManager):
                 ranks, is_new=is_new, machines=options.machines, recovery_s=recovery_s
             )
             self.machines = MachineRegistry(self.service, options.machines)
-            self._server = StoreServer(host, port, secret, [self.service, self.machines], listener)
+            services = [self.service, self.machines, *services]
+            self._server = StoreServer(host, port, secret, services, listener)
 
     def __exit__(self, *_: object) -> None:
         self._server.close()
@@ -151,7 +163,24 @@ class Lighthouse(contextlib.AbstractContextManager):
         if status != self._status and not self.service.has_ended:
             self._status = status
             self._mark(bool(members))
-            print_line(f"{time.strftime('%H:%M:%S')}  {status}")
+            changes = self._describe_changes(members)
+            self._members = members
+            print_line(f"{time.strftime('%H:%M:%S')}  {changes}{status}")
+
+    def _describe_changes(self, members: Sequence[int]) -> str:
+        """Returns which machines have joined and left since the latest line, and why."""
+        changes = []
+        for rank in sorted(set(members) ^ set(self._members)):
+            if rank in members:
+                event = "has joined"
+            elif rank in self.service.left:
+                event = "has left"
+            else:
+                event = "was lost, because it was killed or does not answer"
+            changes.append(f"{self.machines.hosts.get(rank, 'a machine')} (rank {rank}) {event}")
+        if not changes:
+            return ""
+        return f"{', '.join(changes)}. Training with "
 
     def _report_failures(self) -> None:
         for machine in self.machines.others:
@@ -159,7 +188,7 @@ class Lighthouse(contextlib.AbstractContextManager):
                 self._reported_failures.add(machine.name)
                 ranks = format_ranks(list(machine.exit_codes))
                 print_line(
-                    f"{time.strftime('%H:%M:%S')}  the machine of {ranks} has failed: "
+                    f"{time.strftime('%H:%M:%S')}  {machine.host} ({ranks}) has failed: "
                     f"{machine.failure}"
                 )
 
@@ -193,8 +222,7 @@ class Lighthouse(contextlib.AbstractContextManager):
                 if not has_announced and time.perf_counter() > announce_s:
                     has_announced = True
                     print_line(
-                        "the lighthouse keeps serving the other machines; Ctrl-C or SIGTERM stops "
-                        "it"
+                        "this command keeps serving the other machines; Ctrl-C or SIGTERM stops it"
                     )
                 time.sleep(POLL_INTERVAL_S)
         return ""
@@ -212,18 +240,18 @@ class Lighthouse(contextlib.AbstractContextManager):
         It includes the secret only on a terminal, which keeps it out of logs, and never one that
         the user has supplied.
         """
-        intro = "Run this on the other machines, with the same LASGD_SECRET:"
+        intro = "To add a machine, run this there with the same LASGD_SECRET:"
         argument = invitation.address
         if writes_file:
             self._write_file(invitation)
-            intro = "Copy this invitation file to the other machines, and run there:"
+            intro = "To add a machine, copy this invitation file to it, and run there:"
             argument = str(self._file)
             if sys.stdout is not None and sys.stdout.isatty() and Secret.from_environment() is None:
-                intro = "Run this on the other machines. Keep the invitation secret:"
+                intro = "To add a machine, run this there. Keep the invitation secret:"
                 argument = invitation.encode()
         if not command:
             return
-        print_line(f"The lighthouse is at {invitation.address}. {intro}")
+        print_line(f"This is {host_name()}, at {invitation.address}. {intro}")
         print_line(f"\n    {command.replace('{}', quote_command([argument]), 1)}\n")
         if invitation.system == WSL_NAT:
             print_error(
@@ -238,6 +266,18 @@ class Lighthouse(contextlib.AbstractContextManager):
             raise ConfigurationError(
                 f"cannot write the invitation to {self._file}: {error.strerror}"
             ) from error
+
+
+def _read_stored(path: Path) -> Invitation:
+    """Returns the invitation of an earlier start, unless another user may know its secret."""
+    try:
+        private_files.read(path, 1)
+        return Invitation.read(str(path))
+    except (OSError, ValueError, ConfigurationError):
+        raise ConfigurationError(
+            f"{path} belongs to another user, can be read by others, or holds no invitation of "
+            "this version. Delete it, or choose another --invitation-file"
+        ) from None
 
 
 def _listen(
@@ -264,7 +304,7 @@ def _listen(
             cause = str(error).rstrip(".")
             remedy = "Check --host and --port"
         raise ConfigurationError(
-            f"the lighthouse cannot listen on port {port} of {host}: {cause}. {remedy}"
+            f"this machine cannot listen on port {port} of {host}: {cause}. {remedy}"
         ) from error
 
     host, port = listener.getsockname()[:2]

@@ -16,6 +16,7 @@ from lasgd.library.common.signals import InterruptCounter
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.core.timeouts import LEADER_TIMEOUT_S
+from lasgd.library.system.host import host_name
 
 TRAINING_INTERVAL_S = 10.0
 """The time between unchanged reports during training, when links may be fully used."""
@@ -39,7 +40,7 @@ class MachineLink:
 
     def __init__(self, address: str, secret: Secret, name: str):
         """Starts the thread. `name` consists of 16 random hexadecimal digits."""
-        self.report = MachineReport(name)
+        self.report = MachineReport(name, host=host_name())
         self.status = RunStatus()
         """The latest reply."""
         self.problem: OSError | PeerError | None = None

@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from lasgd.library.common.errors import MalformedMessageError, escape_controls
-from lasgd.library.common.protocol import RandomId, Rank, decode, decode_text, encode
+from lasgd.library.common.protocol import Label, RandomId, Rank, decode, decode_text, encode
 from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
 from lasgd.library.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
@@ -38,7 +38,7 @@ MAX_MACHINES = 4096
 _Failure = Annotated[str, Meta(max_length=MAX_FAILURE_LENGTH)]
 _QuotedFailure = Annotated[str, Meta(max_length=2 * MAX_FAILURE_LENGTH)]
 _ExitCodes = Annotated[list[tuple[Rank, int | None]], Meta(max_length=MAX_RANKS)]
-_Report = tuple[RandomId, MachineState, _ExitCodes, _Failure, Rank | None]
+_Report = tuple[RandomId, MachineState, _ExitCodes, _Failure, Rank | None, Label]
 _Status = tuple[bool, bool, bool, _QuotedFailure, Ranks]
 
 
@@ -54,19 +54,19 @@ class MachineReport:
     failure: str = ""
     leader: int | None = None
     """The rank whose script is expected to save the model, if this machine has finished the run."""
+    host: str = "a machine"
 
     def encode(self) -> bytes:
         """Returns the argument of a request."""
         failure = escape_controls(self.failure)[:MAX_FAILURE_LENGTH]
-        return encode([self.name, self.state, list(self.exit_codes.items()), failure, self.leader])
+        exit_codes = list(self.exit_codes.items())
+        return encode([self.name, self.state, exit_codes, failure, self.leader, self.host])
 
     @staticmethod
     def decode(payload: bytes) -> MachineReport:
         """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
-        name, state, exit_codes, failure, leader = decode(
-            payload, "a launcher", "its report", schema=_Report
-        )
-        return MachineReport(name, state, dict(exit_codes), failure, leader)
+        name, state, exit_codes, *rest = decode(payload, "a launcher", "its report", schema=_Report)
+        return MachineReport(name, state, dict(exit_codes), *rest)
 
 
 @dataclass(frozen=True)
@@ -194,6 +194,8 @@ class MachineRegistry:
         self.status = RunStatus()
         self.others: tuple[MachineReport, ...] = ()
         """The latest reports of all machines except the host."""
+        self.hosts: dict[int, str] = {}
+        """The host name of every rank that a launcher has started."""
         self.is_needed = False
         """Whether another machine is still running, or waits for the outcome of the run."""
         self._host = ""  # see `set_host`
@@ -282,6 +284,7 @@ class MachineRegistry:
             failure=failure or "",
             host_ranks=self._running_host_ranks(),
         )
+        self.hosts = {rank: report.host for report in reports for rank in report.exit_codes}
         self.others = tuple(report for report in reports if report.name != self._host)
 
         # A connected launcher learns the outcome from the reply to its next report.

@@ -130,4 +130,11 @@ def judge_machine(
             "lasgd.attach"
         )
         return MachineResult("failed", 1, failure)
+    for rank in ranks:
+        if rank.state == "training" and rank.exit.code == 0 and stop_signal is None:
+            failure = (
+                f"the script of rank {rank.exit.rank} has ended without the final average. Call "
+                "averaging.finish() after training, or leave() to let other machines continue"
+            )
+            return MachineResult("failed", 1, failure)
     return MachineResult("left", 0)

@@ -18,6 +18,8 @@ from lasgd.library.system import host
 GUIDE = "docs/how-to/windows-and-mac.md"
 
 WSL_NAT = "wsl_nat"
+SYSTEMS = ("", "linux", "macos", "windows", WSL_NAT, "wsl_mirrored")
+"""The results of `own_system` that an invitation can carry, by their number."""
 WSL_NAT_REMEDY = (
     "Start another machine first, because a machine that joins needs no open port. Or put "
     "networkingMode=mirrored under [wsl2] in %UserProfile%\\.wslconfig, and run `wsl --shutdown`"
@@ -68,7 +70,7 @@ def explain(error: Exception, address: str, system: str) -> UnreachableError:
     symptom = getattr(error, "strerror", None) or error
     cause, remedy = _find_cause(error, address, system)
     return UnreachableError(
-        f"no lighthouse can be reached at {address} ({symptom}): {cause}", remedy
+        f"the first machine cannot be reached at {address} ({symptom}): {cause}", remedy
     )
 
 
@@ -83,8 +85,8 @@ def _find_cause(error: Exception, address: str, system: str) -> tuple[str, str]:
     if name == "localhost" or (ip_address is not None and ip_address.is_loopback):
         return (
             "that is a loopback address, which leads to this machine itself",
-            "If the run is on this machine, check that its command is still running. Otherwise "
-            "connect the first machine to the network, and start it without --host",
+            "Check that the run is still going on here, or else connect the first machine to the "
+            "network and start it without --host",
         )
     if isinstance(error, PermissionError):
         return (
@@ -97,8 +99,8 @@ def _find_cause(error: Exception, address: str, system: str) -> tuple[str, str]:
     open_port = _describe_opening(system, port)
     if isinstance(error, ConnectionRefusedError):
         return (
-            "that machine answers, but nothing listens on this port, or its firewall rejects it",
-            f"Check that the first machine's command is still running. If it is, {open_port}",
+            "the run of this invitation has ended, or a firewall rejects the connection",
+            f"Get the current invitation from the first machine, or {open_port}",
         )
     networks = local_networks()
     is_private = ip_address is not None and not ip_address.is_global

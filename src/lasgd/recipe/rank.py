@@ -317,7 +317,7 @@ class RankTrainingRun:
         try:
             group.wait_exchange("ready", b"", self.settings.start_timeout_s)
         except PeerError as error:
-            group.policy.on_lost_rank(error)
+            group.handle_failure(error)
         self.averaging.start()
 
     # Finishing

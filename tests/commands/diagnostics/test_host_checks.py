@@ -22,9 +22,10 @@ def test_each_thing_that_is_wrong_comes_with_one_sentence_of_what_to_do(monkeypa
     failure = {
         finding.topic: finding
         for finding in host_checks.check_host(tmp_path / "runs")
-        if finding.is_error
+        if finding.remedy
     }
     assert set(failure) >= {"network", "host name", "open files", "disk", "clock"}
+    assert [topic for topic, finding in failure.items() if finding.is_error] == ["network"]
     for finding in failure.values():
         assert finding.remedy.endswith(".") and finding.remedy.count(". ") == 0, finding
     assert "'wire9'" in failure["network"].detail

@@ -87,15 +87,17 @@ class Machines:
     def write(self, body: str) -> None:
         (self.folder / "program.py").write_text(SETUP + body)
 
-    def start(self, *words: str, options: str = "--machines 2", **environment: str) -> Command:
+    def start(
+        self, *words: str, options: str = "--machines 2", name: str = "", **environment: str
+    ) -> Command:
         """Starts the first machine with these `options`, or joins it."""
-        name = "abc"[len(self.commands)]
+        name = name or "abc"[len(self.commands)]
         (self.folder / name).mkdir(exist_ok=True)
         invitation = self.folder / "invitation"
         options = f"{options} --host 127.0.0.1 --port 0 --invitation-file"
-        if self.commands:
+        if name != "a":
             wait_until(invitation.exists, "the invitation")
-            options = "--join"
+            options = f"{environment.pop('OPTIONS', '')} --join"
         arguments = ["run", *options.split(), str(invitation), *(words or ["../program.py"])]
         environment |= {"XDG_CACHE_HOME": str(self.folder / "cache"), "MACHINE": name}
         command = Command(
@@ -172,6 +174,18 @@ def test_without_a_helper_the_program_computes_the_same_bits_and_keeps_its_exit_
     assert command.err == ""
 
 
+def test_the_end_says_that_no_time_was_saved_and_watch_shows_the_same(machines):
+    machines.write("epoch(itertools.islice(loader, 3))")
+    command = machines.start(options="")
+    assert command.wait() == 0
+    [line] = command.err.splitlines()
+    assert "No time was saved, because no other machine has helped. Join one" in line
+    cache = str(machines.folder / "cache")
+    watch = Command("watch", cwd=machines.folder, command=("-m", "lasgd"), XDG_CACHE_HOME=cache)
+    with running(watch):
+        assert watch.wait() == 0 and watch.out.strip().endswith(line.removeprefix("lasgd: "))
+
+
 @pytest.mark.parametrize(
     "loader",
     [
@@ -196,7 +210,7 @@ def test_two_machines_train_on_each_sample_once_in_the_steps_of_one(machines, lo
     machines.train(f"loader = {loader}; train(1); epoch(); epoch(); epoch(); note_loss()")
     assert_each_sample_once(machines)
     assert machines.values("a", "loss")[0] < 0.5  # it starts at 4
-    assert "helpers have trained on" in machines.errors
+    assert " is helping" in machines.errors
 
 
 @slow
@@ -432,17 +446,39 @@ for half in range(2):
 @smoke
 @pytest.mark.parametrize(
     ("ending", "code", "message"),
-    [("sys.exit(3)", 3, "failed with exit code 3"), ("os.kill(LAUNCHER, 9)", -9, "is lost")],
+    [("sys.exit(3)", 3, "failed with code 3"), ("os.kill(LAUNCHER, 9)", -9, "has not returned")],
 )
 def test_a_helper_fails_if_the_main_program_does(machines, ending, code, message):
     launcher = "int(os.environ['LASGD_SUPERVISOR_PID'])"
     first, second = machines.start_pair(
-        f"train(1); {ending.replace('LAUNCHER', launcher)}; train()"
+        f"train(1); {ending.replace('LAUNCHER', launcher)}; train()", OPTIONS="--wait 1"
     )
     assert (first.wait(), second.wait()) == (code, 1), machines.errors
     assert message in second.err
     first.wait_gone()
     second.wait_gone()
+
+
+@slow
+@smoke
+def test_a_helper_waits_for_a_lost_main_program_and_rejoins_when_that_resumes(machines):
+    body = """
+if "--resume" in sys.argv:
+    model.load_state_dict(torch.load("checkpoint"))
+    train(1)
+else:
+    train(1)
+    torch.save(model.state_dict(), "checkpoint")
+    print("saved", flush=True)
+    train(10**9)
+"""
+    first, second = machines.start_pair(body)
+    wait_output(first, "saved")
+    first.close()
+    wait_output(second, "is lost. Waiting up to 2 min")
+    resumed = machines.start("../program.py", "--resume", options="", name="a")
+    assert (resumed.wait(), second.wait()) == (0, 0), machines.errors
+    assert "its command lacks `--resume`" in resumed.err and " is helping" in resumed.err
 
 
 @slow
@@ -459,7 +495,9 @@ def test_the_main_program_does_not_wait_for_a_machine_that_has_failed(machines):
     ("environment", "message"),
     [
         ({"SIZE": "304"}, "the data differs. The main program has 320 samples, and the helper 304"),
-        pytest.param({"DATA_SEED": "1"}, "The same indices give another batch", marks=smoke),
+        pytest.param(
+            {"DATA_SEED": "1"}, "The same indices and seed give another batch", marks=smoke
+        ),
         ({"WIDTH": "9"}, "the model differs. The main program has Sequential with 49 parameters"),
     ],
 )
@@ -469,21 +507,82 @@ def test_a_helper_that_differs_is_told_so_and_the_main_program_continues(
     for command in machines.start_pair(UNTIL_STOPPED, **environment):
         wait_output(command, message)
     machines.stop()
-    machines.wait_succeeded()
+    assert [command.wait() for command in machines.commands] == [0, 1]
     assert set(machines.sizes("a")) == {16}
 
 
-@slow
-def test_augmentation_keeps_no_helper_out(machines):
-    body = """
+AUGMENTED = """
 class Noisy(Dataset):
     __len__ = lambda _: len(x)
-    __getitem__ = lambda _, i: (x[i] + 0.1 * torch.randn(4), *data[i][1:])
+    __getitem__ = lambda _, i: (x[i - setting("SHIFT", 0)] + 3 * torch.randn(4), *data[i][1:])
 
-loader = DataLoader(Noisy(), 16, shuffle=True)
-train(1)
+loader = DataLoader(Noisy(), 16, shuffle=True, num_workers=setting("WORKERS", 0))
 """
-    machines.train(body)
+
+
+@slow
+def test_augmentation_keeps_no_helper_out_whose_workers_draw_other_random_numbers(machines):
+    machines.train(AUGMENTED + "train(1)", WORKERS="1")
+
+
+@slow
+def test_augmentation_does_not_hide_that_the_samples_are_in_another_order(machines):
+    for command in machines.start_pair(AUGMENTED + UNTIL_STOPPED, SHIFT="1"):
+        wait_output(command, "the data differs")
+
+
+@slow
+@pytest.mark.parametrize(
+    ("edit", "code", "message"),
+    [
+        pytest.param(
+            ("(model(x), y,", "(model(x), -y,"),
+            1,
+            "script has other .* another gradient",
+            marks=smoke,
+        ),
+        (("epoch_number += 1", "epoch_number += 1; print('done')"), 0, "script has other contents"),
+    ],
+)
+def test_an_edited_copy_is_named_on_both_machines_and_helps_only_if_it_computes_the_same(
+    machines, edit, code, message
+):
+    machines.write("epoch(); epoch()")
+    (machines.folder / "copy.py").write_text((SETUP + "epoch(); epoch()").replace(*edit))
+    first, second = machines.start(), machines.start("../copy.py")
+    assert (first.wait(), second.wait()) == (0, code), machines.errors
+    assert re.search(message, first.err) and re.search(message, second.err)
+    assert (set(machines.sizes("a")) == {16}) == bool(code)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("nan", "its weights hold NaN or Inf"),
+        pytest.param("huge_update", "times as large as the main program's", marks=smoke),
+        ("malformed_message", "malformed message"),
+        ("malformed_header", "malformed message"),
+    ],
+)
+def test_a_helper_that_turns_bad_is_expelled_and_leaves_no_trace_in_the_model(
+    machines, fault, message
+):
+    body = f"""
+sys.path.append({str(PROGRAMS)!r})
+import faults
+steps = itertools.count()
+optimizer.register_step_pre_hook(
+    lambda *_: faults.inject(setting("FAULT", ""), next(steps), optimizer)
+)
+train(10**9, lambda: (epoch(), note_loss()))
+"""
+    first, second = machines.start_pair(body, FAULT=f"{fault} 20 0.9")
+    assert second.wait() == 1 and re.search(f"cannot help, because .*{message}", second.err)
+    machines.stop()
+    assert first.wait() == 0 and "fault number 3" in first.err
+    losses = machines.values("a", "loss")
+    assert max(losses) == losses[0] and losses[-1] < 0.2
 
 
 @slow
@@ -595,7 +694,7 @@ for batch in itertools.chain.from_iterable(itertools.repeat(loader)):
         break
 """
     first, _ = machines.start_pair(body, "--shortened")
-    wait_output(first, "times this program's samples")
+    wait_output(first, "times as fast")
     wait_until(lambda: len(machines.values("b", "weight")) > 130, "the helper's steps")
     machines.stop()
     machines.wait_succeeded()
@@ -745,7 +844,7 @@ def test_a_framework_is_helped(machines, program):
     for _ in range(2):
         machines.start(*words, "--batch-size=32", "--step-s=0.1")
     machines.wait_succeeded()
-    assert "helpers have trained on" in machines.errors
+    assert " is helping" in machines.errors
 
 
 @slow

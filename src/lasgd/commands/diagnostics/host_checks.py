@@ -34,7 +34,7 @@ MIN_OPEN_FILES = 1024
 class DiagnosticResult:
     """The result of one diagnostic check.
 
-    A remedy without `is_error` is advice that applies only to some setups.
+    Only what prevents a run is an error. Any other remedy is advice.
     """
 
     topic: str
@@ -107,7 +107,9 @@ def _check_memory() -> DiagnosticResult:
     cores = format_count(usable_cores(), "core")
     detail = f"{cores}, {memory.available / 1e9:.1f} of {memory.total / 1e9:.1f} GB memory free"
     if memory.available < MIN_FREE_MEMORY_BYTES:
-        return failure("CPUs", detail, "Close other programs: a rank needs at least 0.5 GB.")
+        return DiagnosticResult(
+            "CPUs", detail, "Close other programs: a rank needs at least 0.5 GB."
+        )
     return DiagnosticResult("CPUs", detail)
 
 
@@ -124,7 +126,7 @@ def _check_gpus() -> DiagnosticResult:
         return DiagnosticResult("GPUs", "none")
     cuda = torch.version.cuda
     if cuda is None:
-        return failure(
+        return DiagnosticResult(
             "GPUs",
             "present, but this PyTorch is built for CPUs",
             "Install a CUDA build of PyTorch.",
@@ -132,7 +134,7 @@ def _check_gpus() -> DiagnosticResult:
     remedy = (
         f"Install an NVIDIA driver for CUDA {cuda}, or a PyTorch build for the installed driver."
     )
-    return failure("GPUs", "present, but PyTorch cannot use them", remedy)
+    return DiagnosticResult("GPUs", "present, but PyTorch cannot use them", remedy)
 
 
 def _check_interface() -> DiagnosticResult:
@@ -166,7 +168,7 @@ def _check_hostname() -> DiagnosticResult:
         addresses = _resolve_hostname(name)
     except OSError:
         detail = f"{name!r} does not resolve to an address"
-        return failure(
+        return DiagnosticResult(
             "host name",
             detail,
             f"Add the line `127.0.1.1 {name}` to {host.HOSTS_FILE}, for torchrun.",
@@ -198,7 +200,7 @@ def _check_open_files() -> DiagnosticResult:
         detail = (
             f"a process may open {limit:,}, and needs several for each other rank and each image"
         )
-        return failure(
+        return DiagnosticResult(
             "open files",
             detail,
             f"Raise the limit with `ulimit -n {MIN_OPEN_FILES}` before you start.",
@@ -214,11 +216,13 @@ def _check_disk(run_folder: Path) -> DiagnosticResult:
     free = shutil.disk_usage(existing).free
     detail = f"{free / 1e9:,.1f} GB free for {run_folder}"
     if not os.access(existing, os.W_OK):
-        return failure(
+        return DiagnosticResult(
             "disk", f"{existing} is not writable", "Choose another run folder with --out."
         )
     if free < MIN_FREE_DISK_BYTES:
-        return failure("disk", detail, "Free some space, or choose another run folder with --out.")
+        return DiagnosticResult(
+            "disk", detail, "Free some space, or choose another run folder with --out."
+        )
     return DiagnosticResult("disk", detail)
 
 
@@ -227,7 +231,7 @@ def _check_clock() -> DiagnosticResult:
     detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
     # The time at which this file was installed is a lower bound that needs no network.
     if now_s < Path(__file__).stat().st_mtime:
-        return failure(
+        return DiagnosticResult(
             "clock",
             f"{detail}, which is before lasgd was installed",
             "Set the clock, or start a time service.",

@@ -34,10 +34,10 @@ def check_invitation(invitation: Invitation) -> Iterator[DiagnosticResult]:
     try:
         invitation.wait_checked()
     except UnreachableError as error:
-        yield failure("lighthouse", error.problem, f"{error.remedy}.")
+        yield failure("first machine", error.problem, f"{error.remedy}.")
     except ConfigurationError as error:  # a wrong secret or version
         problem, _, remedy = str(error).rpartition(". ")
-        yield failure("lighthouse", problem, f"{remedy}.")
+        yield failure("first machine", problem, f"{remedy}.")
     else:
         yield from check_run(invitation.address, invitation.secret)
 
@@ -52,12 +52,17 @@ def check_run(address: str, secret: Secret) -> Iterator[DiagnosticResult]:
             contacts = client.request_json("contacts", timeout_s=TIMEOUT_S, schema=ContactList)
         except (TimeoutError, PeerError) as error:
             yield failure(
-                "lighthouse", str(error), "Check that the first machine's command is still running."
+                "first machine",
+                str(error),
+                "Check that the first machine's command is still running.",
             )
             return
     round_trip = f"round trip {1000 * (time.perf_counter() - begin_s):,.1f} ms"
+    if not contacts:  # an unchanged program has no ranks
+        yield DiagnosticResult("first machine", round_trip)
+        return
     yield DiagnosticResult(
-        "lighthouse", f"{round_trip}; {format_count(len(contacts), 'rank')} registered"
+        "first machine", f"{round_trip}; {format_count(len(contacts), 'rank')} registered"
     )
     with closing(create_messenger(address, secret)) as messenger:
         # All connections are attempted at once, so their timeouts count from the same moment.
@@ -82,7 +87,7 @@ def _check_link(messenger: Messenger, name: str, topic: str, begin_s: float) -> 
             break
         time.sleep(POLL_INTERVAL_S)
     if idle.route == "none":
-        return failure(
+        return DiagnosticResult(
             topic,
             "no answer, directly or through the relay",
             "Check that its process is not suspended.",

@@ -10,27 +10,25 @@ from __future__ import annotations
 import gc
 import itertools
 import random
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 
+from lasgd.launcher.instrumentation.fingerprint import summarize_batch
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.protocol import Offer, Ready, Refusal, Summary
+from lasgd.launcher.instrumentation.seeded_batches import summarize_seeded
 from lasgd.launcher.instrumentation.stage import DATA, MODEL, Stage, checksum
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.library.core.model_fingerprint import sampling_stride
 from lasgd.library.core.optimizer_rules import Rule, rule_of
-from lasgd.library.runtime.data.fingerprint import differs, summarize
+from lasgd.library.runtime.data.fingerprint import differs
 from lasgd.library.runtime.monitoring.model_inputs import register_input_hook
 
-SUMMARIZED_ELEMENTS = 2**16
-"""The summary of a larger tensor covers this many evenly spaced elements."""
-READS = 3
-"""A helper loads a batch this many times, to find out which of its fields are augmented."""
+SEED = 0
+"""All machines load the batch of an offer with this seed."""
 TRIAL_STEPS = 3
 """A batch is tried for this many steps. The first may still use batches that were loaded before."""
 MAX_REPEATS = 4
@@ -45,18 +43,6 @@ first, after which a helper is reseeded, and differ in the second."""
 
 Trial = Generator[list[int], None, Any]
 """Yields the indices of batches for the program to run on."""
-
-
-def summarize_batch(batch: Any) -> Summary:
-    """Returns a few numbers for each field of a batch. Synchronizes."""
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    summary = []
-    for field in batch if isinstance(batch, list | tuple) else [batch]:
-        if isinstance(field, Tensor) and field.layout == torch.strided and field.numel():
-            field = field.reshape(-1)[:: sampling_stride(field.numel(), SUMMARIZED_ELEMENTS)]
-        summary.append(summarize(field))
-    return summary
 
 
 class InputSampler:
@@ -103,11 +89,12 @@ def reseed(draws_own_batches: bool) -> None:
 class Admission:
     """Answers the offers that one helper receives."""
 
-    def __init__(self, loop: TrainingLoop, inputs: InputSampler):
+    def __init__(self, loop: TrainingLoop, inputs: InputSampler, allows_differences: bool):
         self.pass_: Pass | None = None
         """The pass in which the program is waiting. Set it before resuming `answer`."""
         self._loop = loop
         self._inputs = inputs
+        self._allows_differences = allows_differences
         self._admitted: Stage | None = None
         self._is_loss_summed = False
 
@@ -118,7 +105,7 @@ class Admission:
 
         stage = self._loop.stage
         reason = self._compare_stage(offer)
-        if not reason and stage is not self._admitted:
+        if not reason and offer.summaries:
             reason = (
                 self._compare_inputs(offer) if self.pass_ is None else self._compare_batch(offer)
             )
@@ -154,13 +141,18 @@ class Admission:
 
     def _compare_batch(self, offer: Offer) -> str:
         assert self.pass_ is not None
-        reads = [summarize_batch(batch) for batch in self.pass_.load(offer.indices, READS)]
-        for index, (theirs, *own) in enumerate(zip(*offer.summaries, *reads, strict=False)):
-            is_augmented = any(read != own[0] for read in own)
-            if not is_augmented and differs(theirs, own[0]):
+        # A field cannot be compared if it changes between two reads with the same seed. The dataset
+        # then has a generator of its own, or remembers other samples, as that of Ultralytics does.
+        size = len(self.pass_.dataset)
+        others = [random.SystemRandom().randrange(size) for _ in offer.indices]
+        seeds = SEED, SEED, SEED + self._allows_differences
+        first, _, last = summarize_seeded(self.pass_, [offer.indices, others, offer.indices], seeds)
+        for theirs, own, repeated in zip(offer.summaries[0], first, last, strict=False):
+            if own == repeated and differs(theirs, own):
                 return (
-                    f"the data differs. The same indices give another batch (in field {index}). "
-                    "Check the files, their order, and the seed of any split"
+                    "the data differs. The same indices and seed give another batch. Check the "
+                    "files, the order of the files and classes, the seed of any split, and the "
+                    "augmentation"
                 )
         return ""
 

@@ -13,22 +13,24 @@ import msgspec
 import torch
 from torch import Tensor
 
-from lasgd.launcher.instrumentation.protocol import AnyMessage, Lost, Message
+from lasgd.launcher.instrumentation.gain import Gain
+from lasgd.launcher.instrumentation.protocol import AnyMessage, Lost, Malformed, Message
 from lasgd.launcher.instrumentation.settings import CONTACT_KEY
 from lasgd.library.common.errors import PeerError
 from lasgd.library.common.protocol import decode, encode, require
 from lasgd.library.communication.network.message_stream import Priority
-from lasgd.library.communication.network.messenger import Contact
+from lasgd.library.communication.network.messenger import Contact, LinkStatus
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.selection import create_messenger
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 
 CONTROL = "control"
 POLL_INTERVAL_S = 0.25
+LOCAL_TIMEOUT_S = 2.0
+"""The timeout of the main program's requests to its own launcher."""
 SILENT_TIMEOUT_S = 120.0
 """A process is lost after this long without a packet. Work stops flowing to it much sooner."""
 
@@ -47,7 +49,7 @@ class Channel:
         """The messages that have arrived, each with the name of its sender."""
         self.round_trips_s: dict[str, float] = {}
         """The round trip to each process that has sent a message and is not lost."""
-        self.store = SharedStore(StoreClient(lighthouse, secret))
+        self._store = SharedStore(StoreClient(lighthouse, secret))
         self._messenger = create_messenger(lighthouse, secret)
         self.contact = self._messenger.contact
         self._outbox: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
@@ -56,13 +58,35 @@ class Channel:
 
     def publish_contact(self) -> None:
         """Tells the helpers how to reach this process, which is the main program."""
-        self._outbox.put(partial(self.store.set, CONTACT_KEY, encode(self.contact)))
+        self._outbox.put(partial(self._store.set, CONTACT_KEY, encode(self.contact)))
+
+    def publish_gain(self, gain: Gain) -> None:
+        """Tells the main program's launcher what the helpers have gained."""
+        self._outbox.put(partial(self.wait_gain_published, gain))
+
+    def wait_gain_published(self, gain: Gain) -> None:
+        """Like `publish_gain`, but returns only when the launcher has it, or does not answer."""
+        with contextlib.suppress(TimeoutError, PeerError):
+            payload = encode(msgspec.to_builtins(gain))
+            self._store.client.request("gain", payload, timeout_s=LOCAL_TIMEOUT_S)
+
+    def wait_late_machines(self) -> list[str]:
+        """Returns the machines that have left, or that take too long to begin training."""
+        with contextlib.suppress(TimeoutError):
+            return self._store.client.request_json(
+                "late helpers", b"", timeout_s=LOCAL_TIMEOUT_S, schema=list[str]
+            )
+        return []
+
+    def link(self, name: str) -> LinkStatus:
+        """Returns the state of the link to the process `name`."""
+        return self._messenger.link(name)
 
     def wait_main_contact(self) -> Contact:
         """Waits for the main program's first step. The launcher ends the wait if there is none."""
         while True:
             with contextlib.suppress(TimeoutError):
-                payload = self.store.get(CONTACT_KEY)
+                payload = self._store.get(CONTACT_KEY)
                 contact = decode(payload, "the main program", "its contact", schema=Contact)
                 self._messenger.add(contact)
                 return contact
@@ -100,11 +124,11 @@ class Channel:
                 return tensor
         raise PeerError("the generation has ended before its weights arrived")
 
-    def create_group(self, generation: int, contacts: Sequence[Contact]) -> RankGroup:
-        """Returns the group in which the members of a generation average. It does not block."""
+    def create_transport(self, generation: int, contacts: Sequence[Contact]) -> ZmqTransport:
+        """Returns the transport of the members of a generation. It does not block."""
         channel = f"generation {generation}"
         options = TransportOptions(messenger=self._messenger, contacts=contacts, channel=channel)
-        return RankGroup.from_transport(ZmqTransport(contacts.index(self.contact), options))
+        return ZmqTransport(contacts.index(self.contact), options)
 
     def _send_messages(self) -> None:
         while True:
@@ -121,7 +145,7 @@ class Channel:
                 try:
                     message = decode(bytes(received), "a process", "a message", schema=AnyMessage)
                 except PeerError:
-                    message = Lost()
+                    message = Malformed()
                 self.inbox.put((received.source, message))
             if time.perf_counter() > checked_s + POLL_INTERVAL_S:
                 checked_s = time.perf_counter()

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -20,7 +20,9 @@ from lasgd.launcher.instrumentation.protocol import BATCHES_PER_REPORT, Progress
 from lasgd.launcher.instrumentation.stage import checksum
 from lasgd.launcher.instrumentation.step_clock import StepClock
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.library.runtime.generation import GenerationAveraging, GenerationSettings
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.runtime.engine.guarded_rounds import BadUpdateError
+from lasgd.library.runtime.generation import NOT_FINITE, GenerationAveraging, GenerationSettings
 from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers
 
 MAX_QUEUED_BATCHES = 3 + BATCHES_PER_REPORT
@@ -35,6 +37,20 @@ MIN_STALL_STEPS = 20
 MIN_STALL_S = 1.0
 STALL_FACTOR = 3
 """Rounds have stalled if one takes longer than both limits, and this many times its usual time."""
+MAX_IDLE_STEPS = 200
+MAX_IDLE_S = 30.0
+"""A helper is left out if it takes no step within both limits. It may only be evaluating."""
+
+MALFORMED = "it has sent a malformed message, which was discarded"
+
+
+class Blame(NamedTuple):
+    """Why a generation cannot continue."""
+
+    helpers: list[HelperState]
+    reason: str
+    is_fault: bool = False
+    """Whether they have sent something harmful."""
 
 
 @dataclass
@@ -44,8 +60,12 @@ class Member:
     state: HelperState
     given: int = 0
     """The number of batches that it was sent."""
+    samples: int = 0
     progress: Progress | None = None
     """Its latest report, or None until it has the weights."""
+    reported_step: int = 0
+    reported_s: float = math.inf
+    """The step of the generation and the time at which that has arrived."""
 
 
 class Generation:
@@ -76,7 +96,8 @@ class Generation:
         """The steps since helpers have had work."""
         self.transfer_steps = 0
         """The steps until all helpers had the weights."""
-        self.shared_samples = 0
+        self.is_probing = False
+        """While it is set, helpers get no work, so that the main program measures itself."""
         is_summed = any(helper.ready and helper.ready.is_loss_summed for helper in helpers)
         self.is_loss_summed = is_summed and bool(min_part)
         self._channel = channel
@@ -98,7 +119,8 @@ class Generation:
             channel.send(helper.address, start)
             tensors = stage.tensors_to_copy(untrained, keys)
             channel.send_tensors(helper.address, number, list(map(copy, tensors)))
-        group = channel.create_group(number, contacts)
+        self._transport = channel.create_transport(number, contacts)
+        group = RankGroup.from_transport(self._transport)
         self.averaging = GenerationAveraging(
             stage.parameters, stage.statistics, stage.optimizers, group, settings
         )
@@ -112,7 +134,10 @@ class Generation:
         """Records a helper's report, and begins to average once all have the weights."""
         if progress.generation != self.number or address not in self.members:
             return
-        self.members[address].progress = progress
+        member = self.members[address]
+        member.progress = progress
+        member.reported_step = self.steps
+        member.reported_s = time.perf_counter()
         if not self._is_sharing and not self.waiting:
             self.averaging.begin()
             is_current = self.transfer_steps <= MAX_UNNOTICED_STEPS
@@ -130,8 +155,28 @@ class Generation:
             self.shared_steps += 1
             self.clock.count_step(self._loop.step_samples)
 
+    def find_blame(self) -> Blame | None:
+        """Returns which helpers keep this generation from continuing, if anything does."""
+        helpers = [member.state for member in self.members.values()]  # by rank, from 1 on
+        error = self.averaging.peer_error
+        if error is not None and (error.culprits or isinstance(error, BadUpdateError)):
+            culprits = [helpers[rank - 1] for rank in error.culprits if rank] or helpers
+            is_update = isinstance(error, BadUpdateError)
+            return Blame(culprits, str(error) if is_update else MALFORMED, is_fault=True)
+        for rank, reason in self._transport.reasons_for_leaving().items():
+            return Blame([helpers[rank - 1]], reason, is_fault=reason == NOT_FINITE)
+        if error is not None or self._has_stalled:
+            # All of them exchange packets several times in a round, unless one holds it up.
+            quietest = max(helpers, key=lambda helper: self._channel.link(helper.address).silent_s)
+            return Blame([quietest], "it or its link does not answer")
+        for member in self.members.values():
+            is_idle = self.steps - member.reported_step > MAX_IDLE_STEPS
+            if is_idle and time.perf_counter() - member.reported_s > MAX_IDLE_S:
+                return Blame([member.state], "its program has stopped taking steps")
+        return None
+
     @property
-    def has_stalled(self) -> bool:
+    def _has_stalled(self) -> bool:
         """Whether a helper or its link holds up the rounds."""
         _, step, time_s = self._latest_round
         max_steps = max(MIN_STALL_STEPS, STALL_FACTOR * self.transfer_steps)
@@ -179,6 +224,8 @@ class Generation:
 
     def _available(self, in_flight: int) -> dict[str, float]:
         """Returns the speeds of the helpers that have room for another batch."""
+        if self.is_probing:
+            return {}
         speeds = {}
         for address, member in self.members.items():
             assert member.progress is not None
@@ -201,7 +248,7 @@ class Generation:
             member.given += bool(indices)
             member.state.pass_number = pass_number
             member.state.has_helped |= bool(indices)
-            self.shared_samples += len(indices)
+            member.samples += len(indices)
             work = Work(indices, batch_size, pass_number, ends_pass, hyperparameters)
             self._channel.send(address, work)
 

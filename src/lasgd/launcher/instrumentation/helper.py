@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import queue
 import time
 from collections import deque
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from torch.optim import Optimizer
@@ -28,6 +30,7 @@ from lasgd.launcher.instrumentation.hyperparameters import substitute
 from lasgd.launcher.instrumentation.passes import Draw, Pass
 from lasgd.launcher.instrumentation.protocol import (
     BATCHES_PER_REPORT,
+    Fingerprint,
     Hello,
     Hyperparameters,
     Message,
@@ -37,30 +40,46 @@ from lasgd.launcher.instrumentation.protocol import (
     Start,
     Work,
 )
-from lasgd.launcher.instrumentation.settings import ProgramSettings
+from lasgd.launcher.instrumentation.settings import DIFFERS, HAS_HELPED, ProgramSettings
 from lasgd.launcher.instrumentation.stage import Stage
 from lasgd.launcher.instrumentation.step_clock import StepClock
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.launcher.processes.notices import print_detail, print_notice
+from lasgd.launcher.processes.rank_process import exit_with_error
 from lasgd.library.common.errors import PeerError
+from lasgd.library.common.rank_state_file import STATE_FILE
+from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.runtime.generation import GenerationAveraging
 from lasgd.library.runtime.optimizer.optimizer_hooks import clear_state
 
-HELLO_INTERVAL_S = 5.0
+HELLO_INTERVAL_S = 10.0
 """An idle helper repeats its greeting, because the main program forgets it during an outage."""
 
 
 class Helper:
     """Feeds the program with the main program's work. Only the training thread calls it."""
 
-    def __init__(self, settings: ProgramSettings, loop: TrainingLoop, inputs: InputSampler):
+    def __init__(
+        self,
+        settings: ProgramSettings,
+        loop: TrainingLoop,
+        inputs: InputSampler,
+        fingerprint: Fingerprint,
+    ):
         self.is_loss_summed = False
         self._loop = loop
-        self._admission = Admission(loop, inputs)
+        self._admission = Admission(loop, inputs, settings.allows_differences)
         self._channel = Channel(settings.lighthouse)
-        self._hello = Hello(self._channel.contact, settings.name, settings.machine)
+        self._hello = Hello(
+            self._channel.contact,
+            settings.name,
+            settings.machine,
+            fingerprint,
+            settings.allows_differences,
+            settings.has_helped,
+        )
         self._main = ""  # the name of its messenger
-        self._notice = ""  # the latest one
+        self._is_paused = False  # as far as the user has been told
         self._trial: Trial | None = None  # the answer to an offer, while it is in progress
         self._queue: deque[tuple[Draw, int]] = deque()  # each batch with the number of its pass
         self._main_pass = 0  # the one that the main program has reached
@@ -193,12 +212,16 @@ class Helper:
                 if sender == self._main:
                     self._handle(message)
         if self._averaging is not None and self._averaging.problem:
+            self._has_idle_state |= self._averaging.peer_error is None  # it may hold NaN
             self._end_generation(self._averaging.problem)
         return has_read
 
     def _handle(self, message: Message) -> None:
         if isinstance(message, Work):
             self._add_work(message)
+            return
+        if isinstance(message, Notice) and message.kind == "note":
+            print_notice(f"this machine differs from the first one: {message.text}")
             return
         self._end_generation("the main program has ended the generation")
         if isinstance(message, Offer):
@@ -207,9 +230,17 @@ class Helper:
         elif isinstance(message, Start):
             with contextlib.suppress(PeerError):  # the next message says what happens instead
                 self._start_generation(message)
-        elif isinstance(message, Notice) and message.reason != self._notice:
-            self._notice = message.reason
-            print_notice(f"not helping for now: {message.reason}")
+        elif isinstance(message, Notice):
+            self._show_notice(message)
+
+    def _show_notice(self, notice: Notice) -> None:
+        if notice.kind == "expulsion":
+            exit_with_error(f"this machine cannot help, because {notice.text}")
+        print_notice(f"this machine does not help for now, because {notice.text}")
+        self._is_paused = True
+        self._has_idle_state = True  # the optimizer's state may be the cause
+        if notice.kind == "refusal" and not self._generation:
+            _tell_launcher(DIFFERS + notice.text)
 
     def _add_work(self, work: Work) -> None:
         self._main_pass = work.pass_number + work.ends_pass
@@ -243,16 +274,20 @@ class Helper:
         self._set_hyperparameters(start.hyperparameters)
         # The outer momentum is derived from the groups, and must be that of the main program.
         own = {each: substitute(each, values) for each, values in self._hyperparameters.items()}
-        group = self._channel.create_group(start.generation, start.contacts)
+        transport = self._channel.create_transport(start.generation, start.contacts)
+        group = RankGroup.from_transport(transport)
         self._averaging = GenerationAveraging(
             stage.parameters, stage.statistics, stage.optimizers, group, start.settings
         )
         for optimizer, values in own.items():
             substitute(optimizer, values)
         self._averaging.begin()
-        if not self._generation or self._notice:
-            print_notice("helping. Only the output and the files of the first machine count")
-        self._notice = ""
+        if not self._generation:
+            print_notice("helping. Ignore what the program prints and saves on this machine")
+            _tell_launcher(HAS_HELPED)
+        elif self._is_paused:
+            print_notice("helping again")
+        self._is_paused = False
         self._stage = stage
         self._generation = start.generation
         self._received = 0
@@ -267,6 +302,7 @@ class Helper:
         self._stage = None
         self.is_loss_summed = False
         if self._averaging is not None:
+            print_detail(f"generation {self._generation} has ended, because {reason}")
             self._averaging.close(reason)
             self._averaging = None
 
@@ -276,3 +312,8 @@ class Helper:
         self._end_generation("its program has ended")
         if averaging is not None:
             averaging.wait_closed()
+
+
+def _tell_launcher(state: str) -> None:
+    with contextlib.suppress(OSError):
+        Path(os.environ[STATE_FILE]).write_text(state, encoding="utf-8")

@@ -16,18 +16,16 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from lasgd.launcher.instrumentation.admission import (
-    LAST_SAMPLED_STEP,
-    InputSampler,
-    summarize_batch,
-)
+from lasgd.launcher.instrumentation.admission import LAST_SAMPLED_STEP, SEED, InputSampler
 from lasgd.launcher.instrumentation.channel import POLL_INTERVAL_S, Channel
-from lasgd.launcher.instrumentation.generation import Generation
-from lasgd.launcher.instrumentation.helper_list import HelperList, HelperState
+from lasgd.launcher.instrumentation.generation import MALFORMED, Blame, Generation
+from lasgd.launcher.instrumentation.helper_list import STABLE_STEPS, HelperList, HelperState
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.protocol import (
+    Fingerprint,
     Hello,
     Lost,
+    Malformed,
     Message,
     Offer,
     Progress,
@@ -36,22 +34,18 @@ from lasgd.launcher.instrumentation.protocol import (
     Summary,
 )
 from lasgd.launcher.instrumentation.reporter import Reporter
-from lasgd.launcher.instrumentation.settings import LEFT_KEY, ProgramSettings
+from lasgd.launcher.instrumentation.seeded_batches import summarize_seeded
+from lasgd.launcher.instrumentation.settings import MAX_WAIT_S, ProgramSettings
 from lasgd.launcher.instrumentation.stage import Stage
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.launcher.processes.notices import print_detail, print_notice
 from lasgd.library.common.errors import ConfigurationError, LasgdError, format_count
 from lasgd.library.runtime.generation import GenerationSettings
 
-START_TIMEOUT_S = 1800.0
-"""How long --machines waits for the first step of the others, which may have to prepare data."""
 GATHER_STEPS = 20
 """Once a helper is ready, the answers of the others are awaited for this many steps."""
 MAX_TRANSFER_STEPS = 30
 """A helper stays out if the weights take longer to reach it. Replicas would drift too far apart."""
-STABLE_STEPS = 50
-"""A generation that lasts this long was worth starting. Writes that recur sooner end no further
-ones, and are averaged like steps."""
 LONG_PAUSE_STEPS = 500
 """A helper that has brought no gain is tried again after this many steps."""
 
@@ -59,14 +53,20 @@ LONG_PAUSE_STEPS = 500
 class MainProgram:
     """Lets helpers share the program's batches. Only the training thread calls it."""
 
-    def __init__(self, settings: ProgramSettings, loop: TrainingLoop, inputs: InputSampler):
+    def __init__(
+        self,
+        settings: ProgramSettings,
+        loop: TrainingLoop,
+        inputs: InputSampler,
+        fingerprint: Fingerprint,
+    ):
         self._settings = settings
         self._loop = loop
         self._inputs = inputs
         self._channel = Channel(settings.lighthouse)
         self._channel.publish_contact()
-        self._helpers = HelperList(self._channel)
-        self._reporter = Reporter(settings, loop)
+        self._helpers = HelperList(self._channel, fingerprint)
+        self._reporter = Reporter(settings, loop, self._helpers, self._channel)
         self._generation: Generation | None = None
         self._ended: Generation | None = None  # whose thread may still be running
         self._generations = 0
@@ -98,7 +98,7 @@ class MainProgram:
         if not is_loop_step or self._has_failed:
             return
         loop = self._loop
-        self._reporter.count_step(self._generation, list(self._helpers.states.values()))
+        self._reporter.count_step(self._generation)
         if self._has_waited and not self._helpers.states and self._channel.inbox.empty():
             return
         with self._falling_back():
@@ -110,20 +110,21 @@ class MainProgram:
                 self._check_generation(self._generation)
             self._start_if_ready()
             if loop.current is None and may_offer:
-                self._offer(None, lambda: self._inputs.summaries)
+                self._offer(None)
                 if self._generation is not None:
                     self._generation.allow_step()
 
     def next_indices(self, pass_: Pass, next_index: Callable[[], Any]) -> Any:
         """Returns the main program's part of the next batch of the training loader."""
         if self._generation is not None:
-            self._read_messages()
+            with self._falling_back():
+                self._read_messages()
         if self._generation is None:
             return pass_.draw(next_index)
         return self._generation.draw(pass_, next_index)
 
-    def on_batch(self, pass_: Pass, batch: Any, iterator: Any) -> None:
-        """Offers the stage to helpers with this batch, before the program can change it."""
+    def on_batch(self, pass_: Pass, iterator: Any) -> None:
+        """Offers the stage to helpers, with the samples of the batch that has been delivered."""
         if self._has_failed or not self._helpers.states:
             return
         with self._falling_back():
@@ -131,7 +132,7 @@ class MainProgram:
                 raise ConfigurationError(
                     "helpers could only add whole batches, and this loader cannot be read ahead"
                 )
-            self._offer(pass_, lambda: [summarize_batch(batch)])
+            self._offer(pass_)
             self._helpers.announce_pass(self._loop.number_of(pass_))
 
     def release_models(self) -> None:
@@ -144,7 +145,7 @@ class MainProgram:
     def close(self) -> None:
         """Stops averaging, because the program has ended."""
         self._end_generation("the main program has ended")
-        self._reporter.report_end()
+        self._channel.wait_gain_published(self._reporter.gain(None))
         self._wait_ended()
 
     def _wait_ended(self) -> None:
@@ -157,13 +158,15 @@ class MainProgram:
         self._end_generation("the main program has begun another stage")
         self._reporter.change_stage()
         for helper in self._helpers.states.values():
+            helper.is_admitted = False
             self._helpers.withdraw_offer(helper)
 
     @contextlib.contextmanager
     def _falling_back(self) -> Iterator[None]:
         """Continues alone for good after any error, which must never reach the program."""
         try:
-            yield
+            with self._reporter.excluding():
+                yield
         except Exception as error:
             self._has_failed = True
             self._end_generation("the main program continues alone")
@@ -182,21 +185,19 @@ class MainProgram:
     def _wait_machines(self) -> None:
         """Waits until as many machines as --machines asks for have taken a step, or have failed."""
         self._has_waited = True
-        expected = self._settings.machines
-        deadline_s = time.perf_counter() + START_TIMEOUT_S
+        begin_s = time.perf_counter()
         has_announced = False
-        while time.perf_counter() < deadline_s:
+        while time.perf_counter() < begin_s + MAX_WAIT_S:
             has_read = self._read_messages(POLL_INTERVAL_S)
-            present = {helper.hello.machine for helper in self._helpers.states.values()}
-            missing = expected - len(present | {self._settings.machine})
-            if missing > 0 and not has_read:
-                missing -= self._channel.store.add(LEFT_KEY, 0)
+            machines = {helper.hello.machine for helper in self._helpers.states.values()}
+            machines |= {self._settings.machine, *self._channel.wait_late_machines()}
+            missing = self._settings.machines - len(machines)
             if missing <= 0:
                 break
             if not has_read and not has_announced:
                 has_announced = True
-                print_notice(f"waiting for {format_count(missing, 'more machine')}")
-        self._reporter.clock.restart()
+                print_notice(f"waiting for {format_count(missing, 'more machine')} to be ready")
+        self._reporter.waited_s = time.perf_counter() - begin_s
 
     def _read_messages(self, timeout_s: float = 0.0) -> bool:
         """Handles all messages, waiting up to `timeout_s` for one. Returns whether any came."""
@@ -211,20 +212,32 @@ class MainProgram:
         helper = self._helpers.states.get(address)
         if helper is None:
             if isinstance(message, Hello) and message.contact.name == address:
-                self._helpers.states[address] = HelperState(message)
+                self._helpers.add(message)
         elif isinstance(message, Ready | Refusal):
             self._helpers.record_answer(helper, message, self._loop.steps)
         elif isinstance(message, Progress) and self._generation is not None:
             self._generation.record_progress(address, message)
+        elif isinstance(message, Malformed) and not helper.is_paused(self._loop.steps):
+            self._blame(Blame([helper], MALFORMED, is_fault=True))
         elif isinstance(message, Lost):
-            del self._helpers.states[address]
-            is_member = self._generation is not None and address in self._generation.members
-            was_trying = bool(helper.offer and not is_member and not helper.has_helped)
-            self._reporter.report_loss(helper, was_trying and self._min_part > 0)
-            if is_member:
-                self._end_generation("a helper has left")
+            self._remove(helper)
 
-    def _offer(self, pass_: Pass | None, summarize: Callable[[], list[Summary]]) -> None:
+    def _remove(self, helper: HelperState) -> None:
+        """Forgets a helper. Its launcher reports why it has left."""
+        del self._helpers.states[helper.address]
+        if self._is_member(helper):
+            self._end_generation(f"{helper.name} has left")
+            self._helpers.pause(helper, self._loop.steps)  # in case it restarts in a loop
+        elif helper.offer and not helper.has_helped and self._min_part:
+            print_notice(
+                f"{helper.name} has stopped before it could help. If the program fails on smaller "
+                "batches, add --whole-batches"
+            )
+
+    def _is_member(self, helper: HelperState) -> bool:
+        return self._generation is not None and helper.address in self._generation.members
+
+    def _offer(self, pass_: Pass | None) -> None:
         loop = self._loop
         helpers = self._helpers.due_for_offer(loop.steps)
         if not helpers:
@@ -236,11 +249,22 @@ class MainProgram:
             steps=loop.steps,
             pass_number=0 if pass_ is None else loop.number_of(pass_),
             indices=[] if pass_ is None else loop.latest_draw.indices,
-            summaries=summarize(),
+            summaries=self._summarize_data(pass_, helpers),
             min_part=self._min_part,
         )
         for helper in helpers:
             self._channel.send(helper.address, offer)
+
+    def _summarize_data(self, pass_: Pass | None, helpers: list[HelperState]) -> list[Summary]:
+        """Returns what `helpers` must reproduce to show that they have the same data."""
+        is_first_pass = pass_ is not None and self._loop.number_of(pass_) == 1
+        if all(
+            each.is_admitted or (is_first_pass and each.has_same_first_batch) for each in helpers
+        ):
+            return []
+        if pass_ is None:
+            return self._inputs.summaries
+        return summarize_seeded(pass_, [self._loop.latest_draw.indices], [SEED])
 
     # Generations
 
@@ -253,17 +277,19 @@ class MainProgram:
             if ready:  # the members need new offers, and then all start together
                 self._end_generation("a helper has come")
             return
-        is_complete = all(helper.ready or helper.resume_step > steps for helper in helpers)
+        is_complete = all(helper.ready or helper.is_paused(steps) for helper in helpers)
         if not is_complete and steps - self._first_ready_step <= GATHER_STEPS:
             return
         self._generations += 1
-        settings = GenerationSettings(
-            self._reporter.clock.step_s, sorted(self._unwatched), self._settings.is_shortened, steps
-        )
+        step_s = self._reporter.meter.alone_step_s
+        is_shortened = self._settings.is_shortened
+        settings = GenerationSettings(step_s, sorted(self._unwatched), is_shortened, steps)
         self._generation = Generation(
             self._generations, ready, self._channel, self._loop, self._min_part, settings
         )
-        self._reporter.report_optimizers(self._generation)
+        self._reporter.report_start(self._generation)
+        names = ", ".join(helper.name for helper in ready)
+        print_detail(f"step {steps}: generation {self._generations} begins with {names}")
         for helper in ready:
             helper.ready = None
 
@@ -272,18 +298,20 @@ class MainProgram:
         generation.step_done()
         steps = self._loop.steps
         members = [member.state for member in generation.members.values()]
-        if generation.shared_steps == STABLE_STEPS:
-            for helper in members:
-                helper.record_success()
+        for helper in members:
+            helper.record_shared_steps(generation.shared_steps)
+        generation.is_probing = self._reporter.meter.is_probing
 
         if generation.averaging.written:
+            # Writes that recur soon end no further generations, and are averaged like steps.
             if steps - self._write_step < STABLE_STEPS:
                 self._unwatched.update(generation.averaging.written)
             self._write_step = steps
             self._end_generation("the main program has written to its weights")
-        elif generation.averaging.problem or generation.has_stalled:
-            problem = generation.averaging.problem or "a helper or its link has stalled"
-            self._leave_out(members, f"averaging has failed: {problem}", min_steps=1)
+        elif blame := generation.find_blame():
+            self._blame(blame)
+        elif problem := generation.averaging.problem:
+            self._leave_out(members, f"the main program cannot average: {problem}", min_steps=1)
         elif generation.transfer_steps > MAX_TRANSFER_STEPS:
             reason = (
                 f"the link is too slow. The weights take more than {MAX_TRANSFER_STEPS} steps to "
@@ -294,6 +322,22 @@ class MainProgram:
         elif reason := self._reporter.judge_speed(generation):
             self._leave_out(members, reason, LONG_PAUSE_STEPS)
 
+    def _blame(self, blame: Blame) -> None:
+        if any(map(self._is_member, blame.helpers)):
+            assert self._generation is not None
+            self._end_generation(self._generation.averaging.problem or blame.reason)
+        steps = self._loop.steps
+        for index, helper in enumerate(blame.helpers):
+            if len(blame.helpers) > 1:  # they return one by one, which shows the culprit
+                reason = f"{blame.reason}, unless that was another helper"
+                self._helpers.leave_out(helper, reason, steps, min_steps=2 + index * STABLE_STEPS)
+            elif blame.is_fault:
+                self._helpers.record_fault(helper, blame.reason, steps)
+            elif self._channel.link(helper.address).is_closed:  # its launcher says why
+                self._helpers.pause(helper, steps)
+            else:
+                self._helpers.leave_out(helper, blame.reason, steps, min_steps=2)
+
     def _leave_out(self, helpers: list[HelperState], reason: str, min_steps: int) -> None:
         self._end_generation(reason)
         for helper in helpers:
@@ -303,6 +347,7 @@ class MainProgram:
         generation, self._generation = self._generation, None
         if generation is None:
             return
+        print_detail(f"step {self._loop.steps}: generation {generation.number} ends: {reason}")
         generation.close(reason)
         self._ended = generation
         self._reporter.count_generation(generation)

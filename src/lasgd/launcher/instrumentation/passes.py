@@ -46,12 +46,15 @@ class Pass:
         """Its number among the passes that the program has trained on; 0 before its first step."""
         self.batch_size = 0
         """The size of the largest batch so far."""
-        self._options = {
+        self.first_batch: list[list[float]] | None = None
+        """The summary of its first batch, if that has preceded the program's first step."""
+        self.loader_options: dict[str, Any] = {
             "collate_fn": loader.collate_fn,
             "worker_init_fn": loader.worker_init_fn,
             "multiprocessing_context": loader.multiprocessing_context,
             "num_workers": min(1, loader.num_workers),
         }
+        """The arguments of another loader that gives the same batches."""
         self._loader = weakref.ref(loader)
         self._sampler: Any = loader._index_sampler
         self._drawn = 0
@@ -120,12 +123,6 @@ class Pass:
     def is_endless(self) -> bool:
         """Whether the loader has a length, but its sampler goes on, as that of Ultralytics does."""
         return not isinstance(self._sampler, Sized) and self.length > 0
-
-    def load(self, indices: list[int], times: int) -> Iterator[Any]:
-        """Loads one batch several times, as the program's loader would."""
-        if self.is_batched:
-            return iter(DataLoader(self.dataset, batch_sampler=[indices] * times, **self._options))
-        return iter(DataLoader(self.dataset, None, sampler=indices * times, **self._options))
 
     def _as_integers(self, index: Any) -> list[int]:
         items = index if self.is_batched else [index]

@@ -7,6 +7,7 @@ becomes the main program or a helper. Until then, and in all others, the calls a
 from __future__ import annotations
 
 import atexit
+import contextlib
 import multiprocessing
 import os
 import threading
@@ -20,14 +21,15 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from lasgd.launcher.instrumentation.admission import InputSampler
+from lasgd.launcher.instrumentation.fingerprint import summarize_batch, take_fingerprint
 from lasgd.launcher.instrumentation.helper import Helper
 from lasgd.launcher.instrumentation.main_program import MainProgram
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.instrumentation.stage import checksum, is_plain
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
+from lasgd.launcher.processes.notices import print_notice
 from lasgd.launcher.processes.rank_process import exit_with_error
-from lasgd.launcher.processes.safe_output import print_notice
 from lasgd.library.common.rank_state_file import STATE_FILE, announce_process
 
 MIN_BYPASSING_CHANGES = 4
@@ -69,10 +71,11 @@ class Program:
         """Called before every `optimizer.step()`, and again if that calls its parent's."""
         if not self._is_active or optimizer in self._stepping:
             return
-        if self._role is None and not self._take_role():
+        if self._role is None and not self._claim_role():
             return
-        assert self._role is not None
         self._stepping[optimizer] = self.loop.record_step(optimizer)
+        if self._role is None:
+            self._role = self._create_role(optimizer)
         self._role.before_step(optimizer)
 
     def after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -97,8 +100,8 @@ class Program:
                 tensors = tensors * (draw.batch_size / len(draw.indices))
         original(tensors, *args, **kwargs)
 
-    def _take_role(self) -> bool:
-        """Gives this process a role, unless another one of the command has or had it."""
+    def _claim_role(self) -> bool:
+        """Returns whether this process gets a role. Only one process of the command does."""
         try:
             if multiprocessing.parent_process() is not None:  # a pool may train several models
                 raise FileExistsError
@@ -110,11 +113,17 @@ class Program:
             )
             return False
         announce_process()
-        kind = Helper if self._settings.name else MainProgram
-        self._role = kind(self._settings, self.loop, self._inputs)
         # At exit, the interpreter could abort a thread that is still inside PyTorch.
         atexit.register(self._close)
         return True
+
+    def _create_role(self, optimizer: Optimizer) -> MainProgram | Helper:
+        loop = self.loop
+        batch = loop.current.first_batch if loop.current else None
+        command = self._settings.command
+        fingerprint = take_fingerprint(command, optimizer, loop.modules(), batch or [])
+        kind = Helper if self._settings.name else MainProgram
+        return kind(self._settings, loop, self._inputs, fingerprint)
 
     def _close(self) -> None:
         if self._is_active and self._role is not None:
@@ -173,7 +182,11 @@ class Program:
             batch, draw = pass_.deliver(partial(original, iterator))
             self.loop.record_batch(pass_, draw)
             if isinstance(role, MainProgram):
-                role.on_batch(pass_, batch, iterator)
+                role.on_batch(pass_, iterator)
+            elif self._role is None and pass_.first_batch is None:
+                pass_.first_batch = []
+                with contextlib.suppress(Exception):  # a batch can be anything
+                    pass_.first_batch = summarize_batch(batch)
             return batch
         finally:
             self._is_loading = False

@@ -13,22 +13,38 @@ An Offer or a Notice ends the helper's generation. The replicas are averaged by 
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Literal
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
-from lasgd.library.common.protocol import Amount, Count, Label, PositiveCount, RandomId
+from lasgd.launcher.instrumentation.gain import Text
+from lasgd.library.common.protocol import Amount, Count, Label, PositiveCount
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.runtime.generation import GenerationSettings
 
-MAX_TEXT_LENGTH = 1000
 BATCHES_PER_REPORT = 3
 
-Text = Annotated[str, Meta(max_length=MAX_TEXT_LENGTH)]
 Summary = list[list[float]]
 """The numbers that stand for each field of a batch, such as its images and its labels."""
 Hyperparameters = list[dict[str, float | list[float]]]
 """The floating-point values in each parameter group of all optimizers."""
+
+
+class Fingerprint(Struct):
+    """What a program is, and what its first step computes."""
+
+    command: list[str]
+    sources: dict[str, int]
+    """A checksum for each of its own files."""
+    versions: dict[str, str]
+    options: dict[str, bool | int | float | str | list[float]]
+    """The arguments of its optimizer."""
+    batch: Summary
+    """Its first batch, if that has come from a DataLoader."""
+    weights: list[float]
+    gradient: list[float]
+    """Some elements of each."""
+    is_on_cpu: bool
 
 
 class Message(Struct, tag=True):
@@ -40,7 +56,11 @@ class Hello(Message):
 
     contact: Contact
     name: Label
-    machine: RandomId
+    machine: Label
+    fingerprint: Fingerprint
+    allows_differences: bool
+    has_helped: bool
+    """As in `ProgramSettings`."""
 
 
 class Offer(Message):
@@ -53,7 +73,8 @@ class Offer(Message):
     indices: list[int]
     """The samples of the latest batch. It is empty if every program draws its own batches."""
     summaries: list[Summary]
-    """That batch, or else the model's inputs in two early steps."""
+    """Those samples with a fixed seed, or else the model's inputs in two early steps. It is
+    empty if the data is known to be equal."""
     min_part: Count
     """The smallest part of a batch, of which all others are multiples; 0 for whole batches."""
 
@@ -109,13 +130,19 @@ class Work(Message):
 
 
 class Notice(Message):
-    """Why the main program does not use a helper for now."""
+    """What the main program has to say about a helper."""
 
-    reason: Text
+    kind: Literal["note", "pause", "refusal", "expulsion"]
+    """A note changes nothing. After a pause or its own refusal, the helper gets another offer."""
+    text: Text
 
 
 class Lost(Message):
     """A channel's report that a process has closed its connections or is silent. It is not sent."""
+
+
+class Malformed(Message):
+    """A channel's report that a process has sent something else. It is not sent either."""
 
 
 AnyMessage = Hello | Offer | Refusal | Ready | Start | Progress | Work | Notice

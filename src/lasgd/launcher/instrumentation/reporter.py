@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import time
+from collections import Counter
+from collections.abc import Iterator
 
+from lasgd.launcher.instrumentation.channel import Channel
+from lasgd.launcher.instrumentation.gain import MAX_TEXT_LENGTH, Gain, describe_shares, format_time
 from lasgd.launcher.instrumentation.generation import Generation
-from lasgd.launcher.instrumentation.helper_list import HelperState
+from lasgd.launcher.instrumentation.helper_list import HelperList
 from lasgd.launcher.instrumentation.settings import ProgramSettings
-from lasgd.launcher.instrumentation.step_clock import StepClock
+from lasgd.launcher.instrumentation.speedup_meter import SpeedupMeter, Step
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.launcher.processes.notices import print_notice
 from lasgd.library.core.optimizer_rules import Rule, rule_of
 
 ADVICE_STEPS = 8
@@ -17,29 +23,91 @@ VERDICT_STEPS = 40
 """The shared steps after which the speeds are known, and after which the parts have settled."""
 MIN_SPEEDUP = 1.1
 """Dividing batches is given up below this, which is about the error of its measurement."""
+NEWS_FACTOR = 1.2
+"""The speed-up of the same machines is printed again if it has changed by this factor."""
 SMALL_BATCH_NORM_SAMPLES = 24
 """The user is told if BatchNorm gets fewer samples. See docs/results/unchanged.md."""
 SILENCE_S = 45.0
 """If a helper has not been used or refused for this long, the user is told."""
+PUBLISH_INTERVAL_S = 3.0
 
 
 class Reporter:
     """Measures the main program's steps with and without helpers."""
 
-    def __init__(self, settings: ProgramSettings, loop: TrainingLoop):
-        self.clock = StepClock()
-        """The steps that the program has taken alone in this stage."""
+    def __init__(
+        self, settings: ProgramSettings, loop: TrainingLoop, helpers: HelperList, channel: Channel
+    ):
+        self.meter = SpeedupMeter()
+        """That of the current stage."""
+        self.waited_s = 0.0
+        """The wait for other machines."""
         self._settings = settings
         self._loop = loop
-        self._own_samples = 0
+        self._helpers = helpers
+        self._channel = channel
+        self._step_began_s: float | None = None
+        self._published_s = -math.inf
+        self._saved_s = 0.0  # in earlier stages, minus the time that lasgd itself has taken
+        self._samples = Counter({settings.machine: 0})  # by name, without the current generation
+        self._own_samples = 0  # in the current generation
         self._shared_samples = 0
-        self._reported: set[tuple[str, ...]] = set()  # optimizers and groups of helpers
-        self._has_judged = False  # in this generation
+        self._headline = ""
+        self._announced: tuple[list[str], float] = [], 0.0  # the helpers and the speed-up in it
+        self._obstacle = ""
+        self._warnings: set[str] = set()
+        self._judged_probes = -1  # the probes before the latest verdict in this generation
         self._has_divided = False  # in this stage
+
+    # Measuring
+
+    @contextlib.contextmanager
+    def excluding(self) -> Iterator[None]:
+        """Counts the block as time that lasgd costs, and not as a part of the program's step."""
+        begin_s = time.perf_counter()
+        waited_s = self.waited_s
+        try:
+            yield
+        finally:
+            seconds = time.perf_counter() - begin_s
+            self._saved_s -= seconds - (self.waited_s - waited_s)
+            if self._step_began_s is not None:
+                self._step_began_s += seconds
+
+    def count_step(self, generation: Generation | None) -> None:
+        """Called after every step of the loop."""
+        now_s = time.perf_counter()
+        began_s, self._step_began_s = self._step_began_s, now_s
+        loop = self._loop
+        samples = sum(draw.batch_size for draw in loop.step_draws) or 1
+        is_whole = samples == loop.step_samples
+        self._has_divided |= not is_whole
+        self._samples[self._settings.machine] += loop.step_samples
+        if generation is not None and generation.shared_steps:
+            self._own_samples += loop.step_samples
+            shared_samples = sum(member.samples for member in generation.members.values())
+            if self._settings.is_shortened:  # alone, it would have to train on these too
+                samples += shared_samples - self._shared_samples
+                is_whole = shared_samples == self._shared_samples
+            self._shared_samples = shared_samples
+
+        if began_s is not None:  # the beginning of the first step is unknown
+            step = Step(now_s - began_s, samples)
+            if generation is None and is_whole:
+                self.meter.count_alone(step)
+            else:
+                self.meter.count_shared(
+                    step, is_whole, bool(generation and generation.shared_steps)
+                )
+        if now_s > self._published_s + PUBLISH_INTERVAL_S:
+            self._published_s = now_s
+            self._report_overdue_helpers()
+            self._channel.publish_gain(self.gain(generation))
 
     def change_stage(self) -> None:
         """Called when the stage has changed."""
-        self.clock = StepClock()
+        self._saved_s += self._stage_saved_s
+        self.meter = SpeedupMeter()
         if self._has_divided and self._loop.current is None:
             print_notice(
                 "warning: the batches no longer come from a single DataLoader. If the program "
@@ -48,34 +116,56 @@ class Reporter:
             )
         self._has_divided = False
 
-    def count_step(self, generation: Generation | None, helpers: list[HelperState]) -> None:
-        """Called after every step of the loop."""
-        loop = self._loop
-        self._own_samples += loop.step_samples
-        is_whole = all(len(draw.indices) == draw.batch_size for draw in loop.step_draws)
-        self._has_divided |= not is_whole
-        if is_whole and (generation is None or not generation.shared_steps):
-            self.clock.count_step(loop.step_samples)
-        else:
-            self.clock.restart()
+    def count_generation(self, generation: Generation) -> None:
+        """Called when a generation has ended."""
+        self._samples.update(_helper_samples(generation))
+        self._judged_probes = -1
+        self._own_samples = self._shared_samples = 0
 
-        for helper in helpers:
-            is_overdue = time.perf_counter() - helper.since_s > SILENCE_S
-            if is_overdue and not (helper.has_helped or helper.notice or helper.is_overdue):
-                helper.is_overdue = True
-                print_notice(
-                    f"training without {helper.hello.name} so far. Its program has not reached "
-                    "this epoch yet, or this one keeps changing its loader or its optimizer"
-                )
+    @property
+    def _stage_saved_s(self) -> float:
+        if self._has_divided or self._settings.is_shortened:
+            return self.meter.saved_s
+        return min(0.0, self.meter.saved_s)  # anything else is an error of the measurement
+
+    # Reporting
+
+    def gain(self, generation: Generation | None) -> Gain:
+        """Returns the latest measurement, for the launchers."""
+        samples = self._samples + Counter(_helper_samples(generation))
+        shares = describe_shares(samples) if len(samples) > 1 else ""
+        obstacle = self._obstacle or self._helpers.obstacle or Gain().obstacle
+        if shares and not (self._obstacle or self._helpers.obstacle):
+            obstacle = (
+                "the helpers have shared too few steps, or too short ones. They pay off if "
+                "training takes minutes, and a step at least about 50 ms"
+            )
+        elif self._helpers.states and obstacle == Gain().obstacle:
+            obstacle = "the program has ended before a helper was ready. Try a longer training"
+        state = f"{self._settings.machine} is training alone"
+        if generation is not None and self.meter.speedup:
+            state = self._describe_speed(generation)
+        saved_s = self._saved_s + self._stage_saved_s
+        headline = self._headline[:MAX_TEXT_LENGTH]
+        return Gain(saved_s, self.waited_s, shares, state, headline, obstacle[:MAX_TEXT_LENGTH])
+
+    def _describe_speed(self, generation: Generation) -> str:
+        machine = self._settings.machine
+        shares = describe_shares({machine: self._own_samples} | _helper_samples(generation))
+        if generation.division is None and not self._settings.is_shortened:
+            return f"helpers add training and save no time. {shares}"
+        return f"steps are {self.meter.speedup:.2f} times as fast as on {machine} alone. {shares}"
 
     def judge_speed(self, generation: Generation) -> str:
         """Reports the gain of a generation once it is known. Returns why there is none, or ""."""
         members = generation.members.values()
         steps_s = [member.progress.step_s if member.progress else 0.0 for member in members]
-        min_steps = ADVICE_STEPS if generation.division is None else VERDICT_STEPS
-        if self._has_judged or generation.shared_steps < min_steps or not all(steps_s):
+        adds_training = generation.division is None and not self._settings.is_shortened
+        min_steps = ADVICE_STEPS if adds_training else VERDICT_STEPS
+        is_due = generation.shared_steps >= min_steps and self.meter.probes > self._judged_probes
+        if not is_due or self.meter.is_probing or not all(steps_s):
             return ""
-        self._has_judged = True
+        self._judged_probes = self.meter.probes
         step_s = generation.clock.step_s
         # A helper takes at most one step for each of the main program, or it would end before it.
         fraction = 1 / (1 + sum(min(1.0, step_s / each) for each in steps_s))
@@ -83,34 +173,34 @@ class Reporter:
             f"To finish sooner, shorten the program's steps or epochs to {fraction:.0%}, and add "
             "--shortened to `lasgd run`"
         )
-        names = tuple(member.state.hello.name for member in members)
-
-        if generation.division is not None:
-            speedup = (self.clock.step_s or float("inf")) / step_s
-            times = (
-                f"a step takes {1000 * step_s:,.0f} ms instead of {1000 * self.clock.step_s:,.0f}"
+        speedup = self.meter.speedup
+        if adds_training:
+            self._obstacle = f"{self._why_whole(generation)}. {advice}"
+            why = self._why_whole(generation)
+            self._warn(f"{why}, so helpers add training and save no time", advice)
+        elif generation.division is not None and 0 < speedup < MIN_SPEEDUP:
+            return (
+                f"smaller batches are hardly faster: steps are {speedup:.2f} times as fast, with "
+                f"{format_time(self.meter.alone_step_s)} for a whole step. {advice}"
             )
-            if speedup < MIN_SPEEDUP:
-                return f"smaller batches are hardly faster: {times}. {advice}"
-            message = f"{times}, so training is {speedup:.1f} times as fast"
-            part = generation.stage.batch_size / (1 + len(members))
-            if generation.stage.has_batch_norm and part < SMALL_BATCH_NORM_SAMPLES:
-                message += (
-                    f". BatchNorm now sees about {part:.0f} samples at a time, as it would under "
-                    "DDP. That can make the result several percent worse"
-                )
-        elif self._settings.is_shortened:
-            message = (
-                f"together the machines train on {1 / fraction:.2f} times this program's samples"
-            )
-        else:
-            message = (
-                f"{self._why_whole(generation)}, so helpers add training and save no time. {advice}"
-            )
-        if names not in self._reported:
-            self._reported.add(names)
-            print_notice(f"with {', '.join(names)}: {message}")
+        elif speedup:
+            self._announce_speed(generation, speedup)
         return ""
+
+    def _announce_speed(self, generation: Generation, speedup: float) -> None:
+        names = list(_helper_samples(generation))
+        announced_names, announced = self._announced
+        if names != announced_names or not 1 / NEWS_FACTOR < announced / speedup < NEWS_FACTOR:
+            self._announced = names, speedup
+            self._headline = self._describe_speed(generation)
+            print_notice(self._headline)
+        part = generation.stage.batch_size / (1 + len(names))
+        is_small = generation.division is not None and part < SMALL_BATCH_NORM_SAMPLES
+        if is_small and generation.stage.has_batch_norm:
+            self._warn(
+                f"BatchNorm now sees about {part:.0f} samples at a time on each machine",
+                "That can make the result several percent worse. A larger batch size avoids it",
+            )
 
     def _why_whole(self, generation: Generation) -> str:
         if self._settings.keeps_batches_whole:
@@ -119,34 +209,41 @@ class Reporter:
             return "the batches come from no single DataLoader with indices"
         return f"batches of {generation.stage.batch_size} are too small to divide"
 
-    def report_optimizers(self, generation: Generation) -> None:
-        """Says once for each class of optimizer that it is not adapted to smaller batches."""
+    def report_start(self, generation: Generation) -> None:
+        """Says who helps, and once for each class of optimizer that it is not adapted."""
+        for member in generation.members.values():
+            helper = member.state
+            if helper.notice or helper.is_overdue or not helper.has_helped:
+                print_notice(f"{helper.name} is helping{' again' if helper.has_helped else ''}")
+            helper.notice = ""
+            helper.is_overdue = False
+            helper.since_s = time.perf_counter()
         for optimizer in generation.stage.optimizers:
-            name = type(optimizer).__name__
-            if rule_of(optimizer) is Rule.UNCHANGED and (name,) not in self._reported:
-                self._reported.add((name,))
-                print_notice(
-                    f"there is no measured rule for {name}, so it keeps its hyperparameters. With "
-                    "helpers, its result may be several percent worse"
+            if rule_of(optimizer) is Rule.UNCHANGED:
+                self._warn(
+                    f"there is no measured rule for {type(optimizer).__name__}, so it keeps its "
+                    "hyperparameters",
+                    "With helpers, its result may be several percent worse",
                 )
 
-    def count_generation(self, generation: Generation) -> None:
-        """Called when a generation has ended."""
-        self._has_judged = False
-        self._shared_samples += generation.shared_samples
+    def _report_overdue_helpers(self) -> None:
+        for helper in self._helpers.states.values():
+            is_overdue = time.perf_counter() - helper.since_s > SILENCE_S
+            if is_overdue and not (helper.notice or helper.is_overdue):
+                helper.is_overdue = True
+                print_notice(
+                    f"training without {helper.name} for now. Its program is busy or has not "
+                    "reached this epoch, or this one keeps changing its loader or its optimizer"
+                )
 
-    def report_loss(self, helper: HelperState, was_trying_parts: bool) -> None:
-        """Says that a helper has left."""
-        advice = ""
-        if was_trying_parts:
-            advice = (
-                " before it could help. Its output says why. If the program fails on smaller "
-                "batches, add --whole-batches"
-            )
-        print_notice(f"{helper.hello.name} has left{advice}")
+    def _warn(self, problem: str, consequence: str) -> None:
+        """Prints a line once for each `problem`."""
+        if problem not in self._warnings:
+            self._warnings.add(problem)
+            print_notice(f"{problem}. {consequence}")
 
-    def report_end(self) -> None:
-        """Says how much the helpers have done."""
-        share = self._shared_samples / (self._own_samples + self._shared_samples or 1)
-        if share or self._settings.is_shortened:
-            print_notice(f"helpers have trained on {share:.0%} of the samples")
+
+def _helper_samples(generation: Generation | None) -> dict[str, int]:
+    if generation is None:
+        return {}
+    return {member.state.name: member.samples for member in generation.members.values()}

@@ -9,30 +9,38 @@ from pathlib import Path
 
 SETTINGS_VARIABLE = "LASGD_INSTRUMENTATION"
 
-# The keys that an unchanged program's run has in the store of the lighthouse.
-VERSION_KEY = "program/protocol version"
-SEED_KEY = "program/seed"
-CONTACT_KEY = "program/contact"  # of the main program, from its first step on
-EXIT_CODE_KEY = "program/exit code"
-JOINED_KEY = "program/joined"  # the number of other machines that have come
-LEFT_KEY = "program/left"  # and that have gone
+CONTACT_KEY = "program/contact"
+"""The key in the lighthouse's store that holds the main program's contact from its first step."""
+
+MAX_WAIT_S = 1800.0
+"""How long --machines waits for the other machines."""
+STARTUP_S = 120.0
+"""How long it waits for the first step of a machine that has joined."""
+
+# What a helper tells its launcher in its state file.
+HAS_HELPED = "has helped"
+DIFFERS = "differs: "  # followed by the difference
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class ProgramSettings:
     """The options of one process that the launcher starts."""
 
-    lighthouse: str
-    seed: int
+    command: list[str]
+    lighthouse: str = ""
+    seed: int = 0
     """The seed of a program that sets none. It is equal on all machines."""
-    machine: str
-    """A random name of the launcher."""
+    machine: str = ""
+    """What messages call this machine. It is unique in the run."""
     name: str = ""
     """What messages call this helper, or "" for the main program."""
     machines: int = 1
     keeps_batches_whole: bool = False
     is_shortened: bool = False
-    """The values of --machines, --whole-batches and --shortened."""
+    allows_differences: bool = False
+    """The values of --machines, --whole-batches, --shortened and --allow-differences."""
+    has_helped: bool = False
+    """Whether this command has helped the main program before that was started again."""
     private_folder: str = ""
     """Where the program's writes are redirected to, or "" if they are not."""
 

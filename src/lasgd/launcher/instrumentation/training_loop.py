@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from lasgd.launcher.instrumentation.passes import Draw, Pass
 from lasgd.launcher.instrumentation.stage import Stage
-from lasgd.launcher.processes.safe_output import print_notice
+from lasgd.launcher.processes.notices import print_notice
 from lasgd.library.common.errors import format_count
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 

@@ -91,9 +91,3 @@ def print_line(line: str) -> None:
 def print_error(line: str) -> None:
     """Prints a line to standard error, with control characters escaped."""
     print(escape_controls(line), file=sys.stderr)
-
-
-def print_notice(text: str) -> None:
-    """Prints a line of lasgd among the output of a program, which must not fail because of it."""
-    with contextlib.suppress(OSError, ValueError):
-        print(escape_controls(f"lasgd: {text}"), file=sys.stderr, flush=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -62,7 +63,7 @@ class CheckpointRestorer:
         except PeerError as error:
             # The ranks have equal weights already, so they can train, and reconnect in the
             # background. An elastic run saves a single shard, which needs no common ID.
-            self._group.policy.on_lost_rank(error)
+            self._group.handle_failure(error)
             self._origin.begin_attempt(_new_attempt())
 
     def _wait_attempt_agreed(self) -> None:
@@ -77,14 +78,25 @@ class CheckpointRestorer:
 
         Returns its number, or None if no rank has a checkpoint.
         """
-        runtime = self._runtime
-        warnings: list[str] = []
-        shard = self._exchange.wait_distributed(
-            lambda: self._wait_selected(source, warnings), self._objects
-        )
-        if not shard:
-            return None
+        group = self._group
+        first = group.rendezvous.generation, set(group.members)
+        while True:
+            warnings: list[str] = []
+            select = partial(self._wait_selected, source, warnings, *first)
+            shard = self._exchange.wait_distributed(select, self._objects)
+            if not shard:
+                return None
+            try:
+                self._wait_loaded(shard, warnings)
+                return self._selected_number
+            except PeerError as error:
+                if not self._runtime.role.is_alone:  # a node fails and is replaced as a whole
+                    raise
+                group.handle_failure(error)
+                group.wait_next_generation()  # the remaining ranks select their shards anew
 
+    def _wait_loaded(self, shard: Shard, warnings: list[str]) -> None:
+        runtime = self._runtime
         names = list(self._objects)
         if not runtime.role.is_member:  # a follower gets the model from its leader
             names.remove("model")
@@ -93,6 +105,7 @@ class CheckpointRestorer:
         shard.pop("model", None)  # the rest of the shard stays in memory until the first step
 
         saved_lrs = shard["initial_lrs"]
+        runtime.load_state_dict(shard.pop("averaging"))
         if saved_lrs != self._origin.initial_lrs:
             warnings.append(
                 f"the script sets the learning rates {', '.join(self._origin.initial_lrs)}, but "
@@ -100,20 +113,18 @@ class CheckpointRestorer:
                 "with other values, use another folder"
             )
             self._origin.record_resumed(saved_lrs)
-        runtime.load_state_dict(shard.pop("averaging"))
         self._loaded = shard
 
         if runtime.rank == self._group.members[0]:  # all ranks have the same warnings
             for warning in warnings:
                 # It may quote the checkpoint, which another machine may have sent.
                 self._warn(escape_controls(warning))
-        return self._selected_number
 
-    def _wait_selected(self, source: Path, warnings: list[str]) -> Shard:
+    def _wait_selected(
+        self, source: Path, warnings: list[str], first_generation: str, first_members: set[int]
+    ) -> Shard:
         """Returns this rank's shard of the checkpoint that all agree on, and adds to `warnings`."""
         group = self._group
-        first_generation = group.rendezvous.generation
-        first_members = set(group.members)
 
         def select() -> Shard:
             if group.rendezvous.generation != first_generation:  # a rank was lost

@@ -52,6 +52,8 @@ class PeerError(LasgdError):
 
     unreachable_ranks: tuple[int, ...] = ()
     """The ranks that could not be connected to, if that caused the error."""
+    culprits: tuple[int, ...] = ()
+    """The ranks that have failed or have sent something wrong, if they are known."""
 
 
 class MalformedMessageError(PeerError):

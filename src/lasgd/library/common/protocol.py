@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from lasgd.library.common.errors import ConfigurationError, MalformedMessageError, escape_controls
 
-PROTOCOL_VERSION = 15
+PROTOCOL_VERSION = 16
 """Processes work together only if this number is equal. tests/test_wire_format.py fails when it has
 to be raised."""
 
@@ -112,11 +112,14 @@ def require(condition: object, sender: str, what: str, problem: str) -> None:
 def malformed(sender: str, what: str, problem: str) -> MalformedMessageError:
     """Returns the error for a malformed message `what` from `sender`."""
     printable = escape_controls(problem[:MAX_PROBLEM_CHARACTERS])
-    return MalformedMessageError(
+    error = MalformedMessageError(
         f"{sender} has sent a malformed message ({what}): {printable}. "
         "Install the same version of lasgd on all machines. If they have it, do not trust that "
         "machine; see docs/security.md"
     )
+    if rank := re.fullmatch(r"rank (\d+)", sender):
+        error.culprits = (int(rank[1]),)
+    return error
 
 
 def check_protocol(version: int | str, subject: str) -> None:

@@ -5,6 +5,7 @@ The launcher in turn tells its ranks with a file that the run is over.
 
 import atexit
 import contextlib
+import logging
 import os
 from pathlib import Path
 
@@ -18,6 +19,14 @@ INTERRUPTED = 130
 
 RUN_OVER_FILE = "over"
 """The name of the file that the launcher creates beside the state files once the run is over."""
+
+QUIET = "LASGD_QUIET"
+"""The environment variable that `lasgd run` sets without --verbose."""
+
+
+def detail_level() -> int:
+    """Returns the logging level of technical details, which `lasgd run` hides by default."""
+    return logging.INFO if os.environ.get(QUIET) else logging.WARNING
 
 
 def is_run_over() -> bool:

@@ -103,6 +103,7 @@ class RankCounters:
         default_factory=lambda: array("d", [0.0] * RECENT_STEPS), repr=False
     )
     """A ring buffer of the seconds that recent local steps took; 0 for steps not yet taken."""
+    _is_step_partial: bool = field(default=False, init=False)
     # Several threads make requests. Adding to a set is atomic, and `|=` on an integer is not.
     _requests: set[RankRequestFlags] = field(default_factory=set, init=False)
 
@@ -171,7 +172,9 @@ class RankCounters:
 
     def count_step(self, now_s: float) -> None:
         """Counts a local step that ends at `now_s`."""
-        self.recent_s[self.local_steps % RECENT_STEPS] = now_s - self.boundary_s
+        if not self._is_step_partial:
+            self.recent_s[self.local_steps % RECENT_STEPS] = now_s - self.boundary_s
+        self._is_step_partial = False
         self.local_steps += 1
         self.samples += self.batch_size
         self.boundary_s = now_s
@@ -192,6 +195,10 @@ class RankCounters:
         self.boundary_s = now_s
         if self.started_s is None:
             self.started_s = now_s
+
+    def skip_step_duration(self) -> None:
+        """Leaves the step in progress out of `step_s`, because the clock was started within it."""
+        self._is_step_partial = True
 
     @property
     def elapsed_s(self) -> float:

@@ -71,8 +71,8 @@ class Averaging:
 
         The leader no longer changes once the run has finished, not even after `close`. If all ranks
         leave or close before the end, the last one to do so is the leader. Reading the property
-        neither blocks nor communicates. If the network is partitioned just as the run finishes,
-        there may be a second leader, which logs a warning.
+        waits only after a pause of this process, and then for one heartbeat. If the network is
+        partitioned just as the run finishes, there may be a second leader, which logs a warning.
         """
         return self.runtime.leadership.answer_script()
 
@@ -276,7 +276,8 @@ class Averaging:
     def close(self, reason: str | None = None) -> None:
         """Leaves the run immediately and removes all hooks. Idempotent.
 
-        Errors on other ranks quote `reason`.
+        Errors on other ranks quote `reason`. There is no final average, so call `finish` after
+        training, and `leave` to let the other ranks continue. Otherwise `lasgd run` fails.
         """
         self.runtime.close(reason)
 

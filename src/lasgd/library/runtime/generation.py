@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.communication_controller import MAX_UNDIVIDED_ELEMENTS
@@ -34,9 +35,9 @@ from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
+from lasgd.library.runtime.engine.guarded_rounds import GuardedRounds
 from lasgd.library.runtime.engine.offloading import Offloading, starts_on_host
 from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.engine.step_driver import StepDriver
 from lasgd.library.runtime.membership.manager import MembershipManager
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
@@ -53,6 +54,8 @@ quarter in each. That is as often, and saves three quarters of the rounds' fixed
 WARMUP_STEPS = 50
 """The learning rate of a shortened program rises to that of the joint batch within its first steps.
 Early gradients agree between the ranks, so a larger batch does not yet allow longer steps."""
+
+NOT_FINITE = "its weights hold NaN or Inf"
 
 
 class GenerationSettings(NamedTuple):
@@ -203,12 +206,20 @@ class GenerationAveraging:
     def problem(self) -> str:
         """Why this generation applies no more corrections, or "" if it does."""
         if self.written:
-            return f"the program has written to {self.written[0]}"
+            return f"its program has changed {self.written[0]} outside of optimizer.step()"
         if self._context.lifecycle.failure is not None:
             return str(self._context.lifecycle.failure)
         if not self._context.replica.is_healthy:
-            return "the weights hold NaN or Inf"
+            return NOT_FINITE
         return ""
+
+    @property
+    def peer_error(self) -> PeerError | None:
+        """The `problem`, if another rank or a link has caused it."""
+        failure = self._context.lifecycle.failure
+        if not isinstance(failure, PeerError):
+            return None
+        return failure.__cause__ if isinstance(failure.__cause__, PeerError) else failure
 
     def close(self, reason: str) -> None:
         """Removes the hooks and drops all pending corrections, without waiting for the others."""
@@ -278,6 +289,6 @@ def _create_communicator(context: RankContext) -> Communicator:
     replica = context.replica
     averager = CompressingAverager(group, replica, context.run_state)
     membership = MembershipManager(group, replica, context.run_state, ROUND_TIMEOUT_S)
-    rounds = RoundExecutor(context, averager, membership)
+    rounds = GuardedRounds(context, averager, membership)
     offloading = Offloading(replica, averager, may_move=context.config.averages_on == "auto")
     return Communicator(context, rounds, membership, offloading)

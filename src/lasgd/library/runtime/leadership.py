@@ -13,7 +13,7 @@ from lasgd.library.runtime.nodes.role import Role
 
 
 class Leadership:
-    """The leader is the lowest member of the run. Any thread may call the methods; none blocks.
+    """The leader is the lowest member of the run. Any thread may call the methods.
 
     All members have the same list of members, so no election is needed. Only a rank that has lost
     contact or has left can have an outdated list, and the lighthouse decides for it. If the ranks
@@ -50,6 +50,7 @@ class Leadership:
         """Returns `is_leader()`, and remembers whether the script has asked after training."""
         if self._run_state.end is not None:
             self.was_asked_at_end = True
+        self._group.rendezvous.wait_membership_known()
         return self.is_leader()
 
     def preceding_ranks(self) -> Sequence[int]:

@@ -325,7 +325,9 @@ class RankRuntime:
         if os.getpid() != self._pid:  # a forked worker inherits the hooks, but not the threads
             return
         workers = self.workers
-        self.ensure_started()
+        if self.lifecycle.phase is LifecyclePhase.READY:
+            self.start()
+            self.counters.skip_step_duration()  # its forward and backward passes are over
         workers.sync.wait_before_step()
         workers.write_monitor.before_step(workers.communicator.has_begun)
         workers.steps.gradient_done()

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import format_count
+from lasgd.library.common.rank_state_file import detail_level
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.communication_controller import fewest_fragments
 from lasgd.library.core.flat_layout import FlatLayout
@@ -294,7 +295,8 @@ class RankWorkers:
     def _log_hyperparameters(self) -> None:
         group = self._plan.group
         if group.rank == group.members[0] and self._plan.role.local_rank == 0:
-            logging.getLogger("lasgd.hyperparameters").warning(self._describe_hyperparameters())
+            logger = logging.getLogger("lasgd.hyperparameters")
+            logger.log(detail_level(), self._describe_hyperparameters())
 
     def _describe_hyperparameters(self) -> str:
         algorithm = self._plan.algorithm

@@ -37,6 +37,8 @@ WANTED_OPEN_FILES = 4096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 
+MAX_HOST_NAME_LENGTH = 40
+
 
 def loopback_id() -> str | None:
     """Returns a random value that is equal for the processes that share a loopback interface.
@@ -135,3 +137,15 @@ class CpuWaitMeter:
             self._schedstats[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
             weakref.finalize(self, os.close, self._schedstats[thread])
         return self._schedstats[thread]
+
+
+def host_name() -> str:
+    """Returns the short name by which messages call this machine."""
+    return socket.gethostname().partition(".")[0][:MAX_HOST_NAME_LENGTH] or "unnamed"
+
+
+def restart_python(arguments: list[str], variables: dict[str, str]) -> None:
+    """Replaces this process by a new Python. It returns if that is impossible, as on Windows."""
+    if not IS_WINDOWS:
+        with contextlib.suppress(OSError):
+            os.execve(sys.executable, [sys.executable, *arguments], os.environ | variables)

@@ -86,5 +86,10 @@ def read(path: Path, max_characters: int) -> str:
         return file.read(max_characters)
 
 
+def belongs_to_other_user(path: str) -> bool:
+    """Returns whether a file's owner is neither this user nor root. Always False on Windows."""
+    return sys.platform != "win32" and os.stat(path).st_uid not in (os.getuid(), 0)
+
+
 def _others_have_access(status: os.stat_result, mode_bits: int) -> bool:
     return status.st_uid != os.getuid() or bool(status.st_mode & mode_bits)

@@ -58,14 +58,18 @@ def test_a_flood_from_one_address_does_not_block_other_addresses(server):
         stack.enter_context(connect(server))
 
 
-def test_a_flood_from_several_addresses_blocks_only_new_connections_and_only_while_it_lasts(server):
+def test_a_flood_from_many_addresses_loses_its_oldest_connections_and_blocks_no_member(server):
+    address = sockets.parse_address(server.address)
     with connect(server) as client, contextlib.ExitStack() as stack:
-        flood(server, "127.0.0.2", stack)
-        flood(server, "127.0.0.3", stack)
-        assert flood(server, "127.0.0.4", stack) == 0
+        idle = []
+        for index in range(30):
+            connection = socket.create_connection(address, LIMIT_S, (f"127.0.0.{10 + index}", 0))
+            idle.append(stack.enter_context(connection))
+            connection.recv(1)  # ZeroMQ's greeting
+        while idle[0].recv(100):  # until the server has closed it
+            pass
+        stack.enter_context(connect(server))
         assert client.request("count", timeout_s=LIMIT_S) == [b"0"]
-    with connect(server):
-        pass
 
 
 def test_authenticated_connections_do_not_count_towards_the_limit(server):

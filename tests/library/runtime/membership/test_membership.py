@@ -90,6 +90,9 @@ class FakeGroup:
     members = property(lambda self: self.hub.members)
     world_size = property(lambda self: len(self.hub.members))
 
+    def handle_failure(self, error: PeerError) -> None:
+        self.policy.on_lost_rank(error)
+
     def wait_next_generation(self) -> None:
         self.hub.enter_next(self.rank)
         self.has_failed, self.rounds, self.generation = (

@@ -1,9 +1,9 @@
 """Admits only clients that know the run's secret, and limits connection floods.
 
 An unauthenticated client holds a file descriptor until its handshake times out, so a flood could
-exhaust the descriptors that a rank needs for checkpoints. New connections are therefore dropped
-while too many handshakes are pending: those from the flooding address first, and all of them if
-several addresses flood at once.
+exhaust the descriptors that a rank needs for checkpoints. New connections from an address are
+therefore dropped while it has too many pending handshakes. If several addresses flood at once, the
+oldest handshakes of the busiest one are closed, so that a machine with the secret can always join.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import zmq
 from zmq.utils import z85
@@ -37,12 +37,18 @@ MAX_PENDING_PER_SOURCE = 64
 """Number of pending handshakes from one IP address at which new connections from that address are
 dropped."""
 MAX_PENDING_HANDSHAKES = 256
-"""Number of pending handshakes from all addresses at which all new connections are dropped."""
+"""Number of pending handshakes from all addresses above which the oldest ones are closed."""
 POLL_INTERVAL_S = 0.5
 RECENT_DISCONNECT_S = 1.5
 """For this long after a connection has closed, the others are probed to find out which it was."""
 CURVE_BYTES = 64
 """An upper bound on the bytes that CURVE encryption adds to a ZeroMQ frame."""
+
+
+class _Handshake(NamedTuple):
+    source: str
+    port: int
+    accepted_s: float
 
 
 class _HandshakeLimiter:
@@ -51,9 +57,8 @@ class _HandshakeLimiter:
     def __init__(self) -> None:
         # by the monitor socket that reports their events
         self.listeners: dict[zmq.Socket, socket.socket] = {}
-        # source address and accept time, by file descriptor
-        self._pending: dict[int, tuple[str, float]] = {}
-        self._blocked: set[str | None] = set()  # None stands for all sources
+        self._pending: dict[int, _Handshake] = {}  # by file descriptor, the oldest first
+        self._blocked: set[str] = set()
         self.disconnected_s = -math.inf
 
     def update(self, authenticated_source: str | None) -> None:
@@ -62,7 +67,12 @@ class _HandshakeLimiter:
             while monitor.poll(0):
                 self._record_event(parse_monitor_message(monitor.recv_multipart()))
         self._remove_finished(authenticated_source)
-        blocked = self._sources_to_block()
+        counts = Counter(handshake.source for handshake in self._pending.values())
+        while len(self._pending) > MAX_PENDING_HANDSHAKES:
+            [(busiest, _)] = counts.most_common(1)
+            counts[busiest] -= 1
+            self._close_oldest(busiest)
+        blocked = {source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE}
         changed = blocked ^ self._blocked
         self._blocked = blocked
         for source, listener in itertools.product(changed, self.listeners.values()):
@@ -78,31 +88,26 @@ class _HandshakeLimiter:
         # The connection may be closed by now, and its descriptor may have been reused.
         with contextlib.suppress(OSError), listeners.borrow(descriptor) as connection:
             if connection.family in (socket.AF_INET, socket.AF_INET6):
-                source = connection.getpeername()[0]
-                self._pending[descriptor] = (source, time.perf_counter())
+                source, port = connection.getpeername()[:2]
+                self._pending[descriptor] = _Handshake(source, port, time.perf_counter())
 
     def _remove_finished(self, authenticated_source: str | None) -> None:
         """Forgets the handshake that has just succeeded, and those that have timed out."""
         # ZeroMQ reports the address of an authenticated client, but not its descriptor. The newest
         # connection from that address is assumed. If that is wrong, the entry left behind expires.
-        for descriptor, (source, accepted_s) in reversed(list(self._pending.items())):
+        for descriptor, (source, _, accepted_s) in reversed(list(self._pending.items())):
             if source == authenticated_source:
                 del self._pending[descriptor]
                 authenticated_source = None
             elif time.perf_counter() - accepted_s > HANDSHAKE_TIMEOUT_S + 1:
                 del self._pending[descriptor]
 
-    def _sources_to_block(self) -> set[str | None]:
-        counts = Counter(source for source, _ in self._pending.values())
-        blocked: set[str | None] = {
-            source for source, count in counts.items() if count >= MAX_PENDING_PER_SOURCE
-        }
-        # A burst can overshoot the limit before the source is blocked. One source still must not
-        # block all others.
-        total = sum(min(count, MAX_PENDING_PER_SOURCE) for count in counts.values())
-        if total >= MAX_PENDING_HANDSHAKES:
-            blocked.add(None)
-        return blocked
+    def _close_oldest(self, source: str) -> None:
+        descriptor = next(key for key, each in self._pending.items() if each.source == source)
+        port = self._pending.pop(descriptor).port
+        with contextlib.suppress(OSError), listeners.borrow(descriptor) as connection:
+            if connection.getpeername()[:2] == (source, port):  # or the descriptor was reused
+                connection.shutdown(socket.SHUT_RDWR)  # ZeroMQ then closes it
 
 
 class CurveAuthenticator:
@@ -133,6 +138,7 @@ class CurveAuthenticator:
         configure_socket(server, max_frame_bytes)
         for option, value in (
             (zmq.ROUTER_MANDATORY, 1),  # sending to a closed connection raises an error
+            (zmq.ROUTER_HANDOVER, 1),  # a client with a name of its own replaces its old connection
             (zmq.HEARTBEAT_IVL, 120_000),  # only clients need to notice a dead connection soon
             (zmq.CURVE_SERVER, 1),
             (zmq.CURVE_SECRETKEY, self._secret.server_keys.private),

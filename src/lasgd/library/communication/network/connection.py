@@ -7,6 +7,7 @@ import time
 import zmq
 
 from lasgd.library.communication.network import authentication
+from lasgd.library.communication.network.proxy import proxy_for
 from lasgd.library.communication.network.secret import Secret
 
 
@@ -16,7 +17,15 @@ class ClientConnection:
     One thread uses it at a time.
     """
 
-    def __init__(self, context: zmq.Context, address: str, secret: Secret, max_frame_bytes: int):
+    def __init__(
+        self,
+        context: zmq.Context,
+        address: str,
+        secret: Secret,
+        max_frame_bytes: int,
+        route: bytes = b"",
+    ):
+        """With a `route`, the server can send to this socket before it has received anything."""
         self.socket = context.socket(zmq.DEALER)
         authentication.configure_client(self.socket, secret)
         authentication.configure_socket(self.socket, max_frame_bytes)
@@ -27,6 +36,10 @@ class ClientConnection:
             (zmq.CONNECT_TIMEOUT, 10_000),
         ):
             self.socket.setsockopt(option, value)
+        if route:
+            self.socket.setsockopt(zmq.ROUTING_ID, route)
+        if proxy := proxy_for(address):
+            self.socket.setsockopt_string(zmq.SOCKS_PROXY, proxy)
         self.created_s = time.perf_counter()
         self._endpoint = f"tcp://{address}"
         self._retry_s = self.created_s + authentication.HANDSHAKE_TIMEOUT_S

@@ -37,6 +37,7 @@ from lasgd.library.communication.network.message_stream import (
 )
 from lasgd.library.communication.network.relay import (
     DATA,
+    ECHO,
     ENVELOPE,
     HELLO,
     NO_NAME,
@@ -168,6 +169,10 @@ class Messenger:
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
         self._authenticator.start()
+        self._relay_address = relay
+        # The relay replaces an announced address that may be somebody else's. Without a relay, or
+        # on an interface that the user has chosen for the ranks, the announced ones are dialed.
+        self._trusts_contacts = not relay or bool(interfaces.configured_interface())
         self._relay: ClientConnection | None = None
         if relay:
             self._relay = ClientConnection(self._context, relay, secret, MAX_FRAME_BYTES)
@@ -191,10 +196,25 @@ class Messenger:
         With a relay this is optional, because a name is enough.
         """
         with self._changed:
-            self._addresses[contact.name] = contact.address
+            if self._trusts_contacts:
+                self._addresses[contact.name] = contact.address
             if contact.name != self.contact.name:
                 self._peer(contact.name)
                 self._wake()
+
+    def answer_echoes(self) -> None:
+        """Lets the relay see that this process is alive while another thread holds the GIL."""
+        assert self._relay_address
+        route = ECHO + bytes.fromhex(self.contact.name)
+        arguments = self._context, self._relay_address, self._secret, MAX_FRAME_BYTES, route
+        echo = ClientConnection(*arguments).socket
+
+        def answer() -> None:
+            # This call releases the GIL, and returns only when the messenger is closed.
+            with echo, contextlib.suppress(zmq.ZMQError):
+                zmq.proxy(echo, echo)
+
+        threading.Thread(target=answer, name="lasgd-echo", daemon=True).start()
 
     def send(
         self, name: str, channel: str, key: str, data: Any, priority: Priority = Priority.NORMAL
@@ -417,8 +437,9 @@ class Messenger:
         peer.has_answered = True
         if kind == HELLO:
             address, _, packet = packet.partition(b"\0")
-            if match := ADDRESS.fullmatch(address.decode(errors="replace")):
-                self._addresses[peer.stream.peer] = match[0]
+            match = ADDRESS.fullmatch(address.decode(errors="replace"))
+            if match and route == _RELAY:
+                self._addresses.setdefault(peer.stream.peer, match[0])
         if packet:
             message = peer.stream.receive(packet, frames[1:], now_s, has_room)
             if message is not None:

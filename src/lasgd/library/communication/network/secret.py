@@ -53,8 +53,8 @@ class Secret:
 
     @staticmethod
     def generate() -> Secret:
-        """Returns a new secret of 256 random bits."""
-        return Secret(secrets.token_hex(32))
+        """Returns a new secret of 128 random bits, which suits the strength of Curve25519."""
+        return Secret(secrets.token_hex(16))
 
     @staticmethod
     def from_environment(environment: Mapping[str, str] = os.environ) -> Secret | None:
@@ -122,7 +122,7 @@ class Secret:
 
         A passphrase is stretched with scrypt to slow down guessing.
         """
-        if re.fullmatch("[0-9a-f]{64}", self._text):  # a generated secret already is a 256-bit key
+        if re.fullmatch("([0-9a-f]{32}){1,2}", self._text):  # a generated secret already is a key
             return bytes.fromhex(self._text)
         # The salt is fixed, because ranks share nothing but the secret before they connect.
         return hashlib.scrypt(

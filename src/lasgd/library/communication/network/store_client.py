@@ -17,6 +17,7 @@ import zmq
 from lasgd.library.common.errors import PeerError
 from lasgd.library.common.protocol import decode, decode_text, require
 from lasgd.library.communication.network.connection import ClientConnection
+from lasgd.library.communication.network.proxy import proxy_for
 from lasgd.library.communication.network.relay import NO_NAME
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import parse_address
@@ -198,7 +199,8 @@ class StoreClient:
         Returns an error message, or "" if the connection succeeds.
         """
         try:
-            socket.create_connection(parse_address(self.address), timeout=1.0).close()
+            target = proxy_for(self.address) or self.address
+            socket.create_connection(parse_address(target), timeout=1.0).close()
             return ""
         except OSError as error:
             return f"no store can be reached at {self.address} ({error.strerror or error})"

@@ -31,7 +31,7 @@ from lasgd.library.communication.network.key_value_service import (
     ReplyCallback,
     RequestRejected,
 )
-from lasgd.library.communication.network.relay import DATA, ENVELOPE, HELLO, Relay
+from lasgd.library.communication.network.relay import DATA, ECHO, ENVELOPE, HELLO, Relay
 from lasgd.library.communication.network.secret import Secret
 
 REQUEST_HEADER = struct.Struct("<16sI")
@@ -85,7 +85,7 @@ def _is_packet(first_frame: bytes) -> bool:
     # A request may begin with any byte, so only its length distinguishes it.
     if len(first_frame) == REQUEST_HEADER.size:
         return False
-    return len(first_frame) >= ENVELOPE.size and first_frame[:1] in (DATA, HELLO)
+    return len(first_frame) >= ENVELOPE.size and first_frame[:1] in (DATA, HELLO, ECHO)
 
 
 class StoreService(Protocol):
@@ -148,10 +148,10 @@ class RequestDispatcher:
         # By request ID: the connection over which the reply was sent, and the reply if it is small.
         self._reply_cache: OrderedDict[bytes, tuple[bytes, list[bytes] | None]] = OrderedDict()
 
-    def handle(self, route: bytes, *frames: bytes) -> None:
-        """Processes the `frames` of one message, which has arrived over the connection `route`."""
+    def handle(self, route: bytes, *frames: bytes, source: str = "") -> None:
+        """Processes one message, which has come from the IP address `source` over `route`."""
         if _is_packet(frames[0]):
-            self._relay.forward(route, frames, time.perf_counter())
+            self._relay.forward(route, frames, time.perf_counter(), source)
             return
         fields = join_frames(frames)
         if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != REQUEST_HEADER.size:
@@ -205,11 +205,16 @@ class RequestDispatcher:
         for service in self._services:
             service.tick(now_s)
 
-    def _report(self, event: str, name: bytes) -> None:
-        """Passes an event of the relay to the services that handle it, as if it were a request."""
+    def _report(self, event: str, name: bytes) -> float | None:
+        """Passes an event of the relay to the services that handle it, as if it were a request.
+
+        Returns the number with which one of them has answered "alive".
+        """
+        answers: list[bytes] = []
         for service in self._services:
             if event in service.operations:
-                service.handle_request(event, [name.hex().encode()], lambda _: None)
+                service.handle_request(event, [name.hex().encode()], answers.extend)
+        return float(answers[0]) if event == "alive" and answers else None
 
     def _reply(self, request_id: bytes, fields: list[bytes]) -> None:
         """Sends and caches the reply to a request, unless it has expired or has a reply already."""
@@ -292,9 +297,7 @@ class StoreServer:
             if self._wakeup_reader.fileno() in ready:
                 break
             if self._router in ready:
-                self._call_guarded(
-                    lambda: self._dispatcher.handle(*self._router.recv_multipart(zmq.NOBLOCK))
-                )
+                self._call_guarded(self._receive)
             now_s = time.perf_counter()
             # Half an interval is enough, so that a poll that returns early does not skip a tick.
             if now_s - last_tick_s >= self._tick_ms / 2000:
@@ -307,6 +310,11 @@ class StoreServer:
         self._wakeup_reader.close()
         self._router.close(linger=200)
         self._context.term()
+
+    def _receive(self) -> None:
+        frames = self._router.recv_multipart(zmq.NOBLOCK, copy=False)
+        source = str(frames[-1].get("Peer-Address"))  # type: ignore[arg-type]
+        self._dispatcher.handle(*(frame.bytes for frame in frames), source=source)
 
     def _call_guarded(self, action: Callable[[], None]) -> None:
         """Calls `action` and suppresses exceptions to keep the server running.

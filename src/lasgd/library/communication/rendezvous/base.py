@@ -83,6 +83,14 @@ class Rendezvous(ABC):
         """Returns False if the other ranks may have continued without this one. Thread-safe."""
         return True
 
+    def wait_membership_known(self) -> None:
+        """Waits briefly if `is_member` is only False because this process has just been paused."""
+        return None
+
+    def expel(self, rank: int) -> None:
+        """Removes `rank` from the following generations."""
+        return None
+
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later.
 

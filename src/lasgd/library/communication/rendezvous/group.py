@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -9,8 +10,8 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from lasgd.library.common.errors import PeerError
-from lasgd.library.common.protocol import decode_all, encode
+from lasgd.library.common.errors import MalformedMessageError, PeerError
+from lasgd.library.common.protocol import Count, decode_all, encode
 from lasgd.library.communication.network.messenger import LinkStatus
 from lasgd.library.communication.rendezvous.base import Rendezvous, StaticRendezvous
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
@@ -45,6 +46,7 @@ class RankGroup:
         self._failure: str | None = None  # why the current generation has ended
         self._earlier_bytes_sent = 0
         self._has_left = False
+        self._final_steps: list[Callable[[], object]] = []  # completed after the end of training
         self._topics: Counter[str] = Counter()  # how often each has been used in this generation
         rendezvous.call_on_peer_lost(self.abort)
         try:
@@ -147,6 +149,21 @@ class RankGroup:
         self._disconnect()
         self._begin_generation(self.rendezvous.wait_next(has_failed))
 
+    def handle_failure(self, error: PeerError) -> None:
+        """Raises `error` unless the run can continue with the next generation.
+
+        An elastic run expels the sender of a malformed message. A rank that does not have the model
+        yet must not expel those that do, so it gives up itself.
+        """
+        is_attributed = isinstance(error, MalformedMessageError) and bool(error.culprits)
+        may_expel = self.policy.survives_lost_rank and self.rendezvous.has_model
+        if not (is_attributed and may_expel) or self.rank in error.culprits:
+            self.policy.on_lost_rank(error)
+            return
+        logging.getLogger("lasgd").warning(f"rank {self.rank}: {error}. That rank is expelled")
+        self.rendezvous.expel(error.culprits[0])
+        self.abort()
+
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls the collective function `step`.
 
@@ -161,9 +178,11 @@ class RankGroup:
         ignores_deadline = self.rendezvous.has_model
         while True:
             try:
+                if self.rendezvous.is_complete:
+                    return self._wait_final_step(step, timeout_s)
                 return step()
             except PeerError as error:
-                self.policy.on_lost_rank(error)
+                self.handle_failure(error)
                 deadline_s = self.progress_s + timeout_s
                 if self._has_left:
                     raise
@@ -175,6 +194,18 @@ class RankGroup:
             else:
                 self._disconnect()
                 self._begin_generation(self.rendezvous.wait_initial(deadline_s))
+
+    def _wait_final_step(self, step: Callable[[], T], timeout_s: float) -> T:
+        """Calls `step` after training, once all members have completed the previous one.
+
+        If a rank is lost, a step may succeed on some members only. Those repeat it for the others.
+        """
+        steps = self._final_steps
+        while min(self.wait_gather("final step", len(steps), timeout_s, schema=Count)) < len(steps):
+            steps[-1]()
+        result = step()
+        steps.append(step)
+        return result
 
     def record_progress(self, at_s: float) -> None:
         """Postpones the deadline of `wait_retrying`, because a transfer has advanced at `at_s`."""

@@ -14,7 +14,12 @@ import time
 from collections import deque
 from typing import Any
 
-from lasgd.library.common.errors import ConfigurationError, PeerError, format_ranks
+from lasgd.library.common.errors import (
+    ConfigurationError,
+    MalformedMessageError,
+    PeerError,
+    format_ranks,
+)
 from lasgd.library.common.protocol import PROTOCOL_VERSION, check_protocol, encode, require
 from lasgd.library.common.rank_state_file import is_run_over
 from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact, LinkStatus
@@ -103,6 +108,7 @@ class LighthouseRendezvous(Rendezvous):
         self._resumes = resumes
         self._eviction = EvictionTimeout()
         self._messenger = create_messenger(address, secret)
+        self._messenger.answer_echoes()
         self.messenger = self._messenger
         self._name = self._messenger.contact.name
         self._client = StoreClient(address, secret, name=self._name)
@@ -173,6 +179,16 @@ class LighthouseRendezvous(Rendezvous):
     def is_member(self, is_connected: bool) -> bool:
         """Returns False if the lighthouse may have evicted this rank. Thread-safe."""
         return self._lease.is_valid(time.perf_counter(), self._eviction.timeout_s(), is_connected)
+
+    def wait_membership_known(self) -> None:
+        """Waits for the reply to one heartbeat if this process has just been paused."""
+        while self._lease.has_just_expired(time.perf_counter(), self._eviction.timeout_s()):
+            if self._closed.wait(HEARTBEAT_INTERVAL_S / 10):
+                return
+
+    def expel(self, rank: int) -> None:
+        """Has the lighthouse remove `rank` from the run."""
+        self._notify("expel", ranks=[rank])
 
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later.
@@ -265,6 +281,11 @@ class LighthouseRendezvous(Rendezvous):
                 self._closed.wait(pause_s)
                 continue
             check_protocol(reply.protocol, f"the lighthouse at {self.address}")
+            if reply.is_expelled:
+                raise MalformedMessageError(
+                    f"rank {self.rank} was removed from the run, because another rank has received "
+                    "a malformed message from it. Check this machine's memory and its installation"
+                )
             if reply.is_complete:
                 self.is_complete = True  # the next request confirms it
             elif reply.is_partitioned or reply.is_early:

@@ -15,6 +15,7 @@ class MembershipLease:
     def __init__(self) -> None:
         self._renewed_s = -math.inf
         self._unanswered_s = math.inf  # when the oldest heartbeat without a reply was sent
+        self._expired_s = math.inf  # when it was first found expired
 
     def record_heartbeat(self, now_s: float) -> None:
         """Records that a heartbeat is being sent."""
@@ -23,7 +24,17 @@ class MembershipLease:
     def record_reply(self, now_s: float, is_member: bool) -> None:
         """Records whether the lighthouse counts the rank as a member."""
         self._renewed_s = now_s if is_member else -math.inf
-        self._unanswered_s = math.inf
+        self._unanswered_s = self._expired_s = math.inf
+
+    def has_just_expired(self, now_s: float, timeout_s: float) -> bool:
+        """Returns whether the lease has expired in a pause of this process, for up to `timeout_s`.
+
+        If a thread has only held the GIL, the next reply renews it.
+        """
+        if not -math.inf < self._renewed_s + timeout_s < min(now_s, self._unanswered_s):
+            return False
+        self._expired_s = min(self._expired_s, now_s)
+        return now_s < self._expired_s + timeout_s
 
     def is_valid(self, now_s: float, timeout_s: float, is_connected: bool) -> bool:
         """Returns whether the rank is still a member.

@@ -62,7 +62,7 @@ class RankStatus:
     is_complete: bool = False
     # in a heartbeat: the ranks whose traffic it has received
     heard: Ranks = field(default_factory=list)
-    # in `unreachable`: the ranks that it cannot connect to
+    # in `unreachable` and `expel`: the ranks that it reports
     ranks: Ranks = field(default_factory=list)
 
     # Only in `next_generation`:
@@ -102,6 +102,7 @@ class MembershipReply:
     is_partitioned: bool = False
     is_early: bool = False
     is_lost: bool = False
+    is_expelled: bool = False
 
     # Otherwise, the new generation or, if training `is_running` without the rank, the members that
     # have the model:

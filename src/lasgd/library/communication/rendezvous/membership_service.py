@@ -9,8 +9,10 @@ are:
     heartbeat         reports that the sender and the peers that it hears are alive; the reply
                       announces a change
     unreachable       reports ranks that the sender cannot connect to
+    expel             removes ranks that have sent a malformed message, for good
     leave             deregisters the sender; the reply says whether it was the last with the model
     alive             reports, from the relay, that traffic has arrived from a process
+    paused            reports, from the relay, that a silent process is running nevertheless
     disconnected      reports, from the relay, that all connections of a process are closed
     contacts          lists the registered ranks and their messengers, and changes nothing
     end               reports that training has finished, so that no more ranks are admitted; the
@@ -49,6 +51,10 @@ more."""
 STARTUP_HEARTBEAT_TIMEOUT_S = 10.0
 """The same between connecting and training, when loading models and data can block a rank's other
 threads."""
+
+MAX_PAUSE_S = 90.0
+"""A rank stays a member for this long while one of its threads holds the GIL, as a garbage
+collection or a long call of a library may. Averaging waits for it, and training continues."""
 
 MAX_TICK_INTERVAL_S = 0.3
 """A longer time between two ticks means that the server itself was suspended or overloaded."""
@@ -90,6 +96,7 @@ class _RegisteredProcess:
     last_seen_s: float
     generation: str = ""  # the latest one that it was assigned to, if any
     timeout_s: float = 0.0  # the eviction timeout that it has derived from its delays
+    paused_s: float = -math.inf  # when it was last known to be running, although it was silent
     contact: Sequence[str] = ()  # of its messenger
     has_model: bool = False
     is_ending: bool = False  # it knows that training has finished
@@ -124,7 +131,9 @@ class MembershipService:
         "unreachable",
         "leave",
         "end",
+        "expel",
         "alive",
+        "paused",
         "disconnected",
         "contacts",
     )
@@ -172,6 +181,7 @@ class MembershipService:
         self._is_resumed = False  # ranks with checkpoints are about to restart the run
         self._model_seen_s: float | None = None  # the latest request from a rank with the model
         self._lost: set[str] = set()  # initial members that were lost before training began
+        self._expelled: set[str] = set()
         self.has_ended = False
         """Whether training has finished."""
         self.present: tuple[int, ...] = ()
@@ -189,9 +199,8 @@ class MembershipService:
             self._handle_contacts(answer)
         elif len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
-        elif operation in ("alive", "disconnected"):
-            self._handle_relay_event(operation, decode_text(arguments[0]))
-            _send(answer, {})
+        elif operation in ("alive", "paused", "disconnected"):
+            self._handle_relay_event(operation, decode_text(arguments[0]), answer)
         else:
             self._handle_status(operation, arguments[0], answer)
 
@@ -218,14 +227,19 @@ class MembershipService:
         contacts = [[process.rank, list(process.contact)] for process in self._processes.values()]
         _send(answer, sorted(contacts))
 
-    def _handle_relay_event(self, event: str, name: str) -> None:
+    def _handle_relay_event(self, event: str, name: str, answer: ReplyCallback) -> None:
+        """Answers with the seconds of silence after which the relay should test the process."""
         process = self._processes.get(name)
         if process is None:
+            _send(answer, 0)
             return
         if event == "alive":
             process.last_seen_s = self._now_s()
-        else:
+        elif event == "disconnected":
             process.last_seen_s = -math.inf  # the next tick evicts it, whatever its timeout
+        else:
+            process.paused_s = self._now_s()
+        _send(answer, max(MIN_EVICTION_S, process.timeout_s) / 2)
 
     def _handle_status(self, operation: str, payload: bytes, answer: ReplyCallback) -> None:
         """Handles one of the commands whose argument is a `RankStatus`."""
@@ -233,6 +247,9 @@ class MembershipService:
         if status is None:
             # The rank compares this with its own version, and reports the mismatch to its user.
             _send(answer, {"protocol": PROTOCOL_VERSION})
+            return
+        if status.name in self._expelled:
+            _send(answer, {"is_expelled": True, "is_excluded": True, "has_failed": True})
             return
         self._is_complete |= status.is_complete
         if operation == "heartbeat":
@@ -242,6 +259,9 @@ class MembershipService:
         elif operation == "unreachable":
             for other in status.ranks:
                 self._back_off(frozenset({status.rank, other}))
+            _send(answer, {})
+        elif operation == "expel":
+            self._expel(status.ranks)
             _send(answer, {})
         elif operation == "leave":
             self._handle_leave(status, answer)
@@ -295,6 +315,12 @@ class MembershipService:
         if process.rank not in self._members:
             return False
         return status.assigned not in (None, self._generation)
+
+    def _expel(self, ranks: Sequence[int]) -> None:
+        for name, process in list(self._processes.items()):
+            if process.rank in ranks and len(self._expelled) < MAX_RECORDS:
+                self._expelled.add(name)
+                self._evict(name)
 
     def _handle_leave(self, status: RankStatus, answer: ReplyCallback) -> None:
         self._evict(status.name)
@@ -375,7 +401,10 @@ class MembershipService:
         else:
             min_timeout_s = HEARTBEAT_TIMEOUT_S
         for name, process in list(self._processes.items()):
-            if now_s - process.last_seen_s > max(min_timeout_s, process.timeout_s):
+            timeout_s = max(min_timeout_s, process.timeout_s)
+            if now_s - process.paused_s < timeout_s:
+                timeout_s = MAX_PAUSE_S
+            if now_s - process.last_seen_s > timeout_s:
                 self._evict(name)
                 # Losing a process that the members do not average with must not interrupt them.
                 if self._is_in_current_generation(process) and process in reachable:
@@ -617,6 +646,8 @@ class MembershipService:
         # and is left out. Members on slow links get more time.
         extra_s = max(0.0, *(process.timeout_s - MIN_EVICTION_S for process in late))
         rejoin_s = REJOIN_TIMEOUT_S + 2 * extra_s
+        if any(now_s - process.paused_s < rejoin_s for process in late):
+            return True
         for process in waiting:
             if self._is_in_current_generation(process) and now_s - process.requested_s >= rejoin_s:
                 return False

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Label, decode_all, encode
+from lasgd.library.common.rank_state_file import detail_level
 from lasgd.library.common.torch_distributed import gloo_build, require_gloo
 from lasgd.library.communication.network import interfaces
 from lasgd.library.communication.network.messenger import Contact, Messenger
@@ -231,7 +232,7 @@ def _log_choice(name: str, is_local: bool) -> None:
         text = "Gloo, not encrypted. Outside a trusted network, set LASGD_TRANSPORT=zeromq"
     if text not in _logged:  # an elastic run chooses again in every generation
         _logged.add(text)
-        logging.getLogger("lasgd.transport").warning(f"transport: {text}")
+        logging.getLogger("lasgd.transport").log(detail_level(), f"transport: {text}")
 
 
 def create_messenger(relay: str, secret: Secret) -> Messenger:

@@ -62,6 +62,7 @@ INLINE_BYTES = 2**13
 thin links."""
 
 MAX_NOTICE_LENGTH = 500
+_LEFT = "left: "
 
 # The kinds of messages.
 _HEADER = "h"
@@ -110,6 +111,14 @@ class ZmqTransport:
         Thread-safe.
         """
         return {peer: self._messenger.link(self._names[peer]) for peer in sorted(self._peers)}
+
+    def reasons_for_leaving(self) -> dict[int, str]:
+        """Returns the `reason` of each rank that is known to have called `leave`. Thread-safe."""
+        reasons = {}
+        for rank, notice in self._departed.copy().items():
+            if notice.startswith(_LEFT):
+                reasons[rank] = notice.removeprefix(_LEFT).removesuffix(".")
+        return reasons
 
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
@@ -225,7 +234,7 @@ class ZmqTransport:
         if self._has_left:
             return
         self._has_left = True
-        sentence = f"left: {reason}." if reason else ""
+        sentence = f"{_LEFT}{reason}." if reason else ""
         self._announce_departure(sentence)
         # The relay exits with this process, and the other ranks may still need it.
         deadline_s = time.perf_counter() + LINGER_S
@@ -334,7 +343,7 @@ class ZmqTransport:
             # One more byte than expected is enough to notice a row that would inflate to gigabytes.
             row = decompressor.decompress(message, row_bytes + 1)
         except zlib.error:
-            self._fail(f": rank {peer} has sent a malformed status header")
+            self._fail(f": rank {peer} has sent a malformed status header", [peer])
         self._check_size(peer, len(row), row_bytes)
         self._check_size(peer, len(decompressor.unused_data), len(inline))
         inline[:] = decompressor.unused_data
@@ -344,7 +353,7 @@ class ZmqTransport:
         try:
             row = check_row(self.rank, reduce(), gathered[self.rank])
         except PeerError as error:
-            self._fail(f": {error}")
+            self._fail(f": {error}", error.culprits)
         own = gathered[self.rank].copy_(row)  # the next segment may reuse the memory of `row`
         self._send(self._peers, self._key(_GATHER), _split(as_bytes(own)))
         self.bytes_sent += len(self._peers) * row.nbytes
@@ -361,7 +370,8 @@ class ZmqTransport:
 
     def _check_size(self, peer: int, size: int, expected: int) -> None:
         if size != expected:
-            self._fail(f": rank {peer} has sent {size:,} bytes, and {expected:,} were expected")
+            problem = f": rank {peer} has sent {size:,} bytes, and {expected:,} were expected"
+            self._fail(problem, [peer])
 
     def _wait_message(self, peer: int, key: str) -> Message:
         def receive(timeout_s: float) -> Message | None:
@@ -440,9 +450,11 @@ class ZmqTransport:
             "docs/how-to/troubleshooting.md#silent-rank"
         )
 
-    def _fail(self, details: str) -> NoReturn:
+    def _fail(self, details: str, culprits: Sequence[int] = ()) -> NoReturn:
         self._announce_departure(f"reports: {self._operation}{details}")
-        raise PeerError(f"{self._operation}{details}")
+        error = PeerError(f"{self._operation}{details}")
+        error.culprits = tuple(culprits)
+        raise error
 
     def _announce_departure(self, sentence: str) -> None:
         if not self._has_failed:

@@ -32,7 +32,7 @@ from lasgd.library.core.codecs import Codec
 from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, CompressedRound
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status_header import RankStatusField, check_header
 from lasgd.library.core.stream_fences import StagingBuffer
 from lasgd.library.core.upload_shares import RoundShares
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
@@ -99,6 +99,7 @@ class Averager:
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
         weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
+        self._check(header)
         self.checksum = checksum_if_cheap([vector], header)
         return vector, weight, arrived_s
 
@@ -111,6 +112,10 @@ class Averager:
         """
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         return math.fsum(_weights(header)), arrived_s
+
+    def _check(self, header: Tensor) -> None:
+        """Raises MalformedMessageError. Call it before the round changes the latest mean."""
+        check_header(header.numpy(), self._group.members)
 
     @property
     def reference(self) -> Tensor | None:
@@ -260,6 +265,7 @@ class CompressingAverager(Averager):
         else:
             arrived_s = self._wait_exchanged(codec, encoded, header, timeout_s)
             gathered = encoded.gathered
+        self._check(header)
         if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
 

@@ -121,7 +121,9 @@ class RunLifecycle:
 
     def fail_by_peer(self, error: PeerError) -> None:
         """Stores a communication error as this rank's failure, prefixed with `where`."""
-        self.fail(PeerError(f"{self.where}: {error}"), "the group")
+        failure = PeerError(f"{self.where}: {error}")
+        failure.__cause__ = error
+        self.fail(failure, "the group")
 
     def raise_failure(self) -> None:
         """Raises the stored background error, if there is one. Called by the training thread."""

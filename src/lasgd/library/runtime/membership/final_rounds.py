@@ -60,7 +60,7 @@ class FinalRounds:
                 is_known_elsewhere = any(offset > begin for offset in self._offsets)
                 return self._run_round(sent, not is_known_elsewhere, run_round)
             except PeerError as error:
-                self._group.policy.on_lost_rank(error)  # raises in a static run
+                self._group.handle_failure(error)  # raises in a static run
                 self._wait_reconfigured(begin)
                 sent = self._replica.snapshot(self._fragment_at(begin))
 

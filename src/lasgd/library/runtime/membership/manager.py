@@ -27,7 +27,7 @@ from typing import Annotated, NamedTuple
 import torch
 from msgspec import Meta
 
-from lasgd.library.common.errors import PeerError
+from lasgd.library.common.errors import MalformedMessageError, PeerError
 from lasgd.library.common.protocol import (
     MAX_JSON_BYTES,
     Amount,
@@ -163,7 +163,7 @@ class MembershipManager:
         try:
             mean = run_round(request)
         except PeerError as error:
-            self._group.policy.on_lost_rank(error)  # raises in a static run
+            self._group.handle_failure(error)  # raises in a static run
             # The round need not be repeated. This rank's progress stays in its model, and enters
             # the next snapshot of the fragment.
             return FailedResponse(error)
@@ -238,7 +238,9 @@ class MembershipManager:
             try:
                 self._wait_synchronized(final_offset)
                 return
-            except PeerError:
+            except PeerError as error:
+                if isinstance(error, MalformedMessageError):
+                    self._group.handle_failure(error)
                 # If the connection has ended, another rank was lost, and the others try again.
                 # Any other error would only recur.
                 if self._group.is_connected:
@@ -386,9 +388,7 @@ class MembershipManager:
         try:
             self._buffers.wait_broadcast(timeout_s)
         except PeerError as error:
-            if self._group.is_connected:  # a malformed message, which would only recur
-                raise
-            policy.on_lost_rank(error)
+            self._group.handle_failure(error)
 
     def _wait_extended(self) -> None:
         """Adds the parameters that any rank has unfrozen to the layout. Collective."""
@@ -405,7 +405,7 @@ class MembershipManager:
         try:
             self._group.wait_all_reduce(votes.view(-1), torch.empty(0), timeout_s)
         except PeerError as error:
-            policy.on_lost_rank(error)
+            self._group.handle_failure(error)
             return  # the membership change that follows gives all members the same layout
 
         added = dict(layout.added)

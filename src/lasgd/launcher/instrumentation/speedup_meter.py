@@ -1,0 +1,127 @@
+"""Measures how much faster the main program's steps are than its own steps with whole batches.
+
+It compares seconds per sample, because the steps of a program may differ in size. The first steps
+alone are often slow, and a machine's speed changes. So from time to time the main program takes a
+few whole batches although it has helpers, which is called a probe.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from collections.abc import Collection
+from typing import NamedTuple
+
+FIRST_PROBE_STEP = 32
+SECOND_PROBE_STEP = 400
+PROBE_GROWTH = 4
+"""Probes begin after these numbers of steps with helpers, and then after ever longer periods."""
+MIN_PROBE_STEPS = 3
+WINDOW_STEPS = 64
+PAUSE_FACTOR = 2.0
+"""A step that takes this many times as long as usual includes an evaluation or a checkpoint, which
+would have taken as long without helpers."""
+
+
+class Step(NamedTuple):
+    """The time between two optimizer steps, and the samples of all machines in it."""
+
+    seconds: float
+    samples: float
+
+
+class SpeedupMeter:
+    """The steps of one stage."""
+
+    def __init__(self) -> None:
+        self.probes = 0
+        """The number of completed probes."""
+        self._alone: deque[Step] = deque(maxlen=WINDOW_STEPS)
+        self._recent: deque[Step] = deque(maxlen=WINDOW_STEPS)  # with helpers, without probes
+        self._probe: list[Step] = []
+        self._probe_step = FIRST_PROBE_STEP
+        self._probe_excess = 0.0  # what averaging adds to the steps of a probe, as a factor
+        self._shared_steps = 0
+        self._uncounted: list[Step] = []
+        self._shared_s = 0.0  # the steps with helpers have taken this long
+        self._alone_s = 0.0  # and those before the latest probe would have taken this long alone
+        self._samples_since_probe = 0.0
+
+    def count_alone(self, step: Step) -> None:
+        """Records a step with a whole batch, while there is no generation."""
+        self._alone.append(step)
+        self._recent.clear()
+
+    def count_shared(self, step: Step, is_whole: bool, has_begun: bool) -> None:
+        """Records any other step. `has_begun` says whether the helpers have had work."""
+        self._uncounted.append(step)
+        if len(self._uncounted) >= WINDOW_STEPS:
+            self._count_steps()
+        if not has_begun:
+            return
+        if self.is_probing and is_whole:
+            self._probe.append(step)
+        else:
+            self._recent.append(step)
+        self._shared_steps += 1
+        # A probe costs at most about a percent of the steps so far.
+        if len(self._probe) >= min(WINDOW_STEPS, MIN_PROBE_STEPS + self._probe_step // 100):
+            self._end_probe()
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether the main program should keep the next batch whole."""
+        return self._shared_steps >= self._probe_step
+
+    @property
+    def alone_step_s(self) -> float:
+        """The typical seconds of a step alone, or 0 if they are unknown."""
+        return statistics.median_low([step.seconds for step in self._alone] or [0.0])
+
+    @property
+    def speedup(self) -> float:
+        """That of the recent steps with helpers, or 0 if it is unknown."""
+        alone_s = _seconds_per_sample(self._alone)
+        return alone_s / _seconds_per_sample(self._recent, alone_s) if self._recent else 0.0
+
+    @property
+    def saved_s(self) -> float:
+        """How much longer the steps so far would have taken alone. It may be negative."""
+        alone_s = _seconds_per_sample(self._alone)
+        if not alone_s:
+            return 0.0
+        samples = sum(step.samples for step in self._uncounted)
+        shared_s = self._shared_s + samples * _seconds_per_sample(self._uncounted, alone_s)
+        return self._alone_s + (self._samples_since_probe + samples) * alone_s - shared_s
+
+    def _count_steps(self) -> None:
+        samples = sum(step.samples for step in self._uncounted)
+        alone_s = _seconds_per_sample(self._alone)
+        self._shared_s += samples * _seconds_per_sample(self._uncounted, alone_s)
+        self._samples_since_probe += samples
+        self._uncounted = []
+
+    def _end_probe(self) -> None:
+        """Replaces the steps alone by those of the probe, without the cost of averaging."""
+        probed_s = _seconds_per_sample(self._probe)
+        if not self._probe_excess:
+            # If the first probe is the faster one, the steps before it were still warming up.
+            self._probe_excess = max(1.0, probed_s / (_seconds_per_sample(self._alone) or probed_s))
+        self._alone.clear()
+        self._alone.extend(Step(s / self._probe_excess, samples) for s, samples in self._probe)
+        self._count_steps()
+        self._alone_s += self._samples_since_probe * _seconds_per_sample(self._alone)
+        self._samples_since_probe = 0.0
+        self._probe = []
+        self._probe_step = max(SECOND_PROBE_STEP, PROBE_GROWTH * self._probe_step)
+        self.probes += 1
+
+
+def _seconds_per_sample(steps: Collection[Step], alone_s: float = 0.0) -> float:
+    """Returns the mean without pauses, or 0 without steps. Steps as slow as `alone_s` are none."""
+    if not steps:
+        return 0.0
+    usual_s = statistics.median_low(step.seconds / step.samples for step in steps)
+    limit_s = PAUSE_FACTOR * max(usual_s, alone_s)
+    kept = [step for step in steps if step.seconds <= limit_s * step.samples]
+    return sum(step.seconds for step in kept) / sum(step.samples for step in kept)
