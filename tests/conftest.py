@@ -95,16 +95,6 @@ def equal_speeds(monkeypatch) -> None:
     monkeypatch.setattr("lasgd.library.core.backlog.MIN_STEPS", float("inf"))
 
 
-@pytest.fixture
-def long_eviction_timeout(monkeypatch) -> None:
-    """Keeps a lighthouse in this process from evicting ranks that a busy machine has delayed.
-
-    It still evicts a rank at once if its connections close.
-    """
-    module = "lasgd.library.communication.rendezvous.membership_service"
-    monkeypatch.setattr(f"{module}.HEARTBEAT_TIMEOUT_S", 20.0)
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop() -> None:
     gc.enable()

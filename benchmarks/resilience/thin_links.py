@@ -110,10 +110,10 @@ def _store(path: Path, function: Callable[..., Any], *arguments: Any) -> None:
     path.write_text(json.dumps(function(*arguments)))
 
 
-def measure_ranks(
+def measure(
     link: str, is_elastic: bool, function: Callable[..., Any], *arguments: Any
-) -> list[dict[str, float]]:
-    """Runs `function(barrier, *arguments)` on all ranks, and returns the figures of each."""
+) -> dict[str, float]:
+    """Runs `function(barrier, *arguments)` on all ranks, and returns the largest of each figure."""
     with (
         tempfile.TemporaryDirectory() as folder,
         emulated_run(link, RANKS, is_elastic=is_elastic) as run,
@@ -123,14 +123,7 @@ def measure_ranks(
         for path in paths:
             run.start(_store, path, function, barrier, *arguments)
         run.wait_finished()
-        return [json.loads(path.read_text()) for path in paths]
-
-
-def measure(
-    link: str, is_elastic: bool, function: Callable[..., Any], *arguments: Any
-) -> dict[str, float]:
-    """Returns the largest value of each figure of `measure_ranks`."""
-    results = measure_ranks(link, is_elastic, function, *arguments)
+        results = [json.loads(path.read_text()) for path in paths]
     return {name: max(result[name] for result in results) for name in results[0]}
 
 

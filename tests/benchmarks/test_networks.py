@@ -86,12 +86,9 @@ def test_a_round_on_a_thin_link_costs_little_more_than_two_packets_per_peer():
     link = thin_links.LINK.format(130)
     if reason := namespaces_unavailable_reason(parse_condition(link).links(4)):
         pytest.skip(reason)
-    ranks = thin_links.measure_ranks(link, True, thin_links.exchange_rows, 10, 2.0)
+    figures = thin_links.measure(link, True, thin_links.exchange_rows, 10, 2.0)
     # one more packet per message would add 1,200
-    assert max(rank["overhead"] for rank in ranks) < 2400
-    # On a busy machine, messages are read in bursts. Two ranks may then take their link for a fast
-    # one, and send heartbeats at the full rate.
-    assert min(rank["idle"] for rank in ranks) < 1500
+    assert figures["overhead"] < 2400 and figures["idle"] < 1500
 
 
 def test_the_encrypted_transport_is_not_starved_by_a_busy_training_thread():

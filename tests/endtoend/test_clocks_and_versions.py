@@ -8,7 +8,6 @@ import pytest
 
 from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.run_folder.status import read_status
-from shared.eviction import MAIN_WITH_LONG_EVICTION_TIMEOUT
 from training_runs import Command, finished, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -41,6 +40,8 @@ def time_ns(real=time.time_ns):
     return real() + hours * 3600 * 10**9
 
 time.time_ns, time.time = time_ns, lambda: time_ns() / 1e9
+from lasgd.__main__ import main
+raise SystemExit(main())
 """
 OTHER_PROTOCOL = f"""
 import sys
@@ -79,7 +80,7 @@ def wait_progress(command: Command, members: int) -> None:
 
 
 def test_a_clock_that_is_hours_off_and_then_jumps_disturbs_nothing(start, tmp_path):
-    first = start("first", f"--machines 2 {HOSTING}", WRONG_CLOCK + MAIN_WITH_LONG_EVICTION_TIMEOUT)
+    first = start("first", f"--machines 2 {HOSTING}", WRONG_CLOCK)
     second = start("second", "--join ../invitation")
     wait_progress(second, members=2)
     (tmp_path / "jump").touch()

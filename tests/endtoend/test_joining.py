@@ -11,7 +11,6 @@ from lasgd.commands.app import main
 from lasgd.launcher.invitation import Invitation
 from lasgd.library.run_folder.progress import read_progress
 from lasgd.library.run_folder.records import read_run
-from shared.eviction import MAIN_WITH_LONG_EVICTION_TIMEOUT
 from training_runs import Command, finished, running, wait_until
 
 MODEL = """
@@ -71,7 +70,7 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
         return any(line["rounds"] > 5 for line in read_progress(out))
 
     hosting = ("--host", "127.0.0.1", "--port", "0", "--invitation-file", "invitation")
-    serve = ("-c", MAIN_WITH_LONG_EVICTION_TIMEOUT, "lighthouse")
+    serve = ("-m", "lasgd", "lighthouse")
     with running(Command(*hosting, cwd=tmp_path, command=serve)) as lighthouse:
         wait_until(lambda: "--join invitation" in lighthouse.out, "a command")
         invitation = (tmp_path / "invitation").read_text().strip()

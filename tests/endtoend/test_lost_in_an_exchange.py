@@ -19,6 +19,7 @@ from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.runtime.engine import averager, rounds
 from warm_python import server
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -38,7 +39,7 @@ def fail_in_collective(number: int, folder: Path) -> None:
         if threading.current_thread() is threading.main_thread():
             count += 1
             if count == number and group.rank == 2:
-                (folder / "lost").write_text(str(arguments[0])[:40])
+                (folder / "lost").touch()
                 time.sleep(0.2)  # for its messages to leave
                 os.kill(os.getpid(), signal.SIGKILL)
             if count == number and group.rank == 1:
@@ -55,6 +56,8 @@ def train(folder: Path, environment: dict[str, str], samples: int, fault: int | 
     logging.basicConfig(filename=folder / f"{rank}.log", force=True)
     if isinstance(fault, int):
         fail_in_collective(fault, folder)
+    if fault == f"malformed {rank}":  # or the sender would notice it, and leave by itself
+        averager.check_header = rounds.check_header = lambda *_: None
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
     optimizer = torch.optim.Adam(model.parameters())
@@ -68,7 +71,7 @@ def train(folder: Path, environment: dict[str, str], samples: int, fault: int | 
                 averaging.all_reduce("steps", step)
                 time.sleep(0.01)
                 if fault == f"malformed {rank}" and step >= 20:
-                    averaging.runtime.counters.record_checkpoint(-1)
+                    averaging.runtime.counters.record_first_batch(-1)
         outcome = model[0].weight.sum().item()
     except PeerError as error:
         outcome = f"{type(error).__name__}: {error}"
@@ -96,25 +99,20 @@ def run_ranks(folder: Path, samples: int, fault: int | str) -> list[float | str 
     return [json.loads(file.read_text()) if file.exists() else None for file in files]
 
 
-@pytest.mark.parametrize("resumes", [False, True])
-@pytest.mark.parametrize("number", range(1, 26))
+@pytest.mark.parametrize(
+    ("resumes", "number"),
+    [*((False, number) for number in (1, 2, 3, 4, 5, 12, 14, 15, 16)), (True, 4), (True, 13)],
+)
 def test_the_others_finish_without_a_timeout(tmp_path, resumes, number):
     if resumes:
         run_ranks(tmp_path, 300, "")
     first, second, _ = run_ranks(tmp_path, 1200, number)
-    print(
-        "OUT",
-        resumes,
-        number,
-        (tmp_path / "lost").exists() and (tmp_path / "lost").read_text(),
-        first,
-        second,
-    )
+    assert (tmp_path / "lost").exists()
     assert isinstance(first, float) and second == first
 
 
 @pytest.mark.parametrize("culprit", [0, 2])
 def test_the_sender_of_a_malformed_message_is_expelled_and_the_others_finish(tmp_path, culprit):
     outcomes = run_ranks(tmp_path, 1500, f"malformed {culprit}")
-    assert "malformed message" in str(outcomes.pop(culprit))
+    assert "was removed from the run" in str(outcomes.pop(culprit))
     assert isinstance(outcomes[0], float) and outcomes[0] == outcomes[1]

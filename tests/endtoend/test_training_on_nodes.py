@@ -11,7 +11,6 @@ import torch
 from lasgd.library.run_folder.progress import read_progress
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe import intra_node_ddp
-from shared.eviction import MAIN_WITH_LONG_EVICTION_TIMEOUT
 from training_runs import (
     Command,
     Ranks,
@@ -104,8 +103,7 @@ def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
         "step=20ms",
     )
     options += (*WIDE, "--seconds", "1000", "--out", "run")
-    train = ("-c", MAIN_WITH_LONG_EVICTION_TIMEOUT, "train")
-    with running(Command(*options, cwd=tmp_path, command=train)) as command:
+    with running(Command(*options, cwd=tmp_path)) as command:
         wait_until(replacement_trains, "rank 4 trains", 150)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err

@@ -25,7 +25,6 @@ from training_runs import wait_until
 
 @pytest.mark.slow
 @pytest.mark.parametrize("route", ["direct", "relay"])
-@pytest.mark.usefixtures("long_eviction_timeout")
 def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkeypatch, capsys):
     monkeypatch.setenv("LASGD_SECRET", SECRET.environment()["LASGD_SECRET"])
     monkeypatch.setattr(doctor, "check_host", lambda _: [])

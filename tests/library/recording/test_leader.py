@@ -27,7 +27,7 @@ from scripted_network import ScriptedNetwork
 
 
 @pytest.fixture
-def lighthouse(monkeypatch, long_eviction_timeout):
+def lighthouse(monkeypatch):
     """The address of a lighthouse for two initial members."""
     secret = Secret.generate()
     for name, value in secret.environment().items():

@@ -12,6 +12,7 @@ from lasgd.library.communication.network.key_value_service import RequestRejecte
 from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
+    MAX_PAUSE_S,
     MIN_PARTITION_BACKOFF_S,
     MODEL_LOST_TIMEOUT_S,
     REJOIN_TIMEOUT_S,
@@ -114,6 +115,18 @@ def test_a_rank_that_is_busy_before_training_is_evicted_only_after_a_longer_sile
             server.ranks[0].ask("heartbeat", has_model=False)
             server.service.tick(server.now_s)
         assert server.service.present == present
+
+
+def test_a_rank_that_holds_the_gil_stays_a_member_and_is_awaited_but_not_for_ever():
+    server = running(2)
+    first, paused = server.ranks
+    paused.is_alive = False
+    server.leave_generation(first)  # its round has timed out
+    for seconds, present in ((30, (0, 1)), (MAX_PAUSE_S - 29, (0,))):
+        for _ in range(round(2 * seconds)):
+            server.pass_s(0.5)
+            server.service.handle_request("paused", [paused.name.encode()], lambda _: None)
+        assert server.service.present == first.members == present
 
 
 def test_a_pause_of_the_server_evicts_no_rank_whose_heartbeats_are_still_queued():

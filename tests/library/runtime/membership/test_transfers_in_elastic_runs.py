@@ -40,8 +40,6 @@ from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 from messengers import messengers
 from training_runs import wait_until
 
-pytestmark = pytest.mark.usefixtures("long_eviction_timeout")
-
 FROZEN = 10 * broadcast.PIECE_BYTES // 4
 
 

@@ -123,7 +123,7 @@ class Machine:
 
 
 @pytest.fixture
-def new_run(tmp_path, long_eviction_timeout):
+def new_run(tmp_path):
     """Starts a lighthouse that waits for so many members, and returns the function that starts a
     machine.
     """
