@@ -8,6 +8,7 @@ with `python benchmarks/shared/wine.py install`. Nothing here is timed.
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 import tempfile
@@ -30,6 +31,7 @@ CASES = {
     "dense rounds": ["attached.py", "--wire=fp32"],
     "sparse rounds": ["attached.py", "--wire=sparse"],
 }
+MIN_HELPER_PERCENT = 30
 
 
 def machine_folder(folder: Path, system: str, index: int) -> Path:
@@ -73,6 +75,29 @@ def train(folder: Path, systems: Sequence[str], program: Sequence[str]) -> dict[
         return wait_outcome(start_pair(cluster, folder, systems, program), systems)
 
 
+def compare_unchanged(report: Report, folder: Path, options: Sequence[str]) -> None:
+    """Trains an unchanged program on all three pairs of systems, and adds its bars."""
+    runs = report.figures["unchanged program"] = {}
+    for systems in (("Linux", "Linux"), *MIXED_PAIRS):
+        name = " and ".join(systems)
+        with Cluster(folder / name) as cluster:
+            machines = start_pair(cluster, folder / name, systems, ["unchanged.py", *options])
+            for machine in machines:
+                machine.wait_succeeded()
+        notices = re.findall("lasgd: (.*?)\r?\n", machines[0].output)
+        runs[name] = machines[0].result | {"notices": notices}
+    reference, *mixed = runs.values()
+    changes = [100 * (run["loss"] / reference["loss"] - 1) for run in mixed]
+    what = "unchanged program: validation loss above that of two Linux machines"
+    extremes = min(changes), max(changes)
+    report.add(Bar(what, max(changes), at_most=MAX_LOSS_PERCENT, unit=" %", value_range=extremes))
+    # The last line ends with the helper's share, if it had one.
+    shares = [re.search(r"(\d+) %$", run["notices"][-1]) for run in mixed]
+    share = min(int(match[1]) if match else 0 for match in shares)
+    what = "unchanged program: the helper's share of the samples, with either system first"
+    report.add(Bar(what, share, at_least=MIN_HELPER_PERCENT, unit=" %"))
+
+
 def help_and_kill(folder: Path, systems: Sequence[str], options: Sequence[str]) -> bool:
     """Kills the helper of an unchanged program. Returns whether the main program has noticed it.
 
@@ -87,9 +112,10 @@ def help_and_kill(folder: Path, systems: Sequence[str], options: Sequence[str]) 
         main, helper = start_pair(cluster, folder, systems, ["unchanged.py", *options])
         helper.wait_until(lambda: helper.output.partition("helping")[2].count("a slow step") >= 10)
         helper.kill()
+        main.wait_until(lambda: "has left" in main.output)
         switches[0].unlink()
         main.wait_succeeded()
-    return "has left" in main.output and "averaging has failed" not in main.output
+    return "which was discarded" not in main.output
 
 
 def resume_checkpoint(
@@ -146,6 +172,7 @@ def main() -> int:
         for case in CASES:
             compare_case(report, folder / case, case, options)
 
+        compare_unchanged(report, folder / "unchanged", options)
         for systems in MIXED_PAIRS:
             what = f"{systems[1]} helps an unchanged program on {systems[0]}, until it is killed"
             report.add(Bar(what, help_and_kill(folder / f"main {systems[0]}", systems, options)))

@@ -129,7 +129,7 @@ def main() -> int:
         transcripts = record(Path(folder))
     rounded = [[(round(time_s, 1), line) for time_s, line in lines] for lines in transcripts]
     report.figures["transcripts"] = rounded
-    was_helped = any("helpers have trained on" in line for _, line in transcripts[0])
+    was_helped = any("which saved" in line for _, line in transcripts[0])
     report.add(Bar("the second machine has helped", was_helped))
     (IMAGES / "two_machines.svg").write_text(draw(rounded), encoding="utf-8")
     return report.finish(result_path("recording", arguments))

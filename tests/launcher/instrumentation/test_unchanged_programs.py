@@ -803,7 +803,7 @@ def step(x, y, indices):
 train(30)
 """
     machines.train(body + loop)
-    assert "averaging has failed" not in machines.errors
+    assert "training without" not in machines.errors
 
 
 @slow
@@ -826,7 +826,7 @@ note(loss=nn.functional.mse_loss(model(x.to(device)).cpu(), data.tensors[1]).ite
     for kind, rounding in (("cuda", "other"), ("mps", "flushing")):
         machines.start(**simulated_device.environment(kind, rounding=rounding, log_file=log_file))
     machines.wait_succeeded()
-    assert machines.values("a", "loss")[0] < 1 and "averaging has failed" not in machines.errors
+    assert machines.values("a", "loss")[0] < 1 and "training without" not in machines.errors
     assert_used_without_hazards(log_file, "cuda", "mps")
 
 
