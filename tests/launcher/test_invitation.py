@@ -175,7 +175,7 @@ def test_the_invitation_of_another_run_is_rejected_without_waiting_for_a_timeout
 
 
 def test_a_machine_waits_briefly_for_a_lighthouse_that_starts_at_the_same_time(monkeypatch):
-    monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
+    monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 2)
     monkeypatch.setattr("lasgd.launcher.invitation.STARTUP_RETRIES", 1)
     with ExitStack() as stack:
         port, clock = (
@@ -316,7 +316,7 @@ def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(
 
 def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 4)
+    monkeypatch.setenv("LASGD_SECRET", "0123456789abcdef" * 2)
     with host() as lighthouse:
         given = Invitation.wait_given(capsys.readouterr().out.split()[-1])
         assert given == lighthouse.local._replace(system="")

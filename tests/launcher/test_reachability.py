@@ -90,7 +90,7 @@ def test_doctor_and_run_name_the_cause_between_two_hosts(tmp_path):
         causes = {
             f"{first.address}:1001": "a firewall probably drops the connection",
             f"{first.address}:1002": "or a firewall rejects the connection",
-            f"{first.address}:1003": "nothing listens on this port",
+            f"{first.address}:1003": "the run of this invitation has ended",
             f"{unused}:1004": "no machine has that address",
             "192.168.213.7:1005": "outside the networks of this machine",
             "127.0.0.1:1006": "that is a loopback address",
@@ -107,10 +107,10 @@ def test_doctor_and_run_name_the_cause_between_two_hosts(tmp_path):
     lines = second.said.splitlines()
     for address, cause in causes.items():
         assert any(
-            f"lasgd: no lighthouse can be reached at {address}" in line and cause in line
+            f"lasgd: the first machine cannot be reached at {address}" in line and cause in line
             for line in lines
         ), second.said
-    assert "error lighthouse: no lighthouse can be reached" in second.said
+    assert "error first machine: the first machine cannot be reached" in second.said
     assert "-> If its command is running, open TCP port 1001 there with `sudo ufw" in second.said
-    assert "error lighthouse: the lighthouse at" in second.said and "another run" in second.said
-    assert "ok    lighthouse: round trip" in second.said
+    assert "error first machine: the run at" in second.said and "another run" in second.said
+    assert "ok    first machine: round trip" in second.said

@@ -339,7 +339,8 @@ def test_a_late_helper_catches_up_with_the_epoch_and_its_loss_returns_the_whole_
     second = machines.start()
     wait_until(lambda: sum(size < 16 for size in machines.sizes("a")) > 25, "divided batches")
     second.close()
-    wait_output(first, "has left")
+    wait_output(first, "has left, because its command was killed")
+    wait_until(lambda: set(machines.sizes("a")[-8:]) == {16}, "whole batches")
     steps = len(machines.sizes("a"))
     wait_until(lambda: len(machines.sizes("a")) > steps + 5, "further steps")
     machines.stop()
@@ -725,10 +726,10 @@ for number in itertools.count():
     if os.path.exists("../stop"):
         break
 """
-    first, _ = machines.start_pair(body)
+    first, second = machines.start_pair(body)
     wait_output(first, message)
     machines.stop()
-    machines.wait_succeeded()
+    assert (first.wait(), second.wait()) == (0, int("the same" in message)), machines.errors
 
 
 # Kinds of programs

@@ -16,7 +16,7 @@ def test_a_first_step_that_is_seen_only_from_the_optimizer_has_no_duration():
     durations_s = []
     for _ in range(2):
         time.sleep(0.05)
-        model(torch.ones(1, 1)).backward()
+        model.weight.sum().backward()  # a call of the model would start the clock
         optimizer.step()
         durations_s.append(averaging.runtime.counters.step_s)
     averaging.close()
