@@ -32,8 +32,8 @@ class Server:
 
     def late(self) -> list[str]:
         replies = []
-        self.registry.handle_request("late helpers", [b""], replies.extend)
-        return json.loads(replies[0])
+        self.registry.handle_request("helpers", [b""], replies.extend)
+        return [name for name, is_awaited in json.loads(replies[0]).items() if not is_awaited]
 
 
 def test_names_are_unique_and_a_command_that_is_repeated_keeps_its_name():

@@ -54,11 +54,11 @@ class HelperMachine:
         )
         self._closed = threading.Event()
         self._lost_s: float | None = None  # since when the first machine has been missing
-        self._shown = RunNews(0)
         try:
             # The background thread replaces both attributes, and the launcher's thread reads them.
             self._news = self._request(SILENT_TIMEOUT_S, is_first=True)
             self._is_reachable = True
+            self._shown = msgspec.structs.replace(self._news, state="")
         except StoreRequestError:
             raise ConfigurationError(
                 "the first machine's program calls lasgd.attach, and this one does not, or it has "
@@ -70,7 +70,7 @@ class HelperMachine:
         threading.Thread(target=self._follow_run, name="lasgd-news", daemon=True).start()
         while True:
             news = self._news
-            print_notice(f"joined {news.main} as {news.name}. Starting the program")
+            print_notice(f"joined {news.main} as {news.name}. It helps once its program has loaded")
             settings = replace(settings, seed=news.seed, machine=news.name, name=news.name)
             status = processes.run(settings, lambda seed=news.seed: self._is_over(seed))
             if status.code == 0 and processes.state == HAS_HELPED and not processes.was_stopped:
@@ -129,7 +129,10 @@ class HelperMachine:
         if news.exit_code:
             print_notice(f"the main program on {news.main} has failed with code {news.exit_code}")
             return 1
-        print_notice(f"the main program has finished, and its result is on {news.main}")
+        print_notice(
+            f"the main program has finished, and its result is on {news.main}. This machine's "
+            "program stops wherever it is, and its files are not needed"
+        )
         if state.startswith(DIFFERS):
             print_notice(f"this machine could not help, because {state.removeprefix(DIFFERS)}")
             return 1
@@ -151,7 +154,10 @@ class HelperMachine:
         self._say_farewell(reason)
         code = shell_code(status)
         if not status.is_lasgd_error:
-            print_notice(f"this machine has left the run on {self._news.main}, because {reason}")
+            print_notice(
+                f"this machine has left, because {reason}. {self._news.main} continues without it. "
+                "To rejoin, repeat the command"
+            )
         return code
 
     def _say_farewell(self, reason: str) -> None:

@@ -78,7 +78,7 @@ class _Machine:
 class HelperRegistry:
     """A service of the lighthouse. Any thread may use `events`, `gain`, `end` and `present`."""
 
-    operations: Collection[str] = ("helper", "gain", "late helpers", "disconnected")
+    operations: Collection[str] = ("helper", "gain", "helpers", "disconnected")
 
     def __init__(
         self, name: str, startup_s: float, now_s: Callable[[], float] = time.perf_counter
@@ -112,8 +112,8 @@ class HelperRegistry:
             elif operation == "gain":
                 self.gain = decode(payload, "the main program", "its gain", schema=Gain)
                 reply([])
-            elif operation == "late helpers":
-                reply([encode(self._late_names(now_s))])
+            elif operation == "helpers":
+                reply([encode(self._awaited(now_s))])
             else:
                 self._record_disconnection(decode_text(payload))
                 reply([])
@@ -171,13 +171,12 @@ class HelperRegistry:
             self.events.put(f"{machine.name} has left, because {reason}")
         machine.is_present = False
 
-    def _late_names(self, now_s: float) -> list[str]:
-        """Returns the machines for whose first step the main program should wait no longer."""
-        return [
-            name
+    def _awaited(self, now_s: float) -> dict[str, bool]:
+        """Returns for each machine whether the main program should wait for its first step."""
+        return {
+            name: machine.is_present and now_s - machine.joined_s <= self._startup_s
             for name, machine in self._machines.items()
-            if not machine.is_present or now_s - machine.joined_s > self._startup_s
-        ]
+        }
 
     def _answer(self, machine: _Machine) -> None:
         reply, machine.reply = machine.reply, None

@@ -47,7 +47,7 @@ def test_steps_that_averaging_makes_three_times_as_long_are_no_pauses():
 @pytest.mark.parametrize(
     ("gain", "words"),
     [
-        (Gain(65, 4, "Shares"), "1 min 40 s instead of about 2 min 40 s alone, which saved 1 min"),
+        (Gain(65, 4, "Shares"), "instead of an estimated 2 min 40 s alone, which saved 1 min"),
         (
             Gain(10, 20, "Shares"),
             "(0.89 times as fast as alone). No time was saved, because waiting",

@@ -152,7 +152,9 @@ def _check_interface() -> DiagnosticResult:
             "network", "this host has only a loopback address, which is enough for single-host runs"
         )
     name = interface or _interface_with(address)
-    return DiagnosticResult("network", f"other hosts reach this one at {address} ({name})")
+    return DiagnosticResult(
+        "network", f"other hosts reach this one at {address} (interface {name})"
+    )
 
 
 def _interface_with(address: str) -> str:
@@ -171,7 +173,7 @@ def _check_hostname() -> DiagnosticResult:
         return DiagnosticResult(
             "host name",
             detail,
-            f"Add the line `127.0.1.1 {name}` to {host.HOSTS_FILE}, for torchrun.",
+            f"Only torchrun needs that: for it, add `127.0.1.1 {name}` to {host.HOSTS_FILE}.",
         )
     if name.partition(".")[0] == "localhost":
         detail = (

@@ -70,13 +70,13 @@ class Channel:
             payload = encode(msgspec.to_builtins(gain))
             self._store.client.request("gain", payload, timeout_s=LOCAL_TIMEOUT_S)
 
-    def wait_late_machines(self) -> list[str]:
-        """Returns the machines that have left, or that take too long to begin training."""
+    def wait_joined_machines(self) -> dict[str, bool]:
+        """Returns for each machine that has joined whether it is worth waiting for."""
         with contextlib.suppress(TimeoutError):
             return self._store.client.request_json(
-                "late helpers", b"", timeout_s=LOCAL_TIMEOUT_S, schema=list[str]
+                "helpers", b"", timeout_s=LOCAL_TIMEOUT_S, schema=dict[str, bool]
             )
-        return []
+        return {}
 
     def link(self, name: str) -> LinkStatus:
         """Returns the state of the link to the process `name`."""

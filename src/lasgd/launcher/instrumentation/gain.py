@@ -39,8 +39,9 @@ def describe_end(gain: Gain, elapsed_s: float, lost_s: float) -> str:
     took = f"the command took {format_time(elapsed_s)}"
     if speedup >= MIN_SPEEDUP:
         return (
-            f"{took} instead of about {format_time(elapsed_s + saved_s)} alone, which saved "
-            f"{format_time(saved_s)} ({speedup:.2f} times as fast). {gain.shares}"
+            f"{took} instead of an estimated {format_time(elapsed_s + saved_s)} alone, which saved "
+            f"{format_time(saved_s)} ({speedup:.2f} times as fast, including loading and "
+            f"evaluation, which are not shared). {gain.shares}"
         )
     obstacle = gain.obstacle
     if gain.saved_s > 0 and gain.waited_s > lost_s:

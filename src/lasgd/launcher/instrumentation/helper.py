@@ -30,6 +30,7 @@ from lasgd.launcher.instrumentation.hyperparameters import substitute
 from lasgd.launcher.instrumentation.passes import Draw, Pass
 from lasgd.launcher.instrumentation.protocol import (
     BATCHES_PER_REPORT,
+    PROGRAM_ENDED,
     Fingerprint,
     Hello,
     Hyperparameters,
@@ -221,7 +222,9 @@ class Helper:
             self._add_work(message)
             return
         if isinstance(message, Notice) and message.kind == "note":
-            print_notice(f"this machine differs from the first one: {message.text}")
+            print_notice(
+                f"this machine differs from the first one, which is no reason to keep it out: {message.text}"
+            )
             return
         self._end_generation("the main program has ended the generation")
         if isinstance(message, Offer):
@@ -309,7 +312,7 @@ class Helper:
     def close(self) -> None:
         """Leaves the run, because the program has ended."""
         averaging = self._averaging
-        self._end_generation("its program has ended")
+        self._end_generation(PROGRAM_ENDED)
         if averaging is not None:
             averaging.wait_closed()
 

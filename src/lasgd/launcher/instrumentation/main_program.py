@@ -22,6 +22,7 @@ from lasgd.launcher.instrumentation.generation import MALFORMED, Blame, Generati
 from lasgd.launcher.instrumentation.helper_list import STABLE_STEPS, HelperList, HelperState
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.protocol import (
+    PROGRAM_ENDED,
     Fingerprint,
     Hello,
     Lost,
@@ -186,17 +187,23 @@ class MainProgram:
         """Waits until as many machines as --machines asks for have taken a step, or have failed."""
         self._has_waited = True
         begin_s = time.perf_counter()
-        has_announced = False
+        announced = ""
         while time.perf_counter() < begin_s + MAX_WAIT_S:
             has_read = self._read_messages(POLL_INTERVAL_S)
-            machines = {helper.hello.machine for helper in self._helpers.states.values()}
-            machines |= {self._settings.machine, *self._channel.wait_late_machines()}
-            missing = self._settings.machines - len(machines)
+            joined = self._channel.wait_joined_machines()
+            ready = {helper.hello.machine for helper in self._helpers.states.values()}
+            loading = [name for name in joined if joined[name] and name not in ready]
+            missing = self._settings.machines - 1 - (len(joined) - len(loading))
             if missing <= 0:
                 break
-            if not has_read and not has_announced:
-                has_announced = True
-                print_notice(f"waiting for {format_count(missing, 'more machine')} to be ready")
+            awaited = "the other machines to load their programs"
+            if len(loading) < missing:
+                awaited = f"{format_count(missing - len(loading), 'more machine')} to join"
+            elif len(loading) == 1:
+                awaited = f"{loading[0]} to load its program"
+            if not has_read and awaited != announced:
+                announced = awaited
+                print_notice(f"waiting for {awaited}")
         self._reporter.waited_s = time.perf_counter() - begin_s
 
     def _read_messages(self, timeout_s: float = 0.0) -> bool:
@@ -333,8 +340,8 @@ class MainProgram:
                 self._helpers.leave_out(helper, reason, steps, min_steps=2 + index * STABLE_STEPS)
             elif blame.is_fault:
                 self._helpers.record_fault(helper, blame.reason, steps)
-            elif self._channel.link(helper.address).is_closed:  # its launcher says why
-                self._helpers.pause(helper, steps)
+            elif blame.reason == PROGRAM_ENDED or self._channel.link(helper.address).is_closed:
+                self._helpers.pause(helper, steps)  # its launcher says why
             else:
                 self._helpers.leave_out(helper, blame.reason, steps, min_steps=2)
 

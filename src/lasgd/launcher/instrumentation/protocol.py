@@ -23,6 +23,8 @@ from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.runtime.generation import GenerationSettings
 
 BATCHES_PER_REPORT = 3
+PROGRAM_ENDED = "its program has ended"
+"""The reason with which a helper leaves a generation at its exit."""
 
 Summary = list[list[float]]
 """The numbers that stand for each field of a batch, such as its images and its labels."""

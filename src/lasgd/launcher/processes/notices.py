@@ -46,8 +46,10 @@ def print_detail(text: str) -> None:
 
 
 def _print(text: str) -> None:
-    with contextlib.suppress(OSError, ValueError):
-        print(escape_controls(f"lasgd: {text}"), file=sys.stderr, flush=True)
+    with contextlib.suppress(OSError, ValueError, AttributeError):
+        # On a terminal, the cursor is often at the end of the program's progress bar.
+        prefix = "\nlasgd" if sys.stderr.isatty() else "lasgd"
+        print(escape_controls(f"{prefix}: {text}"), file=sys.stderr, flush=True)
 
 
 def record(kind: Kind, text: str) -> None:
