@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import msgspec
+import numpy as np
 import pytest
 import torch
 from msgspec.structs import replace
@@ -82,7 +84,8 @@ def test_a_difference_that_may_change_the_result_keeps_the_helper_out(changes, r
 
 def test_a_returning_helper_may_have_other_arguments_and_only_an_option_allows_other_code():
     edited = ON_GPU | {"sources": {"the script": 3}}
-    assert not judge(ON_GPU | OTHER_ARGUMENT, has_helped=True).refusal
+    assert not judge(OTHER_GRADIENT | OTHER_ARGUMENT | {"weights": [0, 0]}, has_helped=True).refusal
+    assert judge(OTHER_GRADIENT | OTHER_ARGUMENT, has_helped=True).refusal  # it has not resumed
     assert judge(edited, has_helped=True).refusal
     assert not judge(edited, allows_differences=True).refusal
 
@@ -105,3 +108,25 @@ def test_comments_line_endings_and_paths_do_not_count_as_edits(tmp_path, text, i
             take_fingerprint([f"--config={file}"], optimizer, [], []).sources[file.name]
         )
     assert (checksums[0] == checksums[1]) == is_equal
+
+
+def test_configuration_files_are_compared_although_their_names_differ(tmp_path):
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    fingerprints = []
+    for name in ("a.yaml", "b.yaml"):
+        (tmp_path / name).write_text(f"loss: {name}")
+        fingerprints.append(take_fingerprint(["--config", str(tmp_path / name)], optimizer, [], []))
+    hello = Hello(Contact("0" * 16), "b", "b", fingerprints[1], False, False)
+    assert "file 1 of the command has other contents" in compare(fingerprints[0], hello).refusal
+
+
+def test_unusual_options_of_an_optimizer_neither_fail_nor_keep_it_from_being_sent():
+    defaults = {
+        "lr": object(),
+        "betas": (None, 0.9),
+        "decay": np.float64(0.5),
+        "steps": np.int64(2),
+    }
+    optimizer = torch.optim.Optimizer(torch.nn.Linear(1, 1).parameters(), defaults)
+    options = msgspec.to_builtins(take_fingerprint([], optimizer, [], []))["options"]
+    assert options == {"betas": [0, 0.9], "decay": 0.5, "n": 2}

@@ -353,6 +353,27 @@ def test_a_late_helper_catches_up_with_the_epoch_and_its_loss_returns_the_whole_
 
 
 @slow
+def test_a_late_helper_gets_the_second_moment_of_adam_and_only_real_batches(machines):
+    # The gradients shrink a hundredfold, and only the samples of one bucket can be collated.
+    body = """
+class Buckets(Dataset):
+    __len__ = lambda _: len(x)
+    __getitem__ = lambda _, i: (*data[i], torch.zeros(i // 16))
+
+loader = DataLoader(Buckets(), batch_sampler=torch.arange(len(x)).view(-1, 16).tolist())
+if is_main:
+    (100 * model(x).square().mean()).backward()
+train(30, lambda: epoch(batch[:3] for batch in loader))
+"""
+    machines.write(body)
+    machines.start(options="")
+    wait_until(lambda: len(machines.sizes("a")) > 45, "the third epoch")
+    machines.start(OPTIONS="--allow-differences")
+    machines.wait_succeeded()
+    assert "training without" not in machines.errors
+
+
+@slow
 def test_a_late_helper_catches_up_when_an_endless_loader_is_restarted(machines):
     body = """
 class Endless:
@@ -554,6 +575,18 @@ def test_an_edited_copy_is_named_on_both_machines_and_helps_only_if_it_computes_
     assert (first.wait(), second.wait()) == (0, code), machines.errors
     assert re.search(message, first.err) and re.search(message, second.err)
     assert (set(machines.sizes("a")) == {16}) == bool(code)
+
+
+@slow
+def test_the_gradient_of_a_closure_shows_that_another_argument_is_harmless(machines):
+    body = """
+for inputs, y, _ in itertools.islice(loader, 5):
+    optimizer.step(lambda: nn.functional.mse_loss(model(inputs), y).backward())
+"""
+    machines.write(body)
+    first, _ = (machines.start("../program.py", "--out", name) for name in "ab")
+    machines.wait_succeeded()
+    assert "can help, although its command has `--out b` instead of `--out a`" in first.err
 
 
 @slow

@@ -173,7 +173,7 @@ def _check_hostname() -> DiagnosticResult:
         return DiagnosticResult(
             "host name",
             detail,
-            f"Only torchrun needs that: for it, add `127.0.1.1 {name}` to {host.HOSTS_FILE}.",
+            f"If you use torchrun, add `127.0.1.1 {name}` to {host.HOSTS_FILE}.",
         )
     if name.partition(".")[0] == "localhost":
         detail = (

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 import itertools
 import random
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from lasgd.launcher.instrumentation.fingerprint import summarize_batch
+from lasgd.launcher.instrumentation.optimizer_state import lasting_state
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.protocol import Offer, Ready, Refusal, Summary
 from lasgd.launcher.instrumentation.seeded_batches import summarize_seeded
@@ -98,8 +99,11 @@ class Admission:
         self._admitted: Stage | None = None
         self._is_loss_summed = False
 
-    def answer(self, offer: Offer) -> Trial:
-        """Runs the program as far as necessary, and returns Ready or Refusal."""
+    def answer(self, offer: Offer, needs_state: Callable[[], bool]) -> Trial:
+        """Runs the program as far as necessary, and returns Ready or Refusal.
+
+        `needs_state` then says whether to ask for the state of the main program's optimizers.
+        """
         while self._is_behind(offer):
             yield self._filler(offer)
 
@@ -115,7 +119,10 @@ class Admission:
         if offer.min_part and stage is not self._admitted:
             yield from self._try_parts(offer)
         self._admitted = stage
-        checksums = {key: checksum(tensor) for key, tensor in stage.untrained_tensors().items()}
+        tensors = stage.untrained_tensors()
+        if needs_state():
+            tensors |= lasting_state(stage)
+        checksums = {key: checksum(tensor) for key, tensor in tensors.items()}
         return Ready(offer.number, checksums, self._is_loss_summed)
 
     def _is_behind(self, offer: Offer) -> bool:
@@ -143,8 +150,7 @@ class Admission:
         assert self.pass_ is not None
         # A field cannot be compared if it changes between two reads with the same seed. The dataset
         # then has a generator of its own, or remembers other samples, as that of Ultralytics does.
-        size = len(self.pass_.dataset)
-        others = [random.SystemRandom().randrange(size) for _ in offer.indices]
+        others = self.pass_.sample_anew() or offer.indices
         seeds = SEED, SEED, SEED + self._allows_differences
         first, _, last = summarize_seeded(self.pass_, [offer.indices, others, offer.indices], seeds)
         for theirs, own, repeated in zip(offer.summaries[0], first, last, strict=False):

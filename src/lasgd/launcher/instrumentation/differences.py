@@ -46,23 +46,28 @@ def compare(main: Fingerprint, hello: Hello) -> Verdict:
             return Verdict(f"{difference}. Use the same settings on every machine", [])
         notices.append(f"{difference}, so it steps with the main program's value")
 
+    has_same_weights = _are_close(main.weights, helper.weights)
     suspicions = []
     if sources := _different_keys(main.sources, helper.sources):
         suspicions.append(f"{sources[0]} has other contents there")
     if arguments := _describe_arguments(main.command, helper.command):
         # A main program that resumes often has one more argument.
-        is_harmless = hello.has_helped or _differ_only_in_paths(main.command, helper.command)
+        has_resumed = hello.has_helped and not has_same_weights
+        is_harmless = has_resumed or _differ_only_in_paths(main.command, helper.command)
         (notices if is_harmless else suspicions).append(arguments)
 
     if hello.allows_differences or _are_close(main.gradient, helper.gradient):
         return Verdict("", suspicions + notices)
     if suspicions:
-        refusal = f"{' and '.join(suspicions)}, and its first step computes another gradient"
-        return Verdict(f"{refusal}. {_REMEDY}", [])
-    if _is_reproducible(main, helper):
+        evidence = "its first step computes another gradient"
+        if not (has_same_weights and main.gradient and are_same_batch(main.batch, helper.batch)):
+            evidence = "its first step has other weights or samples, so the effect is unknown"
+        return Verdict(f"{' and '.join(suspicions)}, and {evidence}. {_REMEDY}", [])
+    if has_same_weights and _is_reproducible(main, helper):
         refusal = (
             "its first step computes another gradient from the same weights. Compare the settings, "
-            "the data and the environment of the machines, and give every random generator a seed"
+            "the data and the environment of the machines, and give every random generator a seed "
+            "or that machine --allow-differences"
         )
         return Verdict(refusal, [])
     return Verdict("", notices)
@@ -74,7 +79,7 @@ def are_same_batch(first: Summary, second: Summary) -> bool:
 
 
 def _is_reproducible(main: Fingerprint, helper: Fingerprint) -> bool:
-    """Returns whether equivalent programs must have had the same first gradient.
+    """Returns whether equivalent programs with equal weights must have had the same gradient.
 
     Random numbers, as for dropout, differ between GPUs and may do so between releases of PyTorch.
     """
@@ -85,7 +90,6 @@ def _is_reproducible(main: Fingerprint, helper: Fingerprint) -> bool:
         and helper.is_on_cpu
         and is_same_torch
         and has_gradient
-        and _are_close(main.weights, helper.weights)
         and are_same_batch(main.batch, helper.batch)
     )
 

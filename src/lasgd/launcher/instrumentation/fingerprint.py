@@ -7,6 +7,7 @@ augmentation, and compute the same first gradient.
 from __future__ import annotations
 
 import contextlib
+import numbers
 import os
 import re
 import site
@@ -52,20 +53,28 @@ def take_fingerprint(
     command: list[str], optimizer: Optimizer, modules: Sequence[nn.Module], batch: Summary
 ) -> Fingerprint:
     """Call it before the first `optimizer.step()`, with the summary of the first batch."""
-    parameters = optimizer_parameters([optimizer])
-    # Frozen weights count too, because they determine the gradient.
-    weights = [each for module in modules for each in module.parameters(recurse=False)]
-    packages = {*PACKAGES, *(type(each).__module__.partition(".")[0] for each in modules)}
-    return Fingerprint(
-        command=command,
-        sources=dict(_digest_sources(command)),
-        versions=dict(_find_versions(packages)),
-        options=dict(_describe_options(optimizer.defaults)),
-        batch=batch,
-        weights=_sample([*parameters, *weights]),
-        gradient=_sample(each.grad for each in parameters if each.grad is not None),
-        is_on_cpu=all(each.is_cpu for each in parameters),
-    )
+    fingerprint = Fingerprint(command, {}, {}, {}, batch, [], [], is_on_cpu=False)
+    # A program can hold anything. What is missing after an error is not compared.
+    with contextlib.suppress(Exception):
+        parameters = optimizer_parameters([optimizer])
+        fingerprint.sources = dict(_digest_sources(command))
+        packages = {*PACKAGES, *(type(each).__module__.partition(".")[0] for each in modules)}
+        fingerprint.versions = dict(_find_versions(packages))
+        fingerprint.options = dict(_describe_options(optimizer.defaults))
+        # Frozen weights count too, because they determine the gradient.
+        weights = [each for module in modules for each in module.parameters(recurse=False)]
+        fingerprint.weights = _sample([*parameters, *weights])
+        fingerprint.is_on_cpu = all(each.is_cpu for each in parameters)
+    add_gradient(fingerprint, optimizer)
+    return fingerprint
+
+
+def add_gradient(fingerprint: Fingerprint, optimizer: Optimizer) -> None:
+    """Records the gradient unless there is one. A closure computes it only within the step."""
+    with contextlib.suppress(Exception):
+        gradients = [each.grad for each in optimizer_parameters([optimizer])]
+        sample = _sample(gradient for gradient in gradients if gradient is not None)
+        fingerprint.gradient = fingerprint.gradient or sample
 
 
 def summarize_batch(batch: Any) -> Summary:
@@ -96,10 +105,11 @@ def _digest_sources(command: Sequence[str]) -> Iterator[tuple[str, int]]:
     Comments, blank lines, line endings and quoted paths do not count.
     """
     files = dict(_own_modules())
-    for word in command:
-        path = Path(word.rpartition("=")[2])
-        if path.suffix in CONFIGURATION_SUFFIXES:
-            files[path.name] = path
+    paths = [Path(word.rpartition("=")[2]) for word in command]
+    paths = [path for path in paths if path.suffix in CONFIGURATION_SUFFIXES]
+    files |= {path.name: path for path in paths}
+    # The same argument may name another file on each machine.
+    files |= {f"file {number} of the command": path for number, path in enumerate(paths, 1)}
     for name, path in files.items():
         with contextlib.suppress(OSError), path.open("rb") as file:
             text = file.read(MAX_SOURCE_BYTES).replace(b"\r", b"")
@@ -138,9 +148,11 @@ def _attributes(module: object) -> Mapping[str, Any]:
 
 def _describe_options(defaults: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in defaults.items():
-        if name == "betas":
-            yield name, [float(beta) for beta in value]
-        elif name == "lr" and value is not None:
-            yield name, float(value)
-        elif isinstance(value, int | float | str) and name not in _IMPLEMENTATION_OPTIONS:
+        if name in _IMPLEMENTATION_OPTIONS:
+            continue
+        if type(value) in (bool, int, str) and name != "lr":
             yield name, value
+        elif isinstance(value, numbers.Real):
+            yield name, float(value)
+        elif name == "betas" and isinstance(value, Sequence):
+            yield name, [float(beta or 0) for beta in value]

@@ -15,6 +15,7 @@ from lasgd.launcher.instrumentation.batch_division import BatchDivision
 from lasgd.launcher.instrumentation.channel import Channel
 from lasgd.launcher.instrumentation.helper_list import HelperState
 from lasgd.launcher.instrumentation.hyperparameters import read_hyperparameters
+from lasgd.launcher.instrumentation.optimizer_state import is_young, lasting_state
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.protocol import BATCHES_PER_REPORT, Progress, Start, Work
 from lasgd.launcher.instrumentation.stage import checksum
@@ -109,6 +110,8 @@ class Generation:
         check_optimizers(stage.optimizers)  # before a helper fails on them
         hyperparameters = read_hyperparameters(stage.optimizers)
         untrained = stage.untrained_tensors()
+        if not is_young(stage):
+            untrained |= lasting_state(stage)
         checksums = {key: checksum(tensor) for key, tensor in untrained.items()}
         copy = functools.cache(_copy_to_host)  # once for all helpers
         for helper in helpers:

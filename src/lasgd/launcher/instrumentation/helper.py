@@ -27,6 +27,7 @@ from lasgd.launcher.instrumentation.admission import (
 )
 from lasgd.launcher.instrumentation.channel import Channel
 from lasgd.launcher.instrumentation.hyperparameters import substitute
+from lasgd.launcher.instrumentation.optimizer_state import lasting_state, reset_momenta
 from lasgd.launcher.instrumentation.passes import Draw, Pass
 from lasgd.launcher.instrumentation.protocol import (
     BATCHES_PER_REPORT,
@@ -222,19 +223,20 @@ class Helper:
             self._add_work(message)
             return
         if isinstance(message, Notice) and message.kind == "note":
-            print_notice(
-                f"this machine differs from the first one, which is no reason to keep it out: {message.text}"
-            )
+            print_notice(f"this machine can help, although {message.text}")
             return
         self._end_generation("the main program has ended the generation")
         if isinstance(message, Offer):
             self._main_pass = message.pass_number
-            self._trial = self._admission.answer(message)
+            self._trial = self._admission.answer(message, self._needs_state)
         elif isinstance(message, Start):
             with contextlib.suppress(PeerError):  # the next message says what happens instead
                 self._start_generation(message)
         elif isinstance(message, Notice):
             self._show_notice(message)
+
+    def _needs_state(self) -> bool:
+        return self._has_idle_state or not self._generation
 
     def _show_notice(self, notice: Notice) -> None:
         if notice.kind == "expulsion":
@@ -266,13 +268,16 @@ class Helper:
     def _start_generation(self, start: Start) -> None:
         """Takes the main program's weights, and begins to average. Raises PeerError."""
         stage = self._loop.stage
-        for tensor in stage.tensors_to_copy(stage.untrained_tensors(), start.untrained):
+        state = lasting_state(stage)
+        for tensor in stage.tensors_to_copy(stage.untrained_tensors() | state, start.untrained):
             # Through `data`, autograd does not object if a backward pass is still to come.
             tensor.data.copy_(self._channel.wait_tensor(start.generation, like=tensor))
-        if self._has_idle_state:
-            self._has_idle_state = False
+        if not state.keys().isdisjoint(start.untrained):
+            reset_momenta(stage)
+        elif self._has_idle_state:
             for optimizer in stage.optimizers:
                 clear_state(optimizer)
+        self._has_idle_state = False
 
         self._set_hyperparameters(start.hyperparameters)
         # The outer momentum is derived from the groups, and must be that of the main program.

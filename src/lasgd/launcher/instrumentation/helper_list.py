@@ -105,9 +105,7 @@ class HelperList:
         if refusal:
             self.expel(helper, refusal)
         for text in notices:
-            print_notice(
-                f"{helper.name} differs from this machine, which is no reason to keep it out: {text}"
-            )
+            print_notice(f"{helper.name} can help, although {text}")
             self._channel.send(helper.address, Notice("note", text[:MAX_TEXT_LENGTH]))
 
     def due_for_offer(self, step: int) -> list[HelperState]:

@@ -236,10 +236,11 @@ class MainProgram:
             self._end_generation(f"{helper.name} has left")
             self._helpers.pause(helper, self._loop.steps)  # in case it restarts in a loop
         elif helper.offer and not helper.has_helped and self._min_part:
-            print_notice(
-                f"{helper.name} has stopped before it could help. If the program fails on smaller "
-                "batches, add --whole-batches"
+            self._helpers.obstacle = (
+                f"{helper.name} has stopped before it could help. Its output says why. If the "
+                "program fails on smaller batches, add --whole-batches"
             )
+            print_notice(self._helpers.obstacle)
 
     def _is_member(self, helper: HelperState) -> bool:
         return self._generation is not None and helper.address in self._generation.members

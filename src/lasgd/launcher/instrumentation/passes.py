@@ -105,6 +105,10 @@ class Pass:
         """Returns the batches of `read_ahead` from the last one backwards. They stay upcoming."""
         return self._as_integers(next(self._from_far_end, []))
 
+    def sample_anew(self) -> list[int]:
+        """Returns the first batch of another pass over the sampler, which may disturb this one."""
+        return self._as_integers(next(iter(self._sampler), []))
+
     @cached_property
     def length(self) -> int:
         """The batches of an epoch, or 0 if that is unknown. An endless sampler has many epochs."""

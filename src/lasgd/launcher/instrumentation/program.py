@@ -21,10 +21,15 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from lasgd.launcher.instrumentation.admission import InputSampler
-from lasgd.launcher.instrumentation.fingerprint import summarize_batch, take_fingerprint
+from lasgd.launcher.instrumentation.fingerprint import (
+    add_gradient,
+    summarize_batch,
+    take_fingerprint,
+)
 from lasgd.launcher.instrumentation.helper import Helper
 from lasgd.launcher.instrumentation.main_program import MainProgram
 from lasgd.launcher.instrumentation.passes import Pass
+from lasgd.launcher.instrumentation.protocol import Fingerprint
 from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.instrumentation.stage import checksum, is_plain
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
@@ -47,6 +52,7 @@ class Program:
         self._settings = settings
         self._inputs = InputSampler(self.loop)
         self._role: MainProgram | Helper | None = None
+        self._first_step: Fingerprint | None = None  # while that step lasts
         self._pid = os.getpid()
         self._is_passive = False
         self._is_loading = False
@@ -83,6 +89,9 @@ class Program:
         if self._role is None or not self._is_active or optimizer not in self._stepping:
             return
         is_loop_step = self._stepping.pop(optimizer)
+        if self._first_step is not None:
+            add_gradient(self._first_step, optimizer)
+            self._first_step = None
         if is_loop_step:
             self._inputs.step_done()
         self._role.after_step(optimizer, is_loop_step)
@@ -121,9 +130,9 @@ class Program:
         loop = self.loop
         batch = loop.current.first_batch if loop.current else None
         command = self._settings.command
-        fingerprint = take_fingerprint(command, optimizer, loop.modules(), batch or [])
+        self._first_step = take_fingerprint(command, optimizer, loop.modules(), batch or [])
         kind = Helper if self._settings.name else MainProgram
-        return kind(self._settings, loop, self._inputs, fingerprint)
+        return kind(self._settings, loop, self._inputs, self._first_step)
 
     def _close(self) -> None:
         if self._is_active and self._role is not None:

@@ -93,7 +93,8 @@ class Ready(Message):
 
     offer: Count
     checksums: dict[str, int]
-    """One for each tensor that is not trained, by its key in `Stage.untrained_tensors`."""
+    """One for each tensor that is not trained, by its key in `Stage.untrained_tensors`, and for
+    the `lasting_state` of the optimizers if it needs that."""
     is_loss_summed: bool
 
 
