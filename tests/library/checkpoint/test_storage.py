@@ -237,9 +237,8 @@ def test_another_rank_may_delete_a_checkpoint_during_a_search(
     older.mkdir()
 
     def delete_and_scan(path):
-        if Path(path).parent == storage.folder and older.exists():
+        if Path(path) == older and older.exists():
             older.rmdir()
-            return scandir(older)
         return scandir(path)
 
     monkeypatch.setattr(os, "scandir", delete_and_scan)
