@@ -11,8 +11,11 @@ from torch import Tensor
 
 from lasgd.library.core.optimizer_rules import RULES, Rule, class_name
 
+# PyTorch has Muon from 2.9 on. Before that, this module can be imported, but not used.
+_Muon: Any = getattr(torch.optim, "Muon", torch.optim.Optimizer)
 
-class Float32Muon(torch.optim.Muon):
+
+class Float32Muon(_Muon):
     """Muon with Nesterov's momentum, whose updates have the RMS of AdamW's."""
 
     def __init__(self, matrices: Iterable[Tensor], lr: float, weight_decay: float):

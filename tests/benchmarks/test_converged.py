@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from accuracy.converged import bars, tune
+from helpers import needs_muon
 from shared.converged_tables import Entry, headline
 from shared.synchronous_variants import MATRIX_RANK, MUON_LR_RATIO, SharedMuon, add_powersgd
 from shared.whitened_cnn import PatchWhitening, WhitenedCNN
@@ -115,6 +116,7 @@ def test_powersgd_takes_steps_of_low_rank_that_add_up_to_the_gradient():
 
 
 @pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last], ids=str)
+@needs_muon
 def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient(memory_format):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3)).to(memory_format=memory_format)
@@ -129,6 +131,7 @@ def test_muon_moves_a_hidden_convolution_by_an_orthogonalized_gradient(memory_fo
     assert 0.5 < singular_values.min() <= singular_values.max() < 1.5
 
 
+@needs_muon
 def test_replicas_that_share_muon_take_the_steps_of_one_that_is_alone():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3))

@@ -8,6 +8,8 @@ from dataclasses import replace
 import pytest
 import torch
 
+from helpers import needs_muon
+
 
 def test_a_bar_compares_equal_seeds_and_a_diverged_run_misses_it():
     from accuracy.development_set import bars
@@ -60,6 +62,7 @@ def test_a_speedup_is_the_ratio_of_the_times_to_the_same_loss():
 
 
 @pytest.mark.parametrize("shape", [(16, 48), (48, 16)])
+@needs_muon
 def test_muon_in_float32_takes_the_steps_of_pytorchs(shape):
     from shared.float32_muon import Float32Muon
 

@@ -139,3 +139,11 @@ def complete_checkpoints(folder: Path) -> list[tuple[int, int]]:
     """
     counts = Counter((file.number, file.num_shards) for file in list_shards(folder))
     return sorted(key for key, count in counts.items() if count == key[1])
+
+
+def needs_torch(release: str, reason: str) -> pytest.MarkDecorator:
+    """Returns a mark that skips a test with an older PyTorch."""
+    return pytest.mark.skipif(torch.__version__ < release, reason=f"before {release}, {reason}")
+
+
+needs_muon = needs_torch("2.9", "PyTorch has no Muon")

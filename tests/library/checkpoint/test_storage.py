@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from helpers import complete_checkpoints
+from helpers import complete_checkpoints, needs_torch
 from lasgd.library.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.run_folder.records import has_checkpoint, is_safe_to_overwrite
@@ -78,6 +78,7 @@ def test_a_tensor_that_changes_while_it_is_written_costs_no_earlier_checkpoint(
     assert torch.equal(load_shard(checkpoints.path(1))["model"]["weight"], STATE["model"]["weight"])
 
 
+@needs_torch("2.10", "torch.save may keep tensors until the next garbage collection")
 def test_a_shard_is_not_kept_in_memory_until_the_disk_has_it(tmp_path):
     weight = torch.zeros(10)
     reference = weakref.ref(weight.untyped_storage())

@@ -32,6 +32,8 @@ def weights():
 
 @pytest.mark.parametrize("name", [name for name in RULES if name.startswith("torch.")])
 def test_the_table_names_classes_that_torch_has(name):
+    if name == "torch.Muon" and torch.__version__ < "2.9":
+        pytest.skip("before 2.9, PyTorch has no Muon")
     kind = getattr(torch.optim, name.removeprefix("torch."))
     assert rule_of(kind(weights())) is RULES[name]
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from helpers import needs_torch
 from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import loader
 from lasgd.recipe.data.batches import Batch, TrainingLoader
@@ -119,6 +120,7 @@ def fake_accelerator(monkeypatch):
     monkeypatch.setattr(torch.accelerator, "set_device_index", lambda index: None)
 
 
+@needs_torch("2.7", "DataLoader does not ask the faked torch.accelerator")
 def test_batches_are_pinned_before_they_are_requested(fake_accelerator, monkeypatch):
     pinned = threading.Semaphore(0)
     monkeypatch.setattr(

@@ -7,6 +7,7 @@ import copy
 import pytest
 import torch
 
+from helpers import needs_muon
 from lasgd.library.core.outer_momentum import ADAM_LR_EXPONENT
 from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
@@ -139,7 +140,7 @@ def test_closed_it_leaves_the_optimizer_alone():
     [
         (torch.optim.AdamW, {}, torch.float32, 1.75),
         (torch.optim.AdamW, {}, torch.bfloat16, 1.0),
-        (torch.optim.Muon, {}, torch.float32, 1.0),
+        pytest.param(getattr(torch.optim, "Muon", None), {}, torch.float32, 1.0, marks=needs_muon),
         (torch.optim.SGD, {"momentum": 0.9}, torch.float32, 1.0),
     ],
 )

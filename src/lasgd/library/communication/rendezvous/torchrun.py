@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
 
+import torch
 import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
@@ -309,6 +310,8 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> St
             if listener is not None:
                 fd = listener.detach()  # TCPStore takes ownership
         timeout = timedelta(seconds=timeout_s)
+        # The libuv server of older releases cannot use a given socket.
+        uses_libuv = HAS_FULL_TCP_STORE and (fd is None or torch.__version__ >= "2.8")
         return dist.TCPStore(
             host,
             port,
@@ -318,7 +321,7 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> St
             wait_for_workers=False,
             multi_tenant=True,
             master_listen_fd=fd,
-            use_libuv=HAS_FULL_TCP_STORE,
+            use_libuv=uses_libuv,
         )
 
     try:
