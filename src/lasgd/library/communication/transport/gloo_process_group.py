@@ -309,7 +309,9 @@ class GlooDDPProcessGroup:
         self._timeout_s = timeout_s
         gloo = self._connections.gloo
         if gloo is not None:
-            gloo.set_timeout(timedelta(seconds=timeout_s))
+            # Older releases of PyTorch have only the private name.
+            set_timeout = getattr(gloo, "set_timeout", None) or gloo._set_default_timeout
+            set_timeout(timedelta(seconds=timeout_s))
 
     def start_all_reduce(
         self, tensor: Tensor, timeout_s: float, is_payload: bool = True
