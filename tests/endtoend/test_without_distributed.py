@@ -103,7 +103,7 @@ def test_an_unchanged_program_trains_with_a_machine_that_has_torch_distributed(t
         with running(Command(*joining, command=command, **place)) as second:
             assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
     assert "distributed: False" in first.out and "distributed: True" in second.out
-    assert "helpers have trained on" in first.err and "training without" not in first.err
+    assert " is helping" in first.err and "training without" not in first.err
 
 
 def test_lasgd_train_runs_several_ranks(tmp_path):

@@ -51,7 +51,7 @@ def describe_end(gain: Gain, elapsed_s: float, lost_s: float) -> str:
         )
     if gain.shares or gain.waited_s:
         took += f" ({speedup:.2f} times as fast as alone)"
-    return f"{took}. No time was saved, because {obstacle}"
+    return f"{took}. No time was saved, because {obstacle}. {gain.shares}".removesuffix(". ")
 
 
 def describe_shares(samples: Mapping[str, int]) -> str:
