@@ -19,11 +19,12 @@ import torch
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.launcher.instrumentation import protocol
+from lasgd.launcher.instrumentation import differences, protocol
 from lasgd.library.checkpoint import selection, transfer
 from lasgd.library.checkpoint.storage import ShardFile
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import decode, encode
+from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.rank_counters import RankCounters
@@ -325,13 +326,21 @@ def program_messages() -> Process:
 
     def process(data: bytes) -> None:
         for payload in messages_of(data):
-            decode(payload, "a process", "a message", schema=protocol.AnyMessage)
+            message = decode(payload, "a process", "a message", schema=protocol.AnyMessage)
+            if isinstance(message, protocol.Hello):
+                differences.compare(_fingerprint("1"), message)
 
     yield process
 
 
+def _fingerprint(argument: str) -> protocol.Fingerprint:
+    command = ["train.py", "--out", argument]
+    return protocol.Fingerprint(command, {"a": 1}, {}, {"lr": 0.1}, [[2.0]], [1.0], [3.0], True)
+
+
 def program_message_seeds() -> list[bytes]:
     messages = [
+        protocol.Hello(Contact("0" * 16), "b", "b", _fingerprint("2"), False, False),
         protocol.Offer(1, {"the data": "9 samples"}, 5, 1, [3, 4], [[[0.5], [2.0]]], 1),
         protocol.Ready(1, {"Linear 1 bias": 7}, False),
         protocol.Progress(1, 3, 0.1, 80.0),

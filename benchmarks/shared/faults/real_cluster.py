@@ -226,6 +226,7 @@ class RealCluster:
             PROGRAM,
             "launcher",
             *options,
+            "--attach",
             "-m",
             PROGRAM,
             "rank",
