@@ -3,7 +3,7 @@
 The Windows machine is Windows' own CPython and PyTorch under Wine, on the same host. Install it
 with `python benchmarks/shared/wine.py install`. Nothing here is timed.
 
-    python benchmarks/systems/linux_and_windows.py
+    python benchmarks/systems/linux_and_windows.py [--unchanged]
 """
 
 from __future__ import annotations
@@ -159,20 +159,25 @@ def compare_case(report: Report, folder: Path, case: str, options: Sequence[str]
 
 
 def main() -> int:
-    arguments = make_parser("linux_and_windows", __doc__).parse_args()
+    parser = make_parser("linux_and_windows", __doc__)
+    parser.add_argument("--unchanged", action="store_true", help="compare an unchanged program")
+    arguments = parser.parse_args()
+    benchmark = "windows_helpers" if arguments.unchanged else "linux_and_windows"
     if reason := wine.unavailable_reason():
         sys.exit(reason)
     epochs = QUICK_EPOCHS if arguments.quick else EPOCHS
     settings = {"epochs": epochs, "wine": wine.version(), "quick": arguments.quick}
-    report = Report("linux_and_windows", run_card(settings, [arguments.seed]))
+    report = Report(benchmark, run_card(settings, [arguments.seed]))
     options = [f"--seed={arguments.seed}", f"--epochs={epochs}"]
 
     with tempfile.TemporaryDirectory(prefix="lasgd-") as name:
         folder = Path(name)
+        if arguments.unchanged:
+            compare_unchanged(report, folder, options)
+            return report.finish(result_path(benchmark, arguments))
         for case in CASES:
             compare_case(report, folder / case, case, options)
 
-        compare_unchanged(report, folder / "unchanged", options)
         for systems in MIXED_PAIRS:
             what = f"{systems[1]} helps an unchanged program on {systems[0]}, until it is killed"
             report.add(Bar(what, help_and_kill(folder / f"main {systems[0]}", systems, options)))
@@ -186,7 +191,7 @@ def main() -> int:
             earlier = report.figures["dense rounds"][pair]
             what = f"{reader} resumes a checkpoint of {writer}, and sends it to the other machine"
             report.add(Bar(what, has_resumed(outcome, earlier)))
-    return report.finish(result_path("linux_and_windows", arguments))
+    return report.finish(result_path(benchmark, arguments))
 
 
 if __name__ == "__main__":

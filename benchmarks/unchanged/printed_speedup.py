@@ -30,6 +30,7 @@ NAME = "printed_speedup"
 CLASSIFIER = [sys.executable, str(Path(__file__).with_name("programs") / "classifier.py")]
 PUBLIC_PROGRAMS = ("timm", "ultralytics-classify", "distilgpt2")
 MAX_ERROR_PERCENT = 10
+WARM_UP_STEPS = 25
 
 
 class Case(NamedTuple):
@@ -82,9 +83,10 @@ def run(case: Case, machines: int) -> dict[str, Any]:
         starts_s, _, samples = np.loadtxt(main.folder / "batches").T
     intervals_s = np.diff(starts_s)
     is_counted = intervals_s < 5 * np.median(intervals_s)  # the others include an evaluation
-    is_counted[: len(intervals_s) // 10] = False
-    if machines > 1:  # a helper that is hardly faster is dropped
-        is_counted[np.flatnonzero(samples < samples.max())[-1] :] = False
+    is_counted[:WARM_UP_STEPS] = False
+    if machines > 1:  # a helper that is hardly faster is dropped, and tried again later
+        is_divided = samples < samples.max()
+        is_counted &= np.convolve(is_divided, np.ones(5), "same")[:-1] > 0
     step_s = float(intervals_s[is_counted].mean()) if is_counted.any() else None
     return {"command_s": command_s, "step_s": step_s, "notices": notices}
 

@@ -136,6 +136,10 @@ class MainProgram:
             self._offer(pass_)
             self._helpers.announce_pass(self._loop.number_of(pass_))
 
+    def count_overhead(self, seconds: float) -> None:
+        """Counts time that lasgd has taken before the first step."""
+        self._reporter.count_overhead(seconds)
+
     def release_models(self) -> None:
         """Frees the models that the program has deleted, because it is creating another one."""
         if self._loop.release_stage():

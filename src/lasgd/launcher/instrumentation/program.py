@@ -11,6 +11,7 @@ import contextlib
 import multiprocessing
 import os
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -47,7 +48,9 @@ Original = Callable[..., Any]
 class Program:
     """The state of the instrumentation in one process."""
 
-    def __init__(self, settings: ProgramSettings):
+    def __init__(self, settings: ProgramSettings, import_s: float):
+        """`import_s` is the time that importing the instrumentation has taken."""
+        self._import_s = import_s
         self.loop = TrainingLoop()
         self._settings = settings
         self._inputs = InputSampler(self.loop)
@@ -127,12 +130,16 @@ class Program:
         return True
 
     def _create_role(self, optimizer: Optimizer) -> MainProgram | Helper:
+        begin_s = time.perf_counter()
         loop = self.loop
         batch = loop.current.first_batch if loop.current else None
         command = self._settings.command
         self._first_step = take_fingerprint(command, optimizer, loop.modules(), batch or [])
-        kind = Helper if self._settings.name else MainProgram
-        return kind(self._settings, loop, self._inputs, self._first_step)
+        if self._settings.name:
+            return Helper(self._settings, loop, self._inputs, self._first_step)
+        main = MainProgram(self._settings, loop, self._inputs, self._first_step)
+        main.count_overhead(self._import_s + time.perf_counter() - begin_s)
+        return main
 
     def _close(self) -> None:
         if self._is_active and self._role is not None:

@@ -19,11 +19,10 @@ from lasgd.launcher.processes.notices import print_notice
 from lasgd.library.core.optimizer_rules import Rule, rule_of
 
 ADVICE_STEPS = 8
-VERDICT_STEPS = 40
-"""The shared steps after which the speeds are known, and after which the parts have settled."""
+"""The shared steps after which the speeds are known."""
 MIN_SPEEDUP = 1.1
 """Dividing batches is given up below this, which is about the error of its measurement."""
-NEWS_FACTOR = 1.2
+NEWS_FACTOR = 1.1
 """The speed-up of the same machines is printed again if it has changed by this factor."""
 SMALL_BATCH_NORM_SAMPLES = 24
 """The user is told if BatchNorm gets fewer samples. See docs/results/unchanged.md."""
@@ -73,6 +72,10 @@ class Reporter:
             self._saved_s -= seconds - (self.waited_s - waited_s)
             if self._step_began_s is not None:
                 self._step_began_s += seconds
+
+    def count_overhead(self, seconds: float) -> None:
+        """Counts time that lasgd has taken before the first step."""
+        self._saved_s -= seconds
 
     def count_step(self, generation: Generation | None) -> None:
         """Called after every step of the loop."""
@@ -161,9 +164,9 @@ class Reporter:
         members = generation.members.values()
         steps_s = [member.progress.step_s if member.progress else 0.0 for member in members]
         adds_training = generation.division is None and not self._settings.is_shortened
-        min_steps = ADVICE_STEPS if adds_training else VERDICT_STEPS
-        is_due = generation.shared_steps >= min_steps and self.meter.probes > self._judged_probes
-        if not is_due or self.meter.is_probing or not all(steps_s):
+        is_known = generation.shared_steps >= ADVICE_STEPS and all(steps_s)
+        is_due = self.meter.probes > self._judged_probes
+        if not (is_known and is_due and (adds_training or self.meter.is_settled)):
             return ""
         self._judged_probes = self.meter.probes
         step_s = generation.clock.step_s

@@ -17,6 +17,7 @@ SECOND_PROBE_STEP = 400
 PROBE_GROWTH = 4
 """Probes begin after these numbers of steps with helpers, and then after ever longer periods."""
 MIN_PROBE_STEPS = 3
+MIN_RECENT_STEPS = 20
 WINDOW_STEPS = 64
 PAUSE_FACTOR = 2.0
 """A step that takes this many times as long as usual includes an evaluation or a checkpoint, which
@@ -74,6 +75,11 @@ class SpeedupMeter:
         return self._shared_steps >= self._probe_step
 
     @property
+    def is_settled(self) -> bool:
+        """Whether `speedup` rests on a probe and on enough steps."""
+        return self.probes > 0 and len(self._recent) >= MIN_RECENT_STEPS and not self.is_probing
+
+    @property
     def alone_step_s(self) -> float:
         """The typical seconds of a step alone, or 0 if they are unknown."""
         return statistics.median_low([step.seconds for step in self._alone] or [0.0])
@@ -112,6 +118,8 @@ class SpeedupMeter:
         self._count_steps()
         self._alone_s += self._samples_since_probe * _seconds_per_sample(self._alone)
         self._samples_since_probe = 0.0
+        if not self.probes:  # the first steps with helpers are slower than the later ones
+            self._recent.clear()
         self._probe = []
         self._probe_step = max(SECOND_PROBE_STEP, PROBE_GROWTH * self._probe_step)
         self.probes += 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import os
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -36,9 +37,10 @@ _ONE_PROCESS = (
 
 def patch_torch(settings: ProgramSettings) -> None:
     """Installs all patches. Call it once, directly after `import torch`."""
+    begin_s = time.perf_counter()
     from lasgd.launcher.instrumentation.program import Program
 
-    program = Program(settings)
+    program = Program(settings, import_s=time.perf_counter() - begin_s)
 
     def add_module(module: nn.Module, *_: Any) -> None:
         if type(module).__module__.startswith("deepspeed."):
