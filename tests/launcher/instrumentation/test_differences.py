@@ -129,4 +129,4 @@ def test_unusual_options_of_an_optimizer_neither_fail_nor_keep_it_from_being_sen
     }
     optimizer = torch.optim.Optimizer(torch.nn.Linear(1, 1).parameters(), defaults)
     options = msgspec.to_builtins(take_fingerprint([], optimizer, [], []))["options"]
-    assert options == {"betas": [0, 0.9], "decay": 0.5, "n": 2}
+    assert options == {"betas": [0, 0.9], "decay": 0.5, "steps": 2}
