@@ -151,15 +151,18 @@ class HelperRegistry:
         if len(self._machines) >= MAX_MACHINES:
             raise RequestRejected(f"{MAX_MACHINES:,} machines have joined already")
         host = report.host[:MAX_HOST_NAME_LENGTH]
-        for name in itertools.chain([host], (f"{host}-{n}" for n in itertools.count(2))):
-            other = self._machines.get(name)
-            if other is None and name != self.name:
-                break
-            if other is not None and not other.is_present and other.report.place == report.place:
-                break
+        names = itertools.chain([host], (f"{host}-{number}" for number in itertools.count(2)))
+        name = next(each for each in names if self._is_free(each, report.place))
         self._machines[name] = _Machine(report, name, self._now_s(), self._now_s())
         self.events.put(f"{name} has joined")
         return self._machines[name]
+
+    def _is_free(self, name: str, place: str) -> bool:
+        """Returns whether `name` is unused, or belongs to an earlier command in the same place."""
+        other = self._machines.get(name)
+        if other is None:
+            return name != self.name
+        return not other.is_present and other.report.place == place
 
     def _record_disconnection(self, connection: str) -> None:
         if machine := self._find(connection):
