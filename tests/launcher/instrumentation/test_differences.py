@@ -85,7 +85,7 @@ def test_a_difference_that_may_change_the_result_keeps_the_helper_out(changes, r
 def test_a_returning_helper_may_have_other_arguments_and_only_an_option_allows_other_code():
     edited = ON_GPU | {"sources": {"the script": 3}}
     assert not judge(OTHER_GRADIENT | OTHER_ARGUMENT | {"weights": [0, 0]}, has_helped=True).refusal
-    assert judge(OTHER_GRADIENT | OTHER_ARGUMENT, has_helped=True).refusal  # it has not resumed
+    assert judge(ON_GPU | OTHER_ARGUMENT, has_helped=True).refusal  # it has not resumed
     assert judge(edited, has_helped=True).refusal
     assert not judge(edited, allows_differences=True).refusal
 

@@ -85,7 +85,7 @@ class Helper:
         self._trial: Trial | None = None  # the answer to an offer, while it is in progress
         self._queue: deque[tuple[Draw, int]] = deque()  # each batch with the number of its pass
         self._main_pass = 0  # the one that the main program has reached
-        self._has_idle_state = False  # whether the optimizers have seen batches that do not count
+        self._has_idle_state = False  # whether the optimizers' state must be replaced
         self._replaced: dict[Optimizer, list[dict[str, Any]]] = {}
 
         # The current generation.

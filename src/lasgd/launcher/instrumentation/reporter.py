@@ -137,20 +137,23 @@ class Reporter:
         """Returns the latest measurement, for the launchers."""
         samples = self._samples + Counter(_helper_samples(generation))
         shares = describe_shares(samples) if len(samples) > 1 else ""
-        obstacle = self._obstacle or self._helpers.obstacle or Gain().obstacle
-        if shares and not (self._obstacle or self._helpers.obstacle):
-            obstacle = (
-                "the helpers have shared too few steps, or too short ones. They pay off if "
-                "training takes minutes, and a step at least about 50 ms"
-            )
-        elif self._helpers.states and obstacle == Gain().obstacle:
-            obstacle = "the program has ended before a helper was ready. Try a longer training"
+        obstacle = self._find_obstacle(has_shared=bool(shares))
         state = f"{self._settings.machine} is training alone"
         if generation is not None and self.meter.speedup:
             state = self._describe_speed(generation)
         saved_s = self._saved_s + self._stage_saved_s
         headline = self._headline[:MAX_TEXT_LENGTH]
         return Gain(saved_s, self.waited_s, shares, state, headline, obstacle[:MAX_TEXT_LENGTH])
+
+    def _find_obstacle(self, has_shared: bool) -> str:
+        """Returns the likeliest reason, in case no time is saved."""
+        if reason := self._obstacle or self._helpers.obstacle:
+            return reason
+        if has_shared:
+            return "the helpers have shared too few steps, or too short ones. Try a longer training"
+        if self._helpers.states:
+            return "the program has ended before a helper was ready. Try a longer training"
+        return Gain().obstacle
 
     def _describe_speed(self, generation: Generation) -> str:
         machine = self._settings.machine
@@ -178,8 +181,8 @@ class Reporter:
         )
         speedup = self.meter.speedup
         if adds_training:
-            self._obstacle = f"{self._why_whole(generation)}. {advice}"
             why = self._why_whole(generation)
+            self._obstacle = f"{why}. {advice}"
             self._warn(f"{why}, so helpers add training and save no time", advice)
         elif generation.division is not None and 0 < speedup < MIN_SPEEDUP:
             return (

@@ -65,7 +65,7 @@ class SpeedupMeter:
         else:
             self._recent.append(step)
         self._shared_steps += 1
-        # A probe costs at most about a percent of the steps so far.
+        # Later probes are longer, because they are a smaller part of the run.
         if len(self._probe) >= min(WINDOW_STEPS, MIN_PROBE_STEPS + self._probe_step // 100):
             self._end_probe()
 
