@@ -36,6 +36,21 @@ def test_the_speedup_and_the_saved_time_are_those_of_a_stopwatch(step_s, speedup
     assert meter.probes == 2
 
 
+@pytest.mark.parametrize("prefetched", [0, 1], ids=["plain loop", "trainer that loads ahead"])
+def test_batches_that_are_loaded_ahead_do_not_mix_a_probe_with_shared_steps(prefetched):
+    meter = SpeedupMeter()
+    meter.count_alone(Step(1.0, 8))
+    drawn = [True] * 16  # whether each batch that eight workers have drawn is whole
+    delivered = [True] * prefetched
+    while not meter.is_settled:
+        drawn.append(meter.is_probing)
+        delivered.append(drawn.pop(0))
+        is_reported_whole = delivered[-1]
+        seconds = 1.0 if delivered.pop(0) else 0.5
+        meter.count_shared(Step(seconds, 8), is_reported_whole, has_begun=True)
+    assert meter.speedup == 2.0
+
+
 def test_steps_that_averaging_makes_three_times_as_long_are_no_pauses():
     meter = SpeedupMeter()
     meter.count_alone(Step(1.0, 8))

@@ -101,6 +101,8 @@ class Generation:
         """While it is set, helpers get no work, so that the main program measures itself."""
         is_summed = any(helper.ready and helper.ready.is_loss_summed for helper in helpers)
         self.is_loss_summed = is_summed and bool(min_part)
+        self.own_samples = 0
+        """The main program's samples since helpers have had work."""
         self._channel = channel
         self._loop = loop
         self._is_sharing = False
@@ -133,6 +135,11 @@ class Generation:
         """The helpers that do not have the weights yet."""
         return [member.state for member in self.members.values() if member.progress is None]
 
+    @property
+    def effective_ranks(self) -> float:
+        """The samples of all members, as a multiple of the main program's."""
+        return 1 + sum(member.samples for member in self.members.values()) / self.own_samples
+
     def record_progress(self, address: str, progress: Progress) -> None:
         """Records a helper's report, and begins to average once all have the weights."""
         if progress.generation != self.number or address not in self.members:
@@ -156,6 +163,7 @@ class Generation:
         self._is_sharing = self._is_sharing or self.averaging.has_completed_cycle
         if self._is_sharing:
             self.shared_steps += 1
+            self.own_samples += self._loop.step_samples
             self.clock.count_step(self._loop.step_samples)
 
     def find_blame(self) -> Blame | None:

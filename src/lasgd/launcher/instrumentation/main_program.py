@@ -20,6 +20,7 @@ from lasgd.launcher.instrumentation.admission import LAST_SAMPLED_STEP, SEED, In
 from lasgd.launcher.instrumentation.channel import POLL_INTERVAL_S, Channel
 from lasgd.launcher.instrumentation.generation import MALFORMED, Blame, Generation
 from lasgd.launcher.instrumentation.helper_list import STABLE_STEPS, HelperList, HelperState
+from lasgd.launcher.instrumentation.optimizer_state import restore_second_moments
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.launcher.instrumentation.protocol import (
     PROGRAM_ENDED,
@@ -105,7 +106,8 @@ class MainProgram:
         with self._falling_back():
             may_offer = loop.current is not None or loop.steps >= LAST_SAMPLED_STEP
             if may_offer and not self._has_waited:
-                self._wait_machines()
+                with self._reporter.excluding():
+                    self._wait_machines()
             self._read_messages()
             if self._generation is not None:
                 self._check_generation(self._generation)
@@ -170,8 +172,7 @@ class MainProgram:
     def _falling_back(self) -> Iterator[None]:
         """Continues alone for good after any error, which must never reach the program."""
         try:
-            with self._reporter.excluding():
-                yield
+            yield
         except Exception as error:
             self._has_failed = True
             self._end_generation("the main program continues alone")
@@ -252,16 +253,18 @@ class MainProgram:
     def _offer(self, pass_: Pass | None) -> None:
         loop = self._loop
         helpers = self._helpers.due_for_offer(loop.steps)
-        if not helpers:
+        if not helpers or not self._reporter.meter.has_baseline:
             return
-        self._offered = loop.stage
+        with self._reporter.excluding():
+            self._offered = loop.stage
+            summaries = self._summarize_data(pass_, helpers)
         offer = Offer(
             number=self._helpers.record_offer(helpers),
             description=loop.stage.description,
             steps=loop.steps,
             pass_number=0 if pass_ is None else loop.number_of(pass_),
             indices=[] if pass_ is None else loop.latest_draw.indices,
-            summaries=self._summarize_data(pass_, helpers),
+            summaries=summaries,
             min_part=self._min_part,
         )
         for helper in helpers:
@@ -296,9 +299,10 @@ class MainProgram:
         step_s = self._reporter.meter.alone_step_s
         is_shortened = self._settings.is_shortened
         settings = GenerationSettings(step_s, sorted(self._unwatched), is_shortened, steps)
-        self._generation = Generation(
-            self._generations, ready, self._channel, self._loop, self._min_part, settings
-        )
+        with self._reporter.excluding():
+            self._generation = Generation(
+                self._generations, ready, self._channel, self._loop, self._min_part, settings
+            )
         self._reporter.report_start(self._generation)
         names = ", ".join(helper.name for helper in ready)
         print_detail(f"step {steps}: generation {self._generations} begins with {names}")
@@ -333,6 +337,8 @@ class MainProgram:
             self._leave_out(generation.waiting, reason, LONG_PAUSE_STEPS)
         elif reason := self._reporter.judge_speed(generation):
             self._leave_out(members, reason, LONG_PAUSE_STEPS)
+            ranks = generation.effective_ranks
+            restore_second_moments(generation.stage, ranks, generation.shared_steps)
 
     def _blame(self, blame: Blame) -> None:
         if any(map(self._is_member, blame.helpers)):

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from torch import Tensor
 
 from lasgd.launcher.instrumentation.stage import Stage, is_plain
+from lasgd.library.core.optimizer_rules import Rule, rule_of
+from lasgd.library.core.outer_momentum import ADAM_LR_EXPONENT
 
 MAX_YOUNG_STEPS = 32
 """A state with at most this many steps is not worth sending, because a helper's is soon as good."""
@@ -37,6 +39,25 @@ def reset_momenta(stage: Stage) -> None:
     for _, name, tensor in _state_tensors(stage):
         if name in _MOMENTA:
             tensor.data.zero_()
+
+
+def restore_second_moments(stage: Stage, ranks: float, steps: int) -> None:
+    """Removes the noise of `steps` partial batches from Adam's second moments.
+
+    With helpers, a higher learning rate compensates for it. A program that continues alone would
+    take shorter steps than its own, for as long as the moments remember.
+    """
+    for optimizer in stage.optimizers:
+        if rule_of(optimizer) is not Rule.ADAM:
+            continue
+        for group in optimizer.param_groups:
+            beta = float(group["betas"][1])
+            for parameter in group["params"]:
+                state = optimizer.state.get(parameter, {})
+                if "exp_avg_sq" in state:
+                    # Those steps have contributed this fraction of the moving average.
+                    fraction = min(1.0, (1 - beta**steps) / (1 - beta ** float(state["step"])))
+                    state["exp_avg_sq"].div_(ranks ** (2 * ADAM_LR_EXPONENT * fraction))
 
 
 def _state_tensors(stage: Stage) -> Iterator[tuple[str, str, Tensor]]:

@@ -49,8 +49,7 @@ class Reporter:
         self._published_s = -math.inf
         self._saved_s = 0.0  # in earlier stages, minus the time that lasgd itself has taken
         self._samples = Counter({settings.machine: 0})  # by name, without the current generation
-        self._own_samples = 0  # in the current generation
-        self._shared_samples = 0
+        self._shared_samples = 0  # of the helpers, in the current generation
         self._headline = ""
         self._announced: tuple[list[str], float] = [], 0.0  # the helpers and the speed-up in it
         self._obstacle = ""
@@ -87,7 +86,6 @@ class Reporter:
         self._has_divided |= not is_whole
         self._samples[self._settings.machine] += loop.step_samples
         if generation is not None and generation.shared_steps:
-            self._own_samples += loop.step_samples
             shared_samples = sum(member.samples for member in generation.members.values())
             if self._settings.is_shortened:  # alone, it would have to train on these too
                 samples += shared_samples - self._shared_samples
@@ -123,7 +121,7 @@ class Reporter:
         """Called when a generation has ended."""
         self._samples.update(_helper_samples(generation))
         self._judged_probes = -1
-        self._own_samples = self._shared_samples = 0
+        self._shared_samples = 0
 
     @property
     def _stage_saved_s(self) -> float:
@@ -157,7 +155,7 @@ class Reporter:
 
     def _describe_speed(self, generation: Generation) -> str:
         machine = self._settings.machine
-        shares = describe_shares({machine: self._own_samples} | _helper_samples(generation))
+        shares = describe_shares({machine: generation.own_samples} | _helper_samples(generation))
         if generation.division is None and not self._settings.is_shortened:
             return f"helpers add training and save no time. {shares}"
         return f"steps are {self.meter.speedup:.2f} times as fast as on {machine} alone. {shares}"

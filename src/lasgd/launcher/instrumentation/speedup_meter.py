@@ -16,6 +16,8 @@ FIRST_PROBE_STEP = 32
 SECOND_PROBE_STEP = 400
 PROBE_GROWTH = 4
 """Probes begin after these numbers of steps with helpers, and then after ever longer periods."""
+MIN_ALONE_S = 0.25
+"""Steps alone are measured for this long before helpers come, whose messages slow short steps."""
 MIN_PROBE_STEPS = 3
 MIN_RECENT_STEPS = 20
 WINDOW_STEPS = 64
@@ -42,6 +44,9 @@ class SpeedupMeter:
         self._probe: list[Step] = []
         self._probe_step = FIRST_PROBE_STEP
         self._probe_excess = 0.0  # what averaging adds to the steps of a probe, as a factor
+        self._has_divided = False
+        self._follows_probe = False  # while the loader delivers the whole batches that it has drawn
+        self._measured_alone_s = 0.0
         self._shared_steps = 0
         self._uncounted: list[Step] = []
         self._shared_s = 0.0  # the steps with helpers have taken this long
@@ -51,6 +56,7 @@ class SpeedupMeter:
     def count_alone(self, step: Step) -> None:
         """Records a step with a whole batch, while there is no generation."""
         self._alone.append(step)
+        self._measured_alone_s += step.seconds
         self._recent.clear()
 
     def count_shared(self, step: Step, is_whole: bool, has_begun: bool) -> None:
@@ -62,12 +68,20 @@ class SpeedupMeter:
             return
         if self.is_probing and is_whole:
             self._probe.append(step)
-        else:
+        elif not self._follows_probe:
             self._recent.append(step)
+        if not is_whole:
+            self._has_divided = True
+            self._follows_probe = False
         self._shared_steps += 1
         # Later probes are longer, because they are a smaller part of the run.
-        if len(self._probe) >= min(WINDOW_STEPS, MIN_PROBE_STEPS + self._probe_step // 100):
+        if len(self._probe) > min(WINDOW_STEPS, MIN_PROBE_STEPS + self._probe_step // 100):
             self._end_probe()
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether enough steps alone have been measured."""
+        return self._measured_alone_s >= MIN_ALONE_S
 
     @property
     def is_probing(self) -> bool:
@@ -109,6 +123,8 @@ class SpeedupMeter:
 
     def _end_probe(self) -> None:
         """Replaces the steps alone by those of the probe, without the cost of averaging."""
+        # A trainer that loads one batch ahead has spent the first step on a divided batch.
+        del self._probe[0]
         probed_s = _seconds_per_sample(self._probe)
         if not self._probe_excess:
             # If the first probe is the faster one, the steps before it were still warming up.
@@ -121,6 +137,7 @@ class SpeedupMeter:
         if not self.probes:  # the first steps with helpers are slower than the later ones
             self._recent.clear()
         self._probe = []
+        self._follows_probe = self._has_divided
         self._probe_step = max(SECOND_PROBE_STEP, PROBE_GROWTH * self._probe_step)
         self.probes += 1
 
