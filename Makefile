@@ -8,7 +8,7 @@ BIN := .venv/bin
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 # The tests start Python many times, so bytecode caching is always enabled.
 PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
-WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python benchmarks/shared/wine.py
+WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python tests/support/wine.py
 WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal
 # The part of `make test-wine` that `make test-all` runs. Of the library it leaves out the runtime, which is slow there,
 # and the relay's contract, because a ZeroMQ message takes 10 ms under Wine on a busy machine.

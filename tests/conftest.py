@@ -34,6 +34,19 @@ settings.register_profile(
 )
 settings.load_profile("repeatable")
 
+_LINUX_MODULES = {
+    "test_attacks",
+    "test_data_coverage",
+    "test_device_costs",
+    "test_linux_and_windows",
+    "test_network_namespaces",
+    "test_networks",
+    "test_random_faults",
+    "test_fuzz",
+    "test_simulated_device",
+    "test_stored_results",
+}
+
 
 class _LinuxModule(pytest.Module):
     def collect(self) -> list[pytest.Item]:
@@ -44,8 +57,7 @@ def pytest_pycollect_makemodule(
     module_path: Path, parent: pytest.Collector
 ) -> pytest.Module | None:
     """Skips the tests of Linux's tools elsewhere, where they might not even be imported."""
-    is_linux_tool = module_path.parent.name == "benchmarks" or "namespaces" in module_path.name
-    if is_linux_tool and sys.platform != "linux":
+    if module_path.stem in _LINUX_MODULES and sys.platform != "linux":
         return _LinuxModule.from_parent(parent, path=module_path)
     return None
 
@@ -108,8 +120,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     marker = pyfuncitem.get_closest_marker("simulated_device")
     if marker is None:
         return None
+    import simulated_device
     import simulated_devices
-    from shared import simulated_device
 
     if simulated_device.settings.kind is not None:  # this is that process
         return None

@@ -135,7 +135,7 @@ def test_the_status_header_has_a_range_for_every_column_in_its_order():
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(Path(__file__).parents[1] / "benchmarks"))
+    sys.path.insert(0, str(Path(__file__).parent / "support"))
     old_version, *old_format = PINNED.read_text(encoding="utf-8").splitlines()
     if old_version == f"protocol {PROTOCOL_VERSION}" and old_format != wire_format():
         sys.exit(f"The wire format has changed: {HOW_TO_RAISE}")

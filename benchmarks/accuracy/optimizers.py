@@ -22,13 +22,14 @@ from dataclasses import replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import torch
 
 import lasgd
-from shared.optimizer_tasks import BATCH, TASKS, MasterCopySGD, Task, perceptron
+from optimizer_tasks import BATCH, TASKS, MasterCopySGD, Task, perceptron
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
-from shared.thread_ranks import run_ranks
+from thread_ranks import run_ranks
 
 PAUSE_S = 0.003
 """A pause in each local step. It stands for computation on a GPU, during which the cores are free

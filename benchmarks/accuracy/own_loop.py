@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from accuracy.own_loop_rank import RankResult, RunConfig
 from shared.reporting import Bar, Report, make_parser, result_path, run_card

@@ -16,11 +16,13 @@ from typing import Any
 import torch
 from torch import nn
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
+
 import lasgd
+from attach_options import attach_arguments
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.communication.rendezvous.torchrun import wait_transport
-from shared.attach_options import attach_arguments
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 START_TIMEOUT_S = 60.0

@@ -31,13 +31,14 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import torch
 
+from emulated_runs import EmulatedRun
 from lasgd.library.core import codecs
 from shared import stored_runs
 from shared.char_lm import CharTask
-from shared.emulated_runs import EmulatedRun
 from shared.paced_runs import MAX_STEP_RATIO, RANKS, Plan, link_bytes_per_s, measure, train_lasgd
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns

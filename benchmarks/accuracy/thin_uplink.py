@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from shared.char_lm import WIDTH, CharTask
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -73,7 +74,7 @@ def measure(name: str, condition: str, seed: int, seconds: float, task: CharTask
     """Runs one training, and returns the record of the first rank and whether all ranks end with
     its weights.
     """
-    from shared.emulated_runs import emulated_run
+    from emulated_runs import emulated_run
 
     ranks, condition = (3, condition.partition("+")[0]) if name == ALONE else (4, condition)
     with tempfile.TemporaryDirectory() as folder, emulated_run(condition, ranks) as run:

@@ -26,9 +26,10 @@ from torch.nn.utils import prune
 from torch.utils.data import DataLoader, TensorDataset
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
-from shared.faults.scripts import Machine, run_script
+from faults.scripts import Machine, run_script
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 
 RANKS, BATCH_SIZE, EPOCHS, SAMPLES, WIDTH = 2, 32, 6, 2048, 128

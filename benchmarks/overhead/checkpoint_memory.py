@@ -18,8 +18,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from shared.rank_processes import fork_server, launch
+from rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 MODEL = "distilbert/distilgpt2"

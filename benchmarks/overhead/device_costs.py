@@ -29,13 +29,14 @@ import torch
 from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
+import simulated_device
 from lasgd.library.checkpoint.stateful import dense_tensors
 from lasgd.library.core import communication_controller
-from shared import simulated_device
-from shared.mirror_transport import MirrorTransport
-from shared.rank_processes import fork_server, launch
+from mirror_transport import MirrorTransport
+from rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 MAX_LAUNCHES = 300

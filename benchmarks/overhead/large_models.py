@@ -23,11 +23,12 @@ import torch
 from torch import Tensor, nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
 from lasgd.library.core.fragment_store import FragmentStore
+from rank_processes import fork_server, launch
 from shared.peak_memory import PeakMemory
-from shared.rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, load_note, make_parser, result_path, run_card
 
 SHAPE = (1000, 4000)

@@ -25,11 +25,12 @@ from torch import nn
 import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
+from attach_options import attach_arguments
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from shared.attach_options import attach_arguments
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
-from shared.thread_ranks import run_ranks
+from thread_ranks import run_ranks
 
 MAX_OVERHEAD = 0.005
 """The allowed overhead as a fraction of a step."""

@@ -43,7 +43,7 @@ from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
-from shared.training_batches import training_batches
+from training_batches import training_batches
 
 FINISH_TIMEOUT_S = 3600.0
 """How long ranks wait for the slowest rank at the end of the run."""

@@ -28,7 +28,8 @@ from pathlib import Path
 from typing import Any
 
 FOLDER = Path(__file__).resolve().parent
-sys.path.insert(0, str(FOLDER.parent))
+SUPPORT = FOLDER.parents[1] / "tests" / "support"
+sys.path[:0] = [str(FOLDER.parent), str(SUPPORT)]
 
 from pydantic import ValidationError  # noqa: E402
 
@@ -164,7 +165,7 @@ def train(
 
     A time budget is first converted into samples.
     """
-    paths = (str(FOLDER.parent), os.environ.get("PYTHONPATH", ""))
+    paths = (str(FOLDER.parent), str(SUPPORT), os.environ.get("PYTHONPATH", ""))
     # where the ranks find `peers`
     os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)
     command = (

@@ -20,8 +20,9 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from shared.rank_processes import RankProcesses, fork_server, launch
+from rank_processes import RankProcesses, fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 SAMPLES = 3200

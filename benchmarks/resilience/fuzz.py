@@ -2,8 +2,8 @@
 of lasgd's code.
 
 An input fails if it raises anything but a LasgdError, breaks an assertion of its target in
-benchmarks/decoders, or exceeds the limits of time and memory. It is then saved in
-benchmarks/decoders/found, where the tests replay it. Decoders run one after the other. Their
+tests/support/decoders, or exceeds the limits of time and memory. It is then saved in
+tests/support/decoders/found, where the tests replay it. Decoders run one after the other. Their
 results are added to the stored ones, so a measurement can be made in parts.
 
     python benchmarks/resilience/fuzz.py                          a million inputs per decoder
@@ -29,6 +29,7 @@ import atheris
 import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 # The excluded modules only copy and format values. Their coverage would guide nothing, and would
 # cost time.

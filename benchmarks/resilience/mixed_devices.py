@@ -2,7 +2,7 @@
 
 Each of the three is a machine with a real `lasgd run`, and each rounds differently. The MPS rank is
 killed, the CUDA machine is frozen and its rank then killed, and finally all machines lose power and
-resume from their checkpoints. The run has to keep the invariants of shared/faults/invariants.py,
+resume from their checkpoints. The run has to keep the invariants of the fault simulation,
 and the devices must record no hazard.
 
     python benchmarks/resilience/mixed_devices.py
@@ -24,13 +24,14 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from shared import simulated_device
-from shared.faults.invariants import Outcome
-from shared.faults.real_cluster import run_real
-from shared.faults.real_process import DEVICE_LOG
-from shared.faults.schedule import Fault, Schedule
-from shared.faults.workload import Workload
+import simulated_device
+from faults.invariants import Outcome
+from faults.real_cluster import run_real
+from faults.real_process import DEVICE_LOG
+from faults.schedule import Fault, Schedule
+from faults.workload import Workload
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 DEVICES = ("cuda", "mps", "cpu")

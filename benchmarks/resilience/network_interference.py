@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from emulated_runs import enter_namespace
 from lasgd.emulation.network_namespaces import ShapedNetwork
-from shared.emulated_runs import enter_namespace
 
 _SO_ORIGINAL_DST = 80
 

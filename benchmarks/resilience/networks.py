@@ -29,7 +29,9 @@ from typing import Any
 import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
+from emulated_runs import NOBODY, EmulatedRun, emulated_run
 from lasgd.library.common.errors import ConfigurationError
 from resilience import transport_probes
 from resilience.network_interference import (
@@ -38,9 +40,8 @@ from resilience.network_interference import (
     packet_capture,
     queue_delays_s,
 )
-from shared.emulated_runs import NOBODY, EmulatedRun, emulated_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
-from shared.sleeping_ranks import SleepingRanks, Workload, sleeping_ranks
+from sleeping_ranks import SleepingRanks, Workload, sleeping_ranks
 
 FRAGMENTS = 4
 FP32 = {"wire": "fp32", "fragments": FRAGMENTS}

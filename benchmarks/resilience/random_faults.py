@@ -2,7 +2,7 @@
 
 Each seed determines a cluster, the settings of a run, and up to four faults: kills, crashes and
 restarts of machines, freezes, partitions in one or both directions, joins, graceful leaves and full
-disks. The invariants are listed in shared/faults/invariants.py.
+disks. The invariants are listed in tests/support/faults/invariants.py.
 
     python benchmarks/resilience/random_faults.py
         10,000 seeds in virtual time
@@ -32,14 +32,15 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import torch
 
-from shared.faults.defects import DEFECTS
-from shared.faults.invariants import Outcome
-from shared.faults.real_cluster import run_real
-from shared.faults.schedule import draw_real_schedule, draw_virtual_schedule
-from shared.faults.simulation import simulate
+from faults.defects import DEFECTS
+from faults.invariants import Outcome
+from faults.real_cluster import run_real
+from faults.schedule import draw_real_schedule, draw_virtual_schedule
+from faults.simulation import simulate
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 SEEDS = {"virtual": 10_000, "real": 50}

@@ -23,11 +23,12 @@ from typing import Any
 import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
+from emulated_runs import emulated_run
 from lasgd.library.communication.transport.base import Segment
 from lasgd.library.core.status_header import HEADER_COLUMNS
-from shared.emulated_runs import emulated_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 RANKS, LINK = 4, "link={}kbit,latency=10ms"

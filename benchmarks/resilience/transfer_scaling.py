@@ -21,14 +21,15 @@ import torch
 from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
+from emulated_runs import emulated_run
 from lasgd.library.runtime.membership import broadcast
 from lasgd.library.runtime.membership.forwarding import wait_forwarded
+from rank_processes import fork_server, launch
 from shared.counted_change import change_members
-from shared.emulated_runs import emulated_run
 from shared.peak_memory import PeakMemory
-from shared.rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, load_note, make_parser, result_path, run_card
 
 LINK_MBIT = 2

@@ -19,9 +19,10 @@ import torch
 from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
-from shared.emulated_runs import emulated_run
+from emulated_runs import emulated_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 START_LINK, JOIN_LINK = "link=500kbit,latency=100ms", "link=20mbit,latency=25ms"

@@ -18,7 +18,7 @@ import lasgd
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.network.secret import Secret
-from shared.rank_processes import RankProcesses, fork_server, launch
+from rank_processes import RankProcesses, fork_server, launch
 
 _ZEROS_THEN_ONES = memoryview(bytes(10**6) + b"\1" * 10**6)
 """The messages of a stream are overlapping views of this buffer, so they all differ and need no

@@ -18,8 +18,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn.parallel import DistributedDataParallel
 
 import lasgd
+from rank_processes import TIMEOUT_S
 from shared.paced_runs import PacedRank
-from shared.rank_processes import TIMEOUT_S
 
 
 def _optimizer(rank: PacedRank) -> torch.optim.Optimizer:

@@ -25,11 +25,11 @@ import torch
 from torch import nn
 
 import lasgd
+from emulated_runs import EmulatedRun, emulated_run
 from lasgd.emulation.cluster.network_model import payload_fraction
 from lasgd.library.communication.transport.cost import ring_bytes_sent
+from rank_processes import TIMEOUT_S, fork_server
 from shared.char_lm import CharTask
-from shared.emulated_runs import EmulatedRun, emulated_run
-from shared.rank_processes import TIMEOUT_S, fork_server
 
 RANKS = 4
 MAX_STEP_RATIO = 1.05

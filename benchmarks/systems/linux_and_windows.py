@@ -1,7 +1,7 @@
 """Trains on one Linux and one Windows machine, and compares that with two Linux machines.
 
 The Windows machine is Windows' own CPython and PyTorch under Wine, on the same host. Install it
-with `python benchmarks/shared/wine.py install`. Nothing here is timed.
+with `python tests/support/wine.py install`. Nothing here is timed.
 
     python benchmarks/systems/linux_and_windows.py [--unchanged]
 """
@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from shared import wine
-from shared.program_runs import Cluster, Machine, have_same_weights
+import wine
+from program_runs import Cluster, Machine, have_same_weights
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 PROGRAMS = Path(__file__).with_name("programs")

@@ -27,11 +27,12 @@ from typing import Any, NamedTuple
 import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from programs.faults import KINDS
 
 from lasgd.emulation.network_namespaces import ShapedNetwork
-from shared.program_runs import Cluster, Machine
+from program_runs import Cluster, Machine
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 NAME = "helper_faults"

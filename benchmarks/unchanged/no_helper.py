@@ -13,8 +13,9 @@ import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from shared.program_runs import Cluster, have_same_weights
+from program_runs import Cluster, have_same_weights
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 PROGRAM = [sys.executable, str(Path(__file__).with_name("programs") / "plain_loop.py")]

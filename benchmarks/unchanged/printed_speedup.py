@@ -20,10 +20,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from public_programs import PADDING, PROGRAMS, Folders
 
-from shared.program_runs import Cluster
+from program_runs import Cluster
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 NAME = "printed_speedup"

@@ -19,11 +19,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
+from example_diffs import EXAMPLES
 from lasgd.emulation.network_namespaces import ShapedNetwork
+from program_runs import TIMEOUT_S, Cluster, Machine
 from shared.drawing import IMAGES, data_fingerprint
-from shared.examples import EXAMPLES
-from shared.program_runs import TIMEOUT_S, Cluster, Machine
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 EPOCHS = 5

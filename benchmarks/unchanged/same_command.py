@@ -24,11 +24,12 @@ from typing import Any
 import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from public_programs import PADDING, PROGRAMS, Folders, Program
 
 from lasgd.emulation.network_namespaces import ShapedNetwork
-from shared.program_runs import Cluster, Machine
+from program_runs import Cluster, Machine
 from shared.reporting import RESULTS, Report, make_parser, run_card
 from shared.same_command_tables import ALONE, CONDITIONS, VISIT, Condition, bars
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+import simulated_device
 from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.library.run_folder.step_log import read_steps
-from shared import simulated_device
 from simulated_devices import assert_used_without_hazards, needs_simulated_device
 from training_runs import Command, finished, running, wait_checkpoint
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from PIL import Image
 
-from shared.examples import EXAMPLES, changed_lines
+from example_diffs import EXAMPLES, changed_lines
 from training_runs import Command, running
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
@@ -39,12 +39,12 @@ def test_an_example_differs_from_its_plain_script_in_few_lines(name):
 
 
 def test_lines_that_are_no_code_do_not_count(tmp_path, monkeypatch):
-    import shared.examples
+    import example_diffs
 
     (tmp_path / "plain").mkdir()
     (tmp_path / "plain/x.py").write_text('"""Plain."""\n\na = 1\nb = 2\n')
     (tmp_path / "x.py").write_text('"""More.\n\nAnd more."""\n\n# why\na = 1\n\nb = 3\nc = 4\n')
-    monkeypatch.setattr(shared.examples, "EXAMPLES", tmp_path)
+    monkeypatch.setattr(example_diffs, "EXAMPLES", tmp_path)
     assert changed_lines("x") == ["b = 3", "c = 4"]
 
 

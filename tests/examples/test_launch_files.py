@@ -9,9 +9,9 @@ import shlex
 
 import pytest
 
+from example_diffs import EXAMPLES
 from lasgd.commands.app import app
 from ports import free_port
-from shared.examples import EXAMPLES
 from training_runs import Command, running
 
 pytestmark = pytest.mark.slow

@@ -13,10 +13,10 @@ import torch
 from torch import nn
 
 import lasgd
+from attach_options import attach_arguments
 from lasgd.library.checkpoint.storage import list_shards
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
-from shared.simulated_device import act_as_training_thread, current_device
+from simulated_device import act_as_training_thread, current_device
 
 LIMIT_S = 60.0
 """Much longer than anything takes, on a busy machine too. What ends sooner has not waited for a

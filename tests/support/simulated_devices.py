@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 import torch
 
-from shared import simulated_device
+import simulated_device
 from warm_python import server
 
 TIMEOUT_S = 290.0

@@ -285,7 +285,7 @@ def _become(
         dynamic_rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
     torch.set_num_threads(int(environment.get("OMP_NUM_THREADS") or len(os.sched_getaffinity(0))))
     if "SIMULATED_DEVICE" in environment:  # what its sitecustomize does
-        importlib.import_module("shared.simulated_device").install_from_environment()
+        importlib.import_module("simulated_device").install_from_environment()
     code = _run(arguments)
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()

@@ -8,10 +8,11 @@ import json
 import os
 import time
 
-import faults
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
+
+import faults
 
 SAMPLES = 9600
 BATCH_SIZE = 48

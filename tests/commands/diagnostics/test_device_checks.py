@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+import simulated_device
 from lasgd.commands.diagnostics.device_checks import CHECKS
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host, failure
 from lasgd.commands.diagnostics.issue_report import format_report
-from shared import simulated_device
 from simulated_devices import assert_used_without_hazards, needs_simulated_device
 from training_runs import Command, running
 

@@ -26,7 +26,7 @@ from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
-from shared.training_batches import training_batches
+from training_batches import training_batches
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from shared import simulated_device
+import simulated_device
 from simulated_devices import assert_used_without_hazards, needs_simulated_device
 from training_runs import Command, running, wait_until
 

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
@@ -25,7 +26,6 @@ from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from scripted_driver import Ranks
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 
 SGD = {"momentum": 0.9}, Rule.SGD
 CURVATURES = torch.logspace(0, -3, 32)

@@ -16,11 +16,11 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, values, wait_all
 from lasgd.library.checkpoint import saving, transfer
 from lasgd.library.checkpoint.storage import list_shards, load_shard
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 from simulated_devices import also_on_devices
 
 N = 400

@@ -15,6 +15,7 @@ import pytest
 import torch
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import (
     LIMIT_S,
     alone,
@@ -33,7 +34,6 @@ from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 from simulated_devices import also_on_devices
 
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch import nn
 
+import simulated_device
 from lasgd.library.common import devices
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
@@ -30,7 +31,6 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
 from lasgd.library.runtime.engine.averager import CompressingAverager
-from shared import simulated_device
 from simulated_devices import on_devices
 
 CPU = torch.device("cpu")

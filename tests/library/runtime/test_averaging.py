@@ -13,6 +13,7 @@ import pytest
 import torch
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import (
     ConfigurationError,
@@ -26,10 +27,9 @@ from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
+from replica_digests import wait_identical
 from scripted_driver import Point, vector
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
-from shared.replica_digests import wait_identical
 
 # many ranks here leave when they have enough
 pytestmark = [

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import (
     LIMIT_S,
     alone,
@@ -38,7 +39,6 @@ from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 from simulated_devices import also_on_devices
 
 HEAD = 14

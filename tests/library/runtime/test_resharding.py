@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 
 Components = dict[str, Any]
 

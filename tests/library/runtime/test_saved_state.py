@@ -8,10 +8,10 @@ import pytest
 import torch
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, batch, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 
 
 def attached(n: int = 2, **options) -> list[lasgd.Averaging]:

@@ -26,7 +26,7 @@ from lasgd.recipe.data.batches import (
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
 from lasgd.recipe.data.preprocessing import Preprocessing
-from shared.training_batches import training_batches
+from training_batches import training_batches
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
 

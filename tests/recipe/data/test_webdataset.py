@@ -14,7 +14,7 @@ from lasgd.library.common.errors import DataError
 from lasgd.recipe.data import webdataset as shards_module
 from lasgd.recipe.data.dataset import ImageSplits, open_data
 from lasgd.recipe.dataset_consistency import describe_dataset
-from shared.training_batches import training_batches
+from training_batches import training_batches
 
 
 def image(number: int) -> bytes:

@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.rank_counters import RankCounters
@@ -18,7 +19,6 @@ from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.runtime.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 
 
 class Run:

@@ -24,13 +24,13 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from tqdm import tqdm
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, DataError
 from lasgd.library.runtime.data import stream_reader
 from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.library.runtime.monitoring.usage_checks import LocalScheduleCheck
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 
 N = 400
 DATA = torch.arange(N)

@@ -15,7 +15,7 @@ import lasgd
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.core.status_header import HEADER_COLUMNS
 from ports import free_port
-from shared.replica_digests import wait_identical
+from replica_digests import wait_identical
 from warm_python import server
 
 STEPS = 7

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import (
     LIMIT_S,
     batch,
@@ -21,7 +22,6 @@ from helpers import (
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.run_state import EndReason
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 from simulated_devices import also_on_devices
 
 WAITING = ["local_sgd", "sync_sgd"]

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
@@ -28,7 +29,6 @@ from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.engine.ddp import GradientSyncedReplica
-from shared.attach_options import attach_arguments
 
 
 def step(call, optimizer, seed: int) -> None:

@@ -18,10 +18,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import lasgd
+from faults.schedule import Fault
+from faults.scripts import Machine, run_script
 from helpers import slow
-from shared.faults.schedule import Fault
-from shared.faults.scripts import Machine, run_script
-from shared.simulated_device import current_device
+from simulated_device import current_device
 from simulated_devices import also_on_devices
 
 WIRES = (

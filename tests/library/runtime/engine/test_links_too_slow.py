@@ -15,9 +15,9 @@ from safetensors.torch import load_file
 from torch import nn
 
 import lasgd
+from faults.schedule import Fault
+from faults.scripts import Machine, run_script
 from lasgd.library.core import averaging_benefit
-from shared.faults.schedule import Fault
-from shared.faults.scripts import Machine, run_script
 
 LR = 1e-3
 STEP = 10 * LR

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 import lasgd
+import simulated_device
 from lasgd.library.runtime.engine import offloading
-from shared import simulated_device
-from shared.mirror_transport import MirrorTransport
+from mirror_transport import MirrorTransport
 from simulated_devices import on_devices
 
 COPY_BYTES = 4 * 4 * 200 * 200

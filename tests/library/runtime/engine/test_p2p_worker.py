@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import (
     LIMIT_S,
     raise_any,
@@ -29,7 +30,6 @@ from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.runtime.engine.p2p_worker import P2PWorker
 from lasgd.library.runtime.engine.rank_context import RankContext
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 from simulated_devices import also_on_devices
 from training_runs import wait_until
 

@@ -20,7 +20,7 @@ from lasgd.library.core.compressed_all_reduce import CompressedRound
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport
-from shared.simulated_device import current_device
+from simulated_device import current_device
 from simulated_devices import also_on_devices
 
 RANKS, WIDTH, ROUNDS = 3, 200, 40

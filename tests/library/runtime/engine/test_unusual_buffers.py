@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 import lasgd
-from shared.faults.schedule import Fault
-from shared.faults.scripts import Machine, run_script
+from faults.schedule import Fault
+from faults.scripts import Machine, run_script
 
 STEPS = 20
 

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import lasgd
-from shared.faults.scripts import Machine, run_script
+from faults.scripts import Machine, run_script
 
 STEPS = 60
 

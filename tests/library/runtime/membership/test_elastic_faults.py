@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from shared.faults.invariants import Outcome
-from shared.faults.schedule import Fault, Schedule
-from shared.faults.simulation import simulate
-from shared.faults.workload import Workload
+from faults.invariants import Outcome
+from faults.schedule import Fault, Schedule
+from faults.simulation import simulate
+from faults.workload import Workload
 from simulated_devices import also_on_devices
 
 

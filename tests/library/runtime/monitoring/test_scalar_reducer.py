@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 import torch
 
+import simulated_device
 from helpers import alone, raise_any, run_attached, small_model, train_step
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
-from shared import simulated_device
 from simulated_devices import on_devices
 
 

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 import lasgd
+from attach_options import attach_arguments
 from helpers import alone, batch, raise_any, run_attached, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult
@@ -20,7 +21,6 @@ from lasgd.library.runtime.optimizer.hyperparameters import MAX_BYPASSED_STEPS
 from lasgd.library.runtime.optimizer.optimizer_hooks import WARN_AFTER_STEPS
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
-from shared.attach_options import attach_arguments
 
 
 def both(train, make_optimizer, steps: int = 6):

@@ -14,11 +14,11 @@ import torch
 from torch import nn
 
 import lasgd
+import optimizer_tasks as tasks
 from helpers import raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from scripted_network import ScriptedNetwork
-from shared import optimizer_tasks as tasks
 
 pytestmark = pytest.mark.usefixtures("equal_speeds")
 

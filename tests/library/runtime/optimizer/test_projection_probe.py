@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import _get_current_dispatch_mode
 
 import lasgd
+from faults.scripts import Machine, run_script
 from lasgd.library.core.optimizer_rules import RULES, Rule, class_name
 from lasgd.library.runtime.optimizer.projection_probe import PROBE_INTERVAL_STEPS, ProjectionProbe
-from shared.faults.scripts import Machine, run_script
 
 MASK = torch.arange(32) % 4 == 0
 

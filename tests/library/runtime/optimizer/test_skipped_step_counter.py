@@ -6,8 +6,8 @@ import math
 
 import torch
 
+import simulated_device
 from lasgd.library.runtime.optimizer.optimizer_hooks import SkippedStepCounter
-from shared import simulated_device
 from simulated_devices import on_devices
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import lasgd
-from shared.faults.scripts import Machine, run_script
+from faults.scripts import Machine, run_script
 
 STEPS = 200
 STEP_S = (0.1, 1.0)

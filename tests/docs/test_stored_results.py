@@ -1,0 +1,42 @@
+"""Tests that the documentation's tables and figures match the stored results."""
+
+from __future__ import annotations
+
+import pytest
+
+import figures
+import render
+from shared.drawing import IMAGES, data_fingerprint
+from shared.reporting import FOLDER, read_results
+from simulator import calibrate
+
+RESULTS = read_results()
+FIGURE_DATA = {
+    "accuracy": lambda: figures.accuracy_data(RESULTS, "full_accuracy"),
+    "algorithms": lambda: figures.accuracy_data(RESULTS, "cifar10"),
+    "calibration": lambda: calibrate.figure_data(RESULTS["calibrate"]),
+    "crossover": lambda: RESULTS["clusters"]["figures"]["curves"],
+    "language_model": lambda: figures.language_model_data(RESULTS["language_model"]),
+    "many_ranks": lambda: figures.many_ranks_data(RESULTS),
+    "ranks": lambda: RESULTS["clusters"]["figures"]["ranks"],
+    "speedup": lambda: figures.speedup_data(RESULTS),
+    "stragglers": lambda: RESULTS["clusters"]["figures"]["stragglers"],
+    "two_machines": lambda: RESULTS["recording"]["figures"]["transcripts"],
+}
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg")))
+def test_a_figure_shows_the_stored_figures(name):
+    shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
+    assert data_fingerprint(FIGURE_DATA[name]()) in shown, "run python benchmarks/figures.py"
+
+
+def test_the_tables_show_the_stored_results():
+    for path in render.PAGES:
+        page = path.read_text(encoding="utf-8")
+        assert render.render(page, RESULTS) == page, "run python benchmarks/render.py"
+
+
+def test_every_stored_result_names_a_script_that_exists():
+    scripts = {result["card"]["command"].split()[1] for result in RESULTS.values()}
+    assert {script for script in scripts if not (FOLDER.parent / script).exists()} == set()
