@@ -15,6 +15,8 @@ class Cluster:
     """The duration of an fp32 all-reduce of the model, in local steps of the fastest rank."""
     swaps: bool = False
     """Whether the ranks have the speeds in reverse order during the second half of the run."""
+    pause_steps: int = 0
+    """The last rank pauses this long in the middle of the run, as if it evaluated the model."""
 
 
 def _on_thin_links(name: str, cluster: Cluster) -> dict[str, Cluster]:

@@ -41,12 +41,16 @@ class _StepTimes:
     def durations(self, rank: int) -> Iterator[float]:
         generator = torch.Generator().manual_seed(1000 * self.seed + rank)
         elapsed_s = 0.0
+        pause_s = self.cluster.pause_steps * STEP_S if rank == len(self.cluster.speeds) - 1 else 0.0
         for _ in itertools.count():
             speeds = self.cluster.speeds
             if self.cluster.swaps and elapsed_s > self.run_s / 2:
                 speeds = speeds[::-1]
             jitter = math.exp(JITTER * float(torch.randn((), generator=generator)))
             duration_s = STEP_S / speeds[rank] * jitter
+            if elapsed_s > self.run_s / 2:
+                duration_s += pause_s
+                pause_s = 0.0
             elapsed_s += duration_s
             yield duration_s
 

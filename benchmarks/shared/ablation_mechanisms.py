@@ -1,0 +1,197 @@
+"""The rows of accuracy/ablation.py: how each mechanism is switched off, and where that is measured.
+
+A new mechanism or fitted constant of the update rule needs a row here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+CORE = "lasgd.library.core."
+BOOST = CORE + "boost_preconditioner"
+CONTROLLER = CORE + "communication_controller"
+FORMAT = CORE + "round_format"
+MOMENTUM = CORE + "outer_momentum"
+SPEEDS = CORE + "speed_weighting"
+OVERRIDE = "lasgd.library.runtime.optimizer.hyperparameters"
+
+UNEQUAL = "1, 1/4, 1/4, 1/4"
+VERY_UNEQUAL = "1, 1/10, 1/10, 1/10"
+
+
+class Mechanism(NamedTuple):
+    """A part of the update rule, or one of its constants."""
+
+    patches: Mapping[str, Any]
+    """The values that switch it off, by the dotted name of what they replace."""
+    cases: Sequence[str]
+    """The runs in which it should matter most, as "task | cluster"."""
+    source: Sequence[str] = ()
+    """The modules, classes and functions that exist only for it. A constant has none."""
+
+
+def _no_factor(*_: Any) -> float:
+    return 1.0
+
+
+def _nothing(*_: Any) -> None:
+    return None
+
+
+MECHANISMS = {
+    # Momentum and local hyperparameters
+    "outer momentum": Mechanism(
+        {f"{MOMENTUM}.MAX_LOCAL_MOMENTUM": 1.0, f"{MOMENTUM}.MAX_OUTER_MOMENTUM_WITH_ADAM": 0.0},
+        ["transformer | 4 ranks, D = 400", "convnet | 4 ranks", "convnet | 4 ranks, D = 400"],
+        [MOMENTUM],
+    ),
+    "Adam's local beta1: the user's instead of 0.5": Mechanism(
+        {f"{MOMENTUM}.MAX_LOCAL_MOMENTUM": 1.0},
+        ["transformer | 4 ranks", "transformer | 4 ranks, D = 400"],
+    ),
+    "Adam's outer momentum: 0.9 instead of 0.65": Mechanism(
+        {f"{MOMENTUM}.MAX_OUTER_MOMENTUM_WITH_ADAM": 1.0},
+        ["transformer | 4 ranks", "transformer | 4 ranks, D = 25"],
+    ),
+    "Muon's local momentum: the user's instead of 0.85": Mechanism(
+        {f"{MOMENTUM}.MAX_LOCAL_MUON_MOMENTUM": 1.0},
+        ["gpt-muon | 4 ranks", f"gpt-muon | {UNEQUAL}"],
+    ),
+    "Adam's factor n^(3/8)": Mechanism(
+        {f"{MOMENTUM}.ADAM_LR_EXPONENT": 0.0}, ["transformer | 4 ranks", "words | 4 ranks"]
+    ),
+    "longer steps for embedding tables": Mechanism(
+        {f"{MOMENTUM}.RARE_ROWS_LR_EXPONENT": 0.0},
+        ["words | 4 ranks", "words | 16 ranks, D = 400"],
+        [
+            f"{MOMENTUM}.rare_row_hyperparameters",
+            f"{OVERRIDE}._has_rare_rows",
+            f"{OVERRIDE}.HyperparameterOverride._find_tables",
+        ],
+    ),
+    "at least four fragments": Mechanism(
+        {"lasgd.library.algorithms.registry.MIN_FRAGMENTS": 1},
+        ["transformer | 4 ranks", "convnet | 4 ranks"],
+    ),
+    # The boost
+    "boost": Mechanism(
+        {f"{MOMENTUM}.DEFAULT_BOOST": 0.0},
+        ["convnet | 8 ranks, D = 25", "convnet | 16 ranks, D = 25"],
+        [BOOST, f"{MOMENTUM}.boost_strength", f"{CORE}latest_mean.LatestMean.apply_boost"],
+    ),
+    "damping of a boost that oscillates": Mechanism(
+        {f"{BOOST}.STEADY_FLIP_RATE": 100.0, f"{BOOST}.MAX_FLIP_RATE": 101.0},
+        ["convnet | 8 ranks, D = 25", "convnet | 16 ranks, D = 25"],
+        [f"{BOOST}.SignFlipCounter", f"{BOOST}.max_steadiness", f"{BOOST}._Batch.sample"],
+    ),
+    "the boost's whitening: a damping of 1 instead of 0.01": Mechanism(
+        {f"{BOOST}.DAMPING": 1.0}, ["convnet | 8 ranks, D = 25", "convnet | 16 ranks, D = 25"]
+    ),
+    "no boost below five ranks": Mechanism(
+        {f"{MOMENTUM}.MIN_RANKS_FOR_BOOST": 2}, ["convnet | 4 ranks", "convnet | 4 ranks, D = 25"]
+    ),
+    # Unequal ranks
+    "weighting by speed": Mechanism(
+        {f"{SPEEDS}.EQUAL_SPEED": 0.0},
+        [f"transformer | {VERY_UNEQUAL}", f"convnet | {UNEQUAL}"],
+        [SPEEDS, f"{CORE}recent_steps"],
+    ),
+    "longer steps on slow ranks": Mechanism(
+        {f"{SPEEDS}.MAX_LR_SCALE": 1.0}, [f"transformer | {UNEQUAL}", f"convnet | {UNEQUAL}"]
+    ),
+    "squared weights without outer momentum": Mechanism(
+        {f"{SPEEDS}.SpeedWeighting._weight_at": lambda self, speed: max(self._min_weight, speed)},
+        [f"convnet-plain | {UNEQUAL}", f"convnet-plain | {VERY_UNEQUAL}"],
+    ),
+    "the limit of 1.25 on steps without outer momentum": Mechanism(
+        {f"{SPEEDS}.MAX_LR_SCALE_WITHOUT_MOMENTUM": math.inf},
+        ["convnet-plain | 1, 1/2, 1/4", f"convnet-plain | {UNEQUAL}"],
+    ),
+    "the least weight of a rank": Mechanism(
+        {f"{SPEEDS}.MIN_TOTAL_WEIGHT": 1e-6},
+        [f"convnet-plain | {VERY_UNEQUAL}", "transformer | 2 ranks, with a pause"],
+    ),
+    "nearly equal speeds count as equal": Mechanism(
+        {f"{SPEEDS}.EQUAL_SPEED": 1.0}, ["transformer | 4 ranks", "words | 4 ranks"]
+    ),
+    "hysteresis of speeds": Mechanism(
+        {f"{SPEEDS}.TOLERANCE": 1.0}, [f"transformer | {VERY_UNEQUAL}", f"convnet | {VERY_UNEQUAL}"]
+    ),
+    "the window of speeds: 200 steps instead of 20": Mechanism(
+        {f"{SPEEDS}.WINDOW_STEPS": 200.0},
+        [f"transformer | {UNEQUAL}, swapped", "transformer | 2 ranks, with a pause"],
+    ),
+    "the first steps do not decide the speeds": Mechanism(
+        {f"{SPEEDS}.INITIAL_STEPS": 0.0, f"{SPEEDS}.MIN_TIMED_STEPS": 0},
+        [f"transformer | {VERY_UNEQUAL}", f"convnet | {VERY_UNEQUAL}"],
+    ),
+    "a low weight after a long pause": Mechanism(
+        {f"{SPEEDS}.PAUSED_SPEED": 0.0},
+        ["transformer | 2 ranks, with a pause", "words | 2 ranks, D = 400, with a pause"],
+    ),
+    "the others carry the momentum of a rank without an update": Mechanism(
+        {f"{FORMAT}.RoundFormat._update_senders": _nothing},
+        [f"transformer | {VERY_UNEQUAL}", f"transformer | {UNEQUAL}, D = 400"],
+        [f"{FORMAT}.RoundFormat._update_senders"],
+    ),
+    "backlog": Mechanism(
+        {f"{CORE}backlog.MIN_STEPS": math.inf},
+        ["transformer | 2 ranks, with an outage", "words | 2 ranks, D = 400, with an outage"],
+        [f"{CORE}backlog"],
+    ),
+    # Slow links
+    "more fragments on slow links": Mechanism(
+        {f"{CONTROLLER}.MAX_FRAGMENTS": 4},
+        ["transformer | 4 ranks, D = 25", "convnet | 4 ranks, D = 25"],
+        [f"{CONTROLLER}.CommunicationController._choose_dense_fragments"],
+    ),
+    "int8": Mechanism(
+        {f"{CONTROLLER}.QUANTIZE_STEPS": math.inf},
+        ["transformer | 4 ranks, D = 25", "convnet | 4 ranks, D = 25"],
+        [f"{CORE}codec_implementations.Int8Codec"],
+    ),
+    "sparse rounds": Mechanism(
+        {f"{CONTROLLER}.MIN_SPARSE_ELEMENTS": math.inf},
+        ["transformer | 4 ranks, D = 400", "convnet | 4 ranks, D = 400"],
+        [f"{CORE}codec_implementations", CONTROLLER, FORMAT],
+    ),
+    "the length of sparse rounds: 4 steps instead of 0.8": Mechanism(
+        {f"{CONTROLLER}.MIN_PAYLOAD_STEPS": 4.0},
+        ["transformer | 4 ranks, D = 400", "words | 4 ranks, D = 400"],
+    ),
+    "Adam's extra gain in sparse rounds": Mechanism(
+        {f"{OVERRIDE}.extra_sparse_gain": _no_factor},
+        ["gpt | 4 ranks, D = 400", "transformer | 4 ranks, D = 400"],
+        [
+            f"{MOMENTUM}.extra_sparse_gain",
+            f"{OVERRIDE}.HyperparameterOverride.extra_gain",
+            f"{OVERRIDE}.HyperparameterOverride._shortens_steps",
+        ],
+    ),
+    "the limits of the gain and the steps beyond four ranks": Mechanism(
+        {f"{MOMENTUM}.MAX_SPARSE_GAIN": math.inf},
+        ["words | 16 ranks, D = 400", "transformer | 8 ranks, D = 400"],
+        [f"{MOMENTUM}.many_ranks_lr_scale"],
+    ),
+    "decay of unsent progress": Mechanism(
+        {f"{FORMAT}.UNSENT_LIFETIME_STEPS": math.inf},
+        ["gpt | 4 ranks, D = 400", "convnet | 4 ranks, D = 400"],
+        [f"{FORMAT}.RoundFormat.decay"],
+    ),
+    "the limit of that decay": Mechanism(
+        {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
+        ["words | 4 ranks, D = 10,000", "words | 4 ranks, D = 1,600"],
+    ),
+    "sparse cycles after the last step": Mechanism(
+        {"lasgd.library.algorithms.common._sparse_cycles": lambda *_: ()},
+        ["words | 4 ranks, D = 1,600", "transformer | 2 ranks, D = 400"],
+        ["lasgd.library.algorithms.common._sparse_cycles"],
+    ),
+    "stopping to average on a link that is too slow": Mechanism(
+        {f"{CORE}averaging_benefit.MIN_TRANSFER_S": math.inf},
+        [f"transformer | {UNEQUAL}, D = 10,000", f"words | {UNEQUAL}, D = 1,600"],
+        [f"{CORE}averaging_benefit"],
+    ),
+}
