@@ -8,9 +8,9 @@ preserves the quantization error. Learning rates are tuned by factors of two; 64
 of 16 to save time. The baselines get neither the boost nor compression.
 
 Sample efficiency is the fraction of the samples with which synchronous SGD would reach the same
-loss, estimated from its runs with all and with half of the samples. `lasgd simulate --advise` uses
-it to predict accuracy. At a delay of ten, the benchmark also runs `lasgd` with twice the samples,
-local SGD with a period of ten, and gossip (OSGP).
+loss, estimated from its runs with all and with half of the samples. At a delay of ten, the
+benchmark also runs `lasgd` with twice the samples, local SGD with a period of ten, and gossip
+(OSGP).
 
     python benchmarks/accuracy/many_ranks.py --data cifar10.tar.xz
         30 minutes

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from lasgd.library.core.rank_counters import RankCounters
@@ -67,8 +66,7 @@ def train_simulated(
 ) -> nn.Module | None:
     """Runs the simulation and returns a model with the final average, or None if training diverged.
 
-    `loops` has one entry per rank, including joining ranks. Raises RuntimeError if a planned fault
-    was not injected.
+    `loops` has one entry per rank.
     """
     replicas = []
     for rank, loop in enumerate(loops):
@@ -77,7 +75,7 @@ def train_simulated(
             loop.model,
             counters,
             simulation.initial_fragments,
-            keeps_mean=simulation.keeps_mean,
+            keeps_mean=simulation.algorithm.keeps_mean,
             hooks=optimizer_hooks(loop.optimizers, counters),
         )
         replicas.append(replica)
@@ -88,8 +86,4 @@ def train_simulated(
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None
-    if (
-        error := missed_faults_error(match_fault_records(simulation.faults, cluster.fault_records))
-    ) is not None:
-        raise RuntimeError(error)
     return loops[run_states[0].leader].model

@@ -400,7 +400,7 @@ def test_help_names_every_setting_within_the_width(capsys, monkeypatch, width):
     assert max(len(line) for line in text.splitlines()) <= width
 
 
-@pytest.mark.parametrize("command", ["train", "simulate", "compare", "chaos"])
+@pytest.mark.parametrize("command", ["train", "simulate", "compare"])
 def test_help_puts_every_option_in_a_section_with_the_common_ones_first(capsys, command):
     assert main([command, "--help"]) == 0
     text = capsys.readouterr().out

@@ -58,7 +58,6 @@ def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themsel
         ({"nodes": 2, "within_node": "async"}, "cannot be combined with --within-node async"),
         ({"nodes": 2, "algorithm": "sgp"}, "sgp does not support nodes"),
         ({"nodes": 2, "condition": "round=1s"}, "round= in --condition cannot be emulated"),
-        ({"nodes": 2, "faults": "cut=0,1|2,3@1s:1s"}, "partitions cannot be combined"),
     ],
 )
 def test_conflicting_options_are_refused(settings, said):

@@ -41,7 +41,7 @@ def check_lasgd(arguments: list[str]) -> None:
         app.parse_args([*arguments[:-1]], exit_on_error=False, print_error=False)
         return
     _, bound, _ = app.parse_args(arguments, exit_on_error=False, print_error=False)
-    if arguments[0] == "simulate" and "--advise" not in arguments:
+    if arguments[0] == "simulate":
         check_simulation(bound.kwargs["settings"])
         return
     if arguments[0] == "compare":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from unittest.mock import ANY, MagicMock
 
@@ -97,13 +98,13 @@ def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
         "--nodes",
         "2",
         "--elastic",
-        "--faults",
-        "kill=1@round10",
         "--condition",
         "step=20ms",
     )
     options += (*WIDE, "--seconds", "1000", "--out", "run")
     with running(Command(*options, cwd=tmp_path)) as command:
+        wait_until(lambda: any(line["rounds"] >= 10 for line in read_progress(out)), "ten rounds")
+        os.kill(command.rank(1), signal.SIGKILL)
         wait_until(replacement_trains, "rank 4 trains", 150)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err

@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -92,38 +91,6 @@ def test_an_exit_code_without_a_reason_points_to_the_log(fakes):
     with pytest.raises(LasgdError, match=r"(?s)rank 1 of 2 exited with code 3 .*rank-1\.log"):
         fakes.launch(2)
     assert "some last words" in (fakes.out / "logs" / "rank-1.log").read_text()
-
-
-def has_trained(out: Path, rounds: int) -> None:
-    """What rank 0 would have written."""
-    out.mkdir()
-    line = {"samples": 100, "elapsed_s": 1.0, "rounds": rounds, "at": time.time()}
-    (out / "progress.jsonl").write_text(json.dumps(line) + "\n")
-
-
-def test_a_planned_death_ends_a_run_that_cannot_lose_ranks_and_is_distinguished_from_others(fakes):
-    has_trained(fakes.out, rounds=7)
-    fakes.behave(other="wait")
-    with pytest.raises(
-        LasgdError, match=r"rank 1 of 2 was killed, as --faults asked \(kill=1@round5\)"
-    ):
-        fakes.launch(2, faults="kill=1@round5")
-    [record] = read_run(fakes.out).faults
-    assert record.fault == "kill=1@round5"
-    assert record.round == 7
-    assert record.happened_s is not None
-
-
-def test_a_run_whose_faults_did_not_all_happen_fails_and_names_them(fakes):
-    has_trained(fakes.out, rounds=7)
-    fakes.behave(other="end")
-    with pytest.raises(
-        LasgdError, match=r"some faults were not injected: kill=1@round8 \(the run ended before"
-    ):
-        fakes.launch(2, faults="kill=1@round8")
-    run = read_run(fakes.out)
-    assert run.status == "failed"
-    assert [record.happened_s for record in run.faults] == [None]
 
 
 def make_checkpoint(out: Path, world_size: int) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from lasgd.emulation.cluster.faults import parse_faults
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
@@ -146,9 +145,9 @@ class Fakes:
         self._lines += new
         return {line.who: line for line in new}
 
-    def launch(self, world_size: int, faults: str = "none", **settings: Any) -> int:
+    def launch(self, world_size: int, **settings: Any) -> int:
         return launch(
-            TrainSettings(ranks=world_size, faults=parse_faults(faults), **settings),
+            TrainSettings(ranks=world_size, **settings),
             self.out,
             None,
             command=FAKE,

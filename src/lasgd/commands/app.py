@@ -10,14 +10,12 @@ import contextlib
 import os
 import sys
 from collections.abc import Sequence
-from functools import partial
 
 from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
 from pydantic import ValidationError
 from rich.text import Text
 
 from lasgd.commands import (
-    chaos,
     compare,
     doctor,
     inference,
@@ -31,7 +29,6 @@ from lasgd.commands import (
 from lasgd.commands.config import format_validation_error
 from lasgd.commands.option_groups import assign_help_groups
 from lasgd.commands.unexpected_errors import describe_unexpected_error
-from lasgd.emulation.cluster import faults
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.launcher.invitation import INVITATION
 from lasgd.launcher.processes.escaping_console import EscapingConsole
@@ -40,11 +37,14 @@ from lasgd.library.common.signals import exit_on_sigint
 from lasgd.library.common.version import __version__
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
-# Conditions and fault plans are objects in the settings, but a single token on the command line.
-_single_token = partial(Parameter, n_tokens=1, accepts_keys=False, metavar="SPEC")
-_single_token(converter=lambda _, tokens: parse_condition(tokens[0].value))(ClusterSpec)
-_single_token(converter=lambda _, tokens: faults.parse_faults(tokens[0].value))(faults.FaultPlan)
-for _model in (TrainSettings, SimulationSettings, compare.CommonRunSettings, chaos.ChaosSettings):
+# A condition is an object in the settings, but a single token on the command line.
+Parameter(
+    converter=lambda _, tokens: parse_condition(tokens[0].value),
+    n_tokens=1,
+    accepts_keys=False,
+    metavar="SPEC",
+)(ClusterSpec)
+for _model in (TrainSettings, SimulationSettings, compare.CommonRunSettings):
     assign_help_groups(_model)
 
 app = App(
@@ -63,7 +63,6 @@ app.command(watch.watch, help=watch.HELP, sort_key=3)
 app.command(report.report, help=report.HELP, sort_key=4)
 app.command(simulate.simulate, help=simulate.HELP, sort_key=5)
 app.command(compare.compare, help=compare.HELP, sort_key=6)
-app.command(chaos.chaos, help=chaos.HELP, sort_key=7)
 app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=8)
 app.command(doctor.doctor, help=doctor.HELP, sort_key=9)
 

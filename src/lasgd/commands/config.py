@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from lasgd.emulation.cluster.faults import FaultPlan
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.run_folder.records import read_json
 from lasgd.recipe import presets
@@ -153,9 +152,7 @@ def read_resumed_settings(folder: Path) -> TrainSettings:
                 f"the run in {folder} was simulated, and a simulation cannot be resumed. Start a "
                 "new one with lasgd simulate."
             )
-        stored = validate_settings(check_keys(values, f"{path}: setting"))
-        # The resumed run must not inject the same faults again.
-        return stored.model_copy(update={"faults": FaultPlan()})
+        return validate_settings(check_keys(values, f"{path}: setting"))
     except ConfigurationError as error:
         raise ConfigurationError(f"--resume: {error}") from error
 

@@ -61,10 +61,6 @@ def _check_nodes_supported(
         raise ConfigurationError(
             "--nodes: under torchrun links cannot be emulated. Remove link= from --condition"
         )
-    if any(fault.kind == "cut" for fault in settings.faults.planned):
-        raise ConfigurationError(
-            "--faults: cut: network partitions cannot be combined with --nodes"
-        )
 
 
 def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:

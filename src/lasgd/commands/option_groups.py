@@ -18,7 +18,7 @@ HARDWARE = Group.create_ordered("Devices and precision")
 ELASTIC = Group.create_ordered("Elastic training and timeouts")
 AVERAGING = Group.create_ordered("Averaging")
 BASELINES = Group.create_ordered("Options of other algorithms")
-EMULATION = Group.create_ordered("Emulation and fault injection")
+EMULATION = Group.create_ordered("Emulation")
 
 _FIELDS_BY_GROUP = (
     (COMMON, "data model pretrained algorithm ranks samples epochs seconds batch_size lr seed"),
@@ -34,7 +34,7 @@ _FIELDS_BY_GROUP = (
         "outer_lr top_k error_decay pull anchor_momentum synchronous_fraction staleness_aware "
         "topology",
     ),
-    (EMULATION, "condition faults"),
+    (EMULATION, "condition"),
 )
 
 FLATTEN = Parameter(name="*")

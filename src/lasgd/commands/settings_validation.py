@@ -20,8 +20,7 @@ def check_settings(
     `launcher` is None if no process is started for these settings yet, as in a simulation.
     """
     settings.condition.check(settings.world_size)
-    settings.faults.check(settings.world_size)
-    links = settings.condition.links(settings.replicas, settings.faults.joining_ranks)
+    links = settings.condition.links(settings.replicas)
 
     from lasgd.recipe.setup import budget, make_algorithm
 
@@ -29,10 +28,6 @@ def check_settings(
         # A budget in samples can be validated without opening the dataset.
         budget(settings, None)
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
-    if launcher == "torchrun" and settings.faults:
-        raise ConfigurationError(
-            "--faults works only if lasgd train starts the ranks itself, without torchrun."
-        )
     if launcher == "torchrun" and settings.condition.needs_namespaces:
         raise ConfigurationError(
             "--condition: under torchrun, link= takes only one bandwidth and a latency."
@@ -41,14 +36,6 @@ def check_settings(
         raise ConfigurationError(
             "--condition: ranks behind NAT need the relay of an elastic run. Add --elastic"
         )
-    if launcher == "local" and any(fault.kind == "cut" for fault in settings.faults.planned):
-        from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
-
-        reason = namespaces_unavailable_reason(links)
-        if reason is None and settings.condition.bandwidth_bytes_per_s is None:
-            reason = "the ranks share the loopback interface. Add --condition link=1gbit"
-        if reason is not None:
-            raise ConfigurationError(f"--faults: cut: there are no emulated links to cut: {reason}")
 
 
 def _check_elastic_options(
@@ -72,8 +59,6 @@ def _check_elastic_options(
         option = "--min-ranks"
     elif settings.max_restarts:
         option = "--max-restarts"
-    elif launcher == "local" and settings.faults.joining_ranks:
-        option = "--faults: join"
     if option is not None:
         raise ConfigurationError(f"{option} requires an elastic run. Add --elastic")
 

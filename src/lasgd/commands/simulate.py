@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
-
-from cyclopts import Parameter
 
 from lasgd.commands.config import resolve_settings
 from lasgd.commands.multi_gpu_options import collapse_nodes
-from lasgd.commands.option_groups import CLUSTER, FLATTEN, CommonPath
-from lasgd.commands.settings_validation import check_settings, check_simulation
+from lasgd.commands.option_groups import FLATTEN, CommonPath
+from lasgd.commands.settings_validation import check_simulation
 from lasgd.commands.unexpected_errors import report_unexpected_errors
-from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
-from lasgd.library.common.errors import ConfigurationError, format_count
+from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.run_folder.lock import new_run_path, prepare_run_folder
@@ -33,48 +29,21 @@ def simulate(
     *,
     settings: Annotated[SimulationSettings | None, FLATTEN] = None,
     out: CommonPath = None,
-    advise: Annotated[bool, Parameter(group=CLUSTER)] = False,
-    run: Annotated[Path | None, Parameter(group=CLUSTER)] = None,
 ) -> int:
     """Runs `lasgd simulate` and returns its exit code.
 
     Args:
         out: Run folder for the results, new or empty. Default:
             runs/DATA-MODEL-ALGORITHM-virtual-TIME.
-        advise: Simulate every algorithm on this cluster, without training, and recommend one.
-        run: With --advise: take step times, bandwidth, model size and batch size from this finished
-            run folder.
     """
     resolved = resolve_settings(settings, schema=SimulationSettings)
-    from lasgd.commands.advise import (  # imports torch
-        check_advice_options,
-        describe_cluster,
-        print_advice,
-    )
-
-    # Read this first, because `model_copy` marks the fields that it updates as set.
-    explicit = frozenset(resolved.model_fields_set)
     resolved = collapse_nodes(resolved.model_copy(update={"ranks": resolved.world_size}))
-    if advise:
-        if out is not None:
-            raise ConfigurationError(
-                "--advise writes nothing, so it cannot be combined with --out."
-            )
-        if settings is not None:
-            check_advice_options(settings.model_fields_set)
-        check_settings(resolved)
-        print_advice(resolved, explicit, run, EscapingConsole())
-        return 0
-    if run is not None:
-        raise ConfigurationError(
-            "--run works only with --advise, which reads the measurements of that run."
-        )
     data_description = check_simulation(resolved)
     out = out or new_run_path(run_name(resolved))
     with prepare_run_folder(out, None):
         print_line(
             f"simulating {resolved.algorithm} on "
-            f"{format_count(resolved.world_size, 'virtual rank')}: {describe_cluster(resolved)}; "
+            f"{format_count(resolved.world_size, 'virtual rank')}; "
             f"results go to {out}"
         )
         if data_description:

@@ -133,14 +133,12 @@ class RankLauncher:
             forwards_sigterm=forwards_sigterm,
         )
 
-    def start_rank(self, local_rank: int | None = None, waits: bool = False) -> int | None:
+    def _start_node(self, local_rank: int, waits: bool) -> int | None:
         """Starts one more node during the run.
 
         Returns its first rank, or None if the run accepts no more ranks. With `waits`, it waits for
         up to ten minutes for an unreachable lighthouse, which may be restarting.
         """
-        if local_rank is None:
-            local_rank = max(self.local_ranks.values()) + 1
         try:
             commands = self._allocate(local_rank, lambda: waits and not self.supervisor.is_ending)
         except LasgdError:
@@ -285,7 +283,7 @@ class RankLauncher:
             self._link.wait_reported()
             if isinstance(self._link.problem, OSError):
                 return None
-        new_rank = self.start_rank(first, waits)
+        new_rank = self._start_node(first, waits)
         if new_rank is not None:
             self._restarts_left -= 1
         return new_rank

@@ -13,12 +13,6 @@ from rich.console import Console
 
 import lasgd.library.common.errors
 from lasgd.emulation import network_namespaces
-from lasgd.emulation.fault_injection import (
-    FaultInjector,
-    clear_fault_logs,
-    missed_faults_error,
-    read_fault_records,
-)
 from lasgd.emulation.network_namespaces import ShapedNetwork
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
@@ -35,7 +29,6 @@ from lasgd.library.communication.rendezvous.membership_policy import MembershipP
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.run_folder.records import (
     DEPARTED_MESSAGE,
-    FaultRecord,
     LinkEmulation,
     file_version,
     has_checkpoint,
@@ -74,7 +67,6 @@ def launch(
     """
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
-    clear_fault_logs(out)
     # A resumed run may have a run.json already, which must not be mistaken for this attempt's.
     previous_version = file_version(out / "run.json")
     notes: list[str] = []
@@ -95,7 +87,7 @@ def launch(
             forwards_sigterm=join is not None,
             survives_lost_rank=settings.policy.survives_lost_rank,
         )
-        outcome = _wait_exited(ranks, settings, out, network, notes)
+        outcome = _wait_exited(ranks, settings, out, notes)
         # Say this at once, because the full report waits until the other machines are done.
         if outcome.cause and isinstance(lighthouse, Lighthouse):
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
@@ -155,18 +147,14 @@ def _wait_exited(
     ranks: RankLauncher,
     settings: TrainSettings,
     out: Path,
-    network: ShapedNetwork | None,
     notes: list[str],
 ) -> SupervisorResult:
-    """Supervises the ranks until all have exited, while showing progress and injecting faults."""
+    """Supervises the ranks until all have exited, while showing progress."""
     with ranks.supervisor as supervisor, contextlib.ExitStack() as displays:
         callbacks = []
         if _shows_progress(settings):
             display = displays.enter_context(ProgressDisplay(str(out)))
             callbacks.append(RunWatcher(out, display, notes).poll)
-        if settings.faults:
-            injector = FaultInjector(settings.faults, out, supervisor, network, ranks.start_rank)
-            callbacks.append(injector.poll)
         return supervisor.wait_ended(callbacks=callbacks)
 
 
@@ -180,14 +168,13 @@ def _complete_record(
     previous_version: object,
 ) -> LasgdError | None:
     """Makes run.json say how the run has ended on this machine, and returns its error, if any."""
-    faults = read_fault_records(settings.faults, out)
     interrupted = _was_interrupted(outcome)
-    error = _find_error(outcome, result, settings.world_size, faults, interrupted)
+    error = _find_error(outcome, result, settings.world_size)
     try:
         if file_version(out / "run.json") not in (None, previous_version):
-            _amend_record(out / "run.json", error, faults, notes)
-        elif error or faults or interrupted or _shows_progress(settings):
-            _write_missing_record(settings, out, emulation, error, faults, interrupted)
+            _amend_record(out / "run.json", error, notes)
+        elif error or interrupted or _shows_progress(settings):
+            _write_missing_record(settings, out, emulation, error, interrupted)
     except LasgdError as write_error:
         # It is only printed, so that it does not hide the run's own error.
         print(escape_controls(f"lasgd: {write_error}"), file=sys.stderr)
@@ -215,18 +202,14 @@ def _find_error(
     outcome: SupervisorResult,
     result: MachineResult,
     world_size: int,
-    faults: Sequence[FaultRecord],
-    interrupted: bool,
 ) -> LasgdError | None:
     """Returns the error with which the run has ended on this machine, if any."""
     if outcome.cause is not None:
-        return _rank_error(outcome.cause, world_size, faults)
+        return _rank_error(outcome.cause, world_size)
     if result.state in ("left", "lost") and result.failure:
         # The cause is not the failure of a local rank.
         return LasgdError(result.failure)
-    if interrupted:  # planned faults may not have been due yet
-        return None
-    return missed_faults_error(faults)
+    return None
 
 
 def _write_missing_record(
@@ -234,7 +217,6 @@ def _write_missing_record(
     out: Path,
     emulation: LinkEmulation,
     error: LasgdError | None,
-    faults: Sequence[FaultRecord],
     interrupted: bool,
 ) -> None:
     """Writes the run.json of a run in which no rank of this machine wrote one."""
@@ -247,7 +229,7 @@ def _write_missing_record(
     else:
         message = DEPARTED_MESSAGE
     values = settings.model_dump(mode="json")
-    write_unfinished(out, values, settings.world_size, emulation, status, message, faults)
+    write_unfinished(out, values, settings.world_size, emulation, status, message)
 
 
 def _print_result(out: Path) -> None:
@@ -333,7 +315,7 @@ def _open_network(
         raise ConfigurationError(
             "--join: links to other hosts cannot be emulated. Leave link= out of --condition"
         )
-    links = condition.links(settings.replicas, settings.faults.joining_ranks)
+    links = condition.links(settings.replicas)
     if len(links) <= 1:
         return None, "none"
     reason = network_namespaces.namespaces_unavailable_reason(links)
@@ -371,7 +353,7 @@ def _clean_up_after(status: RankExit, out: Path) -> None:
             console.line()
 
 
-def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]) -> LasgdError:
+def _rank_error(status: RankExit, world_size: int) -> LasgdError:
     """Returns the exception to raise for a failed rank process.
 
     A LasgdError that the rank raised keeps its type.
@@ -393,15 +375,9 @@ def _rank_error(status: RankExit, world_size: int, faults: Sequence[FaultRecord]
     if status.code >= 0:
         description += " without reporting an error"
     elif status.code == -SIGKILL:
-        prefix = f"kill={status.rank}@"
-        injected = [record.fault for record in faults if record.fault.startswith(prefix)]
-        if injected:
-            description = f"was killed, as --faults asked ({injected[0]})"
-        else:
-            hint = (
-                " The usual cause is running out of memory; reduce --ranks, --workers or "
-                "--batch-size."
-            )
+        hint = (
+            " The usual cause is running out of memory; reduce --ranks, --workers or --batch-size."
+        )
     return LasgdError(f"{rank} {description}; the other ranks were ended.{hint}")
 
 
@@ -423,16 +399,13 @@ def _add_hints(
     return type(error)("\n".join(lines))
 
 
-def _amend_record(
-    path: Path, error: LasgdError | None, faults: Sequence[FaultRecord], notes: Sequence[str]
-) -> None:
-    """Adds what only the launcher knows to a rank's run.json: root cause, faults and restarts."""
-    if not (error or faults or notes):
+def _amend_record(path: Path, error: LasgdError | None, notes: Sequence[str]) -> None:
+    """Adds what only the launcher knows to a rank's run.json: root cause and restarts."""
+    if not (error or notes):
         return
     record = read_json(path)
     if error:
         record["status"] = "failed"
         record["error"] = str(error)
-    record["faults"] = [fault.model_dump(mode="json") for fault in faults]
     record["notes"] = [*record.get("notes", ()), *notes]
     write_json_atomically(path, record)

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.emulation.fault_injection import RankFaultInjector
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.library.checkpoint.checkpointer import Checkpointer
 from lasgd.library.common import devices
@@ -35,7 +34,6 @@ class TrainingLoop:
         checkpointer: Checkpointer,
         notes: WarningLog,
         moving_average: MovingAverage | None,
-        injector: RankFaultInjector | None,
     ):
         self._settings = settings
         self._model = model
@@ -45,7 +43,6 @@ class TrainingLoop:
         self._padding = padding
         self._checkpointer = checkpointer
         self._notes = notes
-        self._injector = injector
         self._moving_average = moving_average
         self._forward: Any = averaging.model  # it has the DDP wrapper, if there is one
         if settings.compile:
@@ -66,9 +63,6 @@ class TrainingLoop:
             self._averaging.log(loss=loss)
             if self._moving_average is not None:
                 self._moving_average.update()
-            if self._injector is not None:
-                runtime = self._averaging.runtime
-                self._injector.at_boundary(self._model, runtime.run_state.round, runtime.counters)
             self._checkpointer.save_if_due()
 
     def _local_step(self, batch: Batch) -> Tensor:

@@ -22,7 +22,6 @@ from typing import Any
 
 import torch
 
-from lasgd.emulation.fault_injection import RankFaultInjector
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
@@ -265,7 +264,6 @@ class RankTrainingRun:
                 checkpointer=self.checkpointer,
                 notes=self.recorder.warnings,
                 moving_average=self.moving_average,
-                injector=self._create_injector(),
             )
             batches.wait_ready()
             if not self.averaging.has_joined:
@@ -296,11 +294,6 @@ class RankTrainingRun:
         if ddp is None:
             return 0.0
         return ddp.waited_s
-
-    def _create_injector(self) -> RankFaultInjector | None:
-        if not self.settings.faults:
-            return None
-        return RankFaultInjector(self.settings.faults, self.averaging.rank, self.out)
 
     def _subscribe_to_evaluations(self) -> None:
         runtime = self.averaging.runtime

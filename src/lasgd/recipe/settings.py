@@ -17,7 +17,6 @@ from pydantic import (
     model_validator,
 )
 
-from lasgd.emulation.cluster.faults import FaultPlan, parse_faults
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.codecs import WireOption
@@ -59,12 +58,9 @@ def _spec_validator(spec_type: type, parse: Callable[[str], object]) -> PlainVal
     return PlainValidator(validate)
 
 
-# Files and the command line hold these two as strings.
+# Files and the command line hold a condition as a string.
 ConditionField = Annotated[
     ClusterSpec, _spec_validator(ClusterSpec, parse_condition), PlainSerializer(str)
-]
-FaultPlanField = Annotated[
-    FaultPlan, _spec_validator(FaultPlan, parse_faults), PlainSerializer(str)
 ]
 
 
@@ -195,10 +191,6 @@ class TrainSettings(BaseModel):
     """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x,
     stall=1s@1%, round=1s. A link takes more options, as in
     link=20mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat+rank=3:up=200kbit."""
-
-    faults: FaultPlanField = FaultPlan()
-    """Faults to inject, joined with `+`: kill=2@round5, hang=1@20s:8s, cut=0,1|2,3@30s:10s,
-    nan=3@9s."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10
     """Number of snapshots of the averaged model to save during the run and evaluate afterwards."""
@@ -348,7 +340,6 @@ MAY_DIFFER = frozenset(
         "averages_on",
         "checkpoint_every_s",
         "compile",
-        "faults",
     }
 )
 """Settings that may differ between ranks, and may change on resume. Of `data`, only the path may

@@ -14,7 +14,6 @@ from lasgd.emulation.cluster.compute_models import (
     StepTimesWithStragglers,
 )
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.compare.throughput_estimator import CachedStepTimes
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank
@@ -115,7 +114,7 @@ def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
     stalls = StepTimesWithStalls(
         StepTimesWithStragglers(ConstantStepTime(0.5), {0: 2.0, 1: 2.0}), 5.0, 1.0, seed=0
     )
-    for compute in (stalls, CachedStepTimes(stalls, 2)):
+    for compute in (stalls,):
         network = NetworkModel(2, math.inf, round_s=2.0)
         run = simulate(
             SimulationConfig(

@@ -306,11 +306,6 @@ def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
         ),
         (["--model-bytes", "much", "--no-gradients"], "'much' is not a size"),
         (["--compute", "trace=nowhere.gz"], "nowhere.gz"),
-        (["--run", "somewhere"], "--run works only with --advise"),
-        (["--advise", "--out", "somewhere"], "--advise writes nothing"),
-        (["--advise", "--wire", "int8", "--model-bytes", "4MB"], "--wire would change nothing"),
-        (["--advise", "--run", "nowhere"], "nowhere"),
-        (["--advise", "--run", "nowhere", "--compute", "measured"], "--run has step times already"),
         (["--ranks", "100000000"], "--ranks"),
         (
             ["--compute", "measured", "--no-gradients", "--model-bytes", "4MB", "--samples", "999"],
@@ -369,26 +364,6 @@ def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, ca
     assert "and 1,988 more ranks, in run.json" in capsys.readouterr().out
 
 
-def test_advice_names_what_to_try_first(tmp_path, capsys):
-    options = [
-        "--ranks",
-        "4",
-        "--model-bytes",
-        "45MB",
-        "--network",
-        "100mbit",
-        "--compute",
-        "200ms",
-    ]
-    assert main(["simulate", "--advise", *options]) == 0
-    output = capsys.readouterr().out
-    assert "Try first: lasgd." in output
-    assert output.startswith("4 ranks, batch size 32 per rank")
-    assert main(["simulate", "--advise", "--ranks", "1", "--model-bytes", "45MB"]) == 0
-    assert capsys.readouterr().out.startswith("1 rank, batch size 32 per rank")
-    assert "45 MB, as given" in output
-
-
 def test_what_is_simulated_is_what_the_settings_say():
     chosen = settings(
         algorithm="local_sgd", steps_per_round=5.0, model_bytes="1.5MB", no_gradients=True
@@ -401,18 +376,6 @@ def test_what_is_simulated_is_what_the_settings_say():
         1,
     )
     assert simulate(found).rounds == 2
-
-
-def test_ranks_can_join_where_links_are_unequal():
-    chosen = settings(
-        model_bytes="10kB",
-        no_gradients=True,
-        network="20mbit+rank=last:1mbit",
-        faults="join=@300ms",
-        samples=8 * 3 * 50,
-    )
-    found = simulate(recipe_setup.build_simulation(chosen, recipe_setup.load_workload(chosen)))
-    assert found.ranks[3].counters.local_steps > 0
 
 
 # Several cores

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import signal
 import sys
-import time
 
 import psutil
 import pytest
@@ -88,18 +87,6 @@ def test_killing_a_group_reaches_the_children_of_a_leader_that_is_gone(tmp_path)
         program.wait(30)
         program.signal_group(signals.SIGKILL)
         wait_gone([child])
-
-
-def test_a_stopped_group_does_nothing_until_it_is_continued(tmp_path):
-    code = "import os, time\nprint('ready')\nwhile not os.path.exists('end'): time.sleep(0.01)"
-    with python(code, tmp_path) as program:
-        program.wait_printed("ready")
-        program.signal_group(signals.SIGSTOP)
-        (tmp_path / "end").touch()
-        time.sleep(0.3)  # only a wait can show that nothing happens
-        assert program.poll() is None
-        program.signal_group(signals.SIGCONT)
-        program.wait_exit(0)
 
 
 @pytest.mark.parametrize(

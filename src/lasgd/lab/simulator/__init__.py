@@ -7,7 +7,6 @@ Read the modules in this order:
     rank_state          the state of each rank and of its coroutines
     cluster             runs the coroutines and answers their requests
     all_reduce          the values that an all-reduce returns
-    elastic             faults and membership changes
     recipe_setup        converts the options of `lasgd simulate` into a simulation
     recipe_run          trains the image recipe in virtual time and writes a run folder
 

@@ -63,7 +63,6 @@ from lasgd.library.core.rank_counters import StepTimer
 from lasgd.library.core.replica_distance import mean_replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField, header_row
-from lasgd.library.run_folder.records import FaultRecord
 
 _HEADER_ROW = Struct(f"{len(RankStatusField)}d")
 _MAX_RANKS_IN_ERROR = 8
@@ -120,7 +119,6 @@ class SimulatedCluster:
         self.average_s = 0.0
         """The virtual time from the end of training until the final average was complete."""
         self.was_stopped = False
-        self.fault_records: list[FaultRecord] = []
         self._algorithm = algorithm
         self._run_states = run_states
         self._communication = communication

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lasgd.emulation.fault_injection import match_fault_records, missed_faults_error
 from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
 from lasgd.lab.simulator.recipe_setup import (
     build_simulation,
@@ -146,7 +145,7 @@ class SimulatedRun:
             display.status("opening data and model")
         self.workload = load_workload(settings)
         self.simulation = build_simulation(settings, self.workload)
-        self.ranks = self.simulation.slots
+        self.ranks = self.simulation.ranks
         if settings.no_gradients:
             check_memory(self.ranks)
         else:
@@ -189,7 +188,7 @@ class SimulatedRun:
         vectors = 5  # parameters, gradients, momentum, residual and snapshot
         if self.settings.wire != "fp32":
             vectors += 1  # rounding errors
-        if self.simulation.keeps_mean:
+        if self.simulation.algorithm.keeps_mean:
             vectors += 1
         return vectors
 
@@ -227,7 +226,7 @@ class SimulatedRun:
                 model,
                 counters,
                 self.simulation.initial_fragments,
-                keeps_mean=self.simulation.keeps_mean,
+                keeps_mean=self.simulation.algorithm.keeps_mean,
                 hooks=optimizer_hooks([trainer.optimizer], counters),
             )
             self._trainers.append(trainer)
@@ -266,16 +265,8 @@ class SimulatedRun:
         return collect_result(self.cluster, self.run_states)
 
     def finish(self, result: SimulationResult) -> int:
-        """Evaluates the model, writes the run folder and returns the exit code.
-
-        Raises LasgdError if a planned fault was not injected.
-        """
+        """Evaluates the model, writes the run folder and returns the exit code."""
         was_interrupted = self.cluster.was_stopped
-        faults = match_fault_records(self.simulation.faults, self.cluster.fault_records)
-        if not was_interrupted:
-            error = missed_faults_error(faults)
-            if error is not None:
-                raise error
         identical = None
         consensus = None
         if self._trainers and not was_interrupted:
@@ -296,7 +287,6 @@ class SimulatedRun:
             wall_s=self._end_s - self._first_step_s,
             virtual_s=result.virtual_s,
             replicas_identical=identical,
-            faults=faults,
         )
         models = []
         if self._trainers:

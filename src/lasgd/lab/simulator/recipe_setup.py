@@ -88,7 +88,6 @@ def build_cluster_models(
     """
     spec = settings.condition
     world_size = settings.world_size
-    joining_ranks = settings.faults.joining_ranks
     if settings.compute is not None and spec.step_s is not None:
         raise ConfigurationError(
             f"--compute {settings.compute} and step= in --condition {spec} both set the step time. "
@@ -100,14 +99,10 @@ def build_cluster_models(
                 f"--network {settings.network} and link= in --condition {spec} both describe the "
                 "links. Keep one."
             )
-        spec = replace(spec, network=parse_network(settings.network, world_size, joining_ranks))
+        spec = replace(spec, network=parse_network(settings.network, world_size))
     if settings.compute not in (None, "measured"):
         spec = replace(spec, compute=parse_compute(settings.compute, world_size, settings.seed))
-    network = spec.network_model(world_size, joining_ranks)
-    if network.nodes is not None and joining_ranks:
-        raise ConfigurationError(
-            "--faults: ranks cannot join a --network with nodes. Remove `join=` or `nodes=`."
-        )
+    network = spec.network_model(world_size)
     # This call raises ConfigurationError if the all-reduce method does not suit the network.
     network.all_reduce_s(0, range(world_size), settings.all_reduce)
     return spec.compute_model(world_size, settings.seed, default_step_s), network
@@ -180,6 +175,5 @@ def build_simulation(settings: SimulationSettings, workload: SimulatedWorkload) 
         evaluations=evaluations,
         wire=settings.wire,
         all_reduce=settings.all_reduce,
-        faults=settings.faults,
         adapts_steps=settings.supports_outer_momentum,
     )

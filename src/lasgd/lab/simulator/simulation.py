@@ -17,16 +17,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
 from lasgd.emulation.cluster.compute_models import ComputeModel, stall_s
-from lasgd.emulation.cluster.faults import FaultPlan
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
-from lasgd.lab.simulator.elastic import ElasticCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
 from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 from lasgd.library.algorithms.registry import Algorithm
@@ -57,20 +55,8 @@ class SimulationConfig:
     """The wire format of the all-reduces."""
     all_reduce: str = "ring"
     """The all-reduce algorithm, one of `network_model.METHODS`."""
-    faults: FaultPlan = field(default_factory=FaultPlan)
-    """The faults to inject."""
     adapts_steps: bool = False
     """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
-
-    @property
-    def slots(self) -> int:
-        """The number of initial ranks plus the number of ranks that join later."""
-        return self.ranks + self.faults.joining_ranks
-
-    @property
-    def keeps_mean(self) -> bool:
-        """Whether replicas store the latest mean, which outer momentum and returning ranks need."""
-        return self.algorithm.keeps_mean or bool(self.faults)
 
     @property
     def initial_fragments(self) -> int:
@@ -133,13 +119,13 @@ def simulate(
 
 
 def make_timing_replicas(simulation: SimulationConfig) -> list[SizeOnlyReplica]:
-    """Returns a replica without parameter values for every rank, including joining ranks."""
+    """Returns a replica without parameter values for every rank."""
     vector = simulation.vector
     batch_size = simulation.batch_size
     fragments = simulation.initial_fragments
     return [
         SizeOnlyReplica(vector, RankCounters(batch_size, rank), fragments)
-        for rank in range(simulation.slots)
+        for rank in range(simulation.ranks)
     ]
 
 
@@ -189,12 +175,10 @@ def build_cluster(
 
     buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets)
-    arguments = (algorithm, ranks, run_states, communication, record, recorded_ranks, means)
-    # Fault injection adds membership checks to every round of every rank, which large simulations
-    # should not pay for.
-    if simulation.faults:
-        return ElasticCluster(*arguments, faults=simulation.faults), run_states
-    return SimulatedCluster(*arguments), run_states
+    cluster = SimulatedCluster(
+        algorithm, ranks, run_states, communication, record, recorded_ranks, means
+    )
+    return cluster, run_states
 
 
 def collect_result(

@@ -6,7 +6,6 @@ Start with records.py, which lists the files.
     progress.py     progress.jsonl, the live statistics
     timeline.py     timeline.json.gz, a trace of computation and communication
     model_file.py   model.safetensors
-    step_log.py     the log of every local step, for runs with injected faults
 
     lock.py         keeps two runs out of one folder
     status.py       tells whether the run in a folder is in progress, has ended or has crashed

@@ -24,7 +24,6 @@ import json
 import math
 import os
 import platform
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -109,19 +108,6 @@ class MemberEvent(_JsonRecord):
     what: Literal["joined", "returned", "gone"]
 
 
-class FaultRecord(_JsonRecord):
-    """Records whether and when a fault requested with `--faults` was injected."""
-
-    fault: str
-    """The fault in the syntax of `--faults`."""
-    happened_s: float | None = None
-    """Seconds from the first local step until the fault was injected, or None if it was not."""
-    round: int | None = None
-    """The number of averaging rounds completed before the event."""
-    why_not: str | None = None
-    """The reason why the fault was not injected."""
-
-
 class RunRecord(_JsonRecord):
     """The contents of run.json.
 
@@ -164,8 +150,6 @@ class RunRecord(_JsonRecord):
     `samples`."""
     members: list[MemberEvent] = []
     """The membership changes of an elastic run."""
-    faults: list[FaultRecord] = []
-    """The faults requested with `--faults`, in the given order."""
     augmentation: str | None = None
     """The random transformations of the training images, in the words that `lasgd train` has
     printed."""
@@ -224,7 +208,6 @@ def write_unfinished(
     link_emulation: LinkEmulation,
     status: Literal["failed", "interrupted"],
     error: str,
-    faults: Sequence[FaultRecord] = (),
 ) -> None:
     """Writes the run.json of a run that failed or was interrupted before it had results.
 
@@ -242,7 +225,6 @@ def write_unfinished(
         "world_size": world_size,
         "link_emulation": link_emulation,
         "error": error,
-        "faults": [record.model_dump() for record in faults],
     }
     previous: dict[str, Any] = {}
     with contextlib.suppress(ConfigurationError):  # run.json is missing or unreadable

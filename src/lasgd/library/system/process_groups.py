@@ -86,7 +86,7 @@ class ProcessGroup(subprocess.Popen[bytes]):
         self.send_signal(signals.SIGKILL)
 
     def signal_group(self, signum: int) -> None:
-        """Sends SIGKILL, SIGSTOP or SIGCONT to every process that is left in the group.
+        """Sends SIGKILL to every process that is left in the group.
 
         Signal 0 does nothing.
         """
@@ -95,18 +95,6 @@ class ProcessGroup(subprocess.Popen[bytes]):
                 os.killpg(self.pid, signum)
         elif signum == signals.SIGKILL:
             self._job.terminate(-signum)
-        elif signum in (signals.SIGSTOP, signals.SIGCONT):
-            self._set_suspended(signum == signals.SIGSTOP)
-
-    def _set_suspended(self, is_suspended: bool) -> None:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            leader = psutil.Process(self.pid)
-            for process in [leader, *leader.children(recursive=True)]:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    if is_suspended:
-                        process.suspend()
-                    else:
-                        process.resume()
 
 
 def die_with_parent(parent: int, with_group: bool = False) -> None:
