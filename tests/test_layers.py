@@ -55,13 +55,11 @@ def test_a_module_imports_only_from_lower_layers(name):
     assert {module for module in imported if layer_of(module) not in allowed} == set()
 
 
-def test_no_module_branches_on_the_kind_of_policy_rendezvous_or_transport():
-    pattern = re.compile(
-        r"(is|is not|==|!=) MembershipPolicy\.|isinstance\(.*(Rendezvous|Transport)\b"
-    )
+def test_no_module_branches_on_the_kind_of_rendezvous_or_transport():
+    pattern = re.compile(r"isinstance\(.*(Rendezvous|Transport)\b")
     assert [
         name for name, path in MODULES.items() if pattern.search(path.read_text(encoding="utf-8"))
-    ] == ["library.communication.rendezvous.membership_policy"]
+    ] == []
 
 
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():

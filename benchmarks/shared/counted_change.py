@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
@@ -95,7 +94,7 @@ def change_members(members: int, joining: int = 0, lost: int = 0) -> list[int]:
             rendezvous.generation = ""
             rendezvous.is_joining = True
         replica = Replica(nn.Linear(1, 1), RankCounters(1, rank), keeps_mean=True)
-        group = RankGroup(rendezvous, MembershipPolicy.ABORT)
+        group = RankGroup(rendezvous)
         try:
             MembershipManager(group, replica, run_state, TIMEOUT_S).wait_reconfigured()
         except BaseException:

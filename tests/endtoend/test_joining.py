@@ -44,7 +44,6 @@ def test_invalid_elastic_options_are_rejected_before_anything_starts(monkeypatch
         (["--join", "10.0.0.1"], "incomplete or mistyped"),
         (["--elastic", "--algorithm", "sync_sgd"], "sync_sgd, which needs a fixed set of ranks"),
         (["--max-restarts", "3"], "Add --elastic"),
-        (["--min-ranks", "3"], "Add --elastic"),
     ):
         assert main(["train", *options]) == 2
         assert message in capsys.readouterr().err
@@ -75,9 +74,7 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
         wait_until(lambda: "--join invitation" in lighthouse.out, "a command")
         invitation = (tmp_path / "invitation").read_text().strip()
         with running(
-            Command(
-                "--join", invitation, *options, "--min-ranks", "2", "--out", "first", cwd=tmp_path
-            )
+            Command("--join", invitation, *options, "--out", "first", cwd=tmp_path)
         ) as first:
             wait_until(lambda: trains(tmp_path / "first"), "the first one trains")
             with running(

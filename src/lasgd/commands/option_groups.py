@@ -27,7 +27,7 @@ _FIELDS_BY_GROUP = (
     (OPTIMIZER, "momentum weight_decay decay_biases label_smoothing warmup"),
     (OUTPUT, "ema evaluations checkpoints checkpoint_every_s"),
     (HARDWARE, "device nodes within_node precision channels_last compile averages_on"),
-    (ELASTIC, "elastic max_restarts min_ranks wait_for_ranks timeout_s start_timeout_s"),
+    (ELASTIC, "elastic max_restarts timeout_s start_timeout_s"),
     (AVERAGING, "wire fragments steps_per_round outer_momentum boost"),
     (
         BASELINES,

@@ -54,13 +54,8 @@ def _check_elastic_options(
             raise ConfigurationError(f"--elastic and --join cannot be combined with {conflict}.")
         return
 
-    option = None
-    if settings.min_ranks > 1:
-        option = "--min-ranks"
-    elif settings.max_restarts:
-        option = "--max-restarts"
-    if option is not None:
-        raise ConfigurationError(f"{option} requires an elastic run. Add --elastic")
+    if settings.max_restarts:
+        raise ConfigurationError("--max-restarts requires an elastic run. Add --elastic")
 
 
 def check_data_and_model(settings: TrainSettings) -> str:

@@ -187,7 +187,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
         rendezvous = StaticRendezvous(
             wait_transport(config.start_timeout_s, config.transport_factory)
         )
-    return RankGroup(rendezvous, config.policy, config.start_timeout_s)
+    return RankGroup(rendezvous, config.start_timeout_s)
 
 
 def _wait_group(arguments: AttachArguments) -> RankGroup:
@@ -201,7 +201,7 @@ def _wait_group(arguments: AttachArguments) -> RankGroup:
 def _link_to_launcher(runtime: RankRuntime) -> None:
     """Under `lasgd run`, reports the rank's state, handles signals, and saves a lost model."""
     state_file = os.environ.get(STATE_FILE)
-    if state_file and runtime.group.policy.survives_lost_rank:
+    if state_file and runtime.group.is_elastic:
         saver = FallbackSaver(
             runtime.context, runtime.leadership, runtime.role.whole, runtime.close
         )

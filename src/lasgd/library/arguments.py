@@ -14,7 +14,6 @@ from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.transport.base import Transport
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, MIN_TIMEOUT_S, AveragingConfig
 from lasgd.library.config.checks import check_integers, check_range
@@ -129,10 +128,9 @@ def _check_algorithm(algorithm: Algorithm, config: AveragingConfig, group: objec
         raise ConfigurationError(
             f"ddp=True is for algorithms that average gradients, and {name} averages replicas"
         )
-    if not algorithm.supports_elastic:
-        policy = group.policy if isinstance(group, RankGroup) else config.policy
-        message = f"{name} does not support elastic runs; remove the lighthouse"
-        policy.require(MembershipPolicy.ABORT, message)
+    is_elastic = group.is_elastic if isinstance(group, RankGroup) else bool(config.lighthouse)
+    if is_elastic and not algorithm.supports_elastic:
+        raise ConfigurationError(f"{name} does not support elastic runs; remove the lighthouse")
 
 
 def _combine_models(argument: Any) -> Any:

@@ -45,7 +45,7 @@ def wait_plan(arguments: AttachArguments, role: Role, group: RankGroup) -> RunPl
     batch_size = role.wait_batch_size(arguments.batch_size)
     layout = _create_layout(arguments, role)
     low_precision = _wait_low_precision(arguments, role, group)
-    world_size = group.policy.planned_world_size(group.world_size)
+    world_size = group.planned_world_size
     can_adapt = arguments.algorithm.supports_outer_momentum and world_size > 1
     adapts_steps = arguments.adapt_steps and can_adapt
 

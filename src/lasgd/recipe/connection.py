@@ -129,7 +129,7 @@ def wait_connection(
 
 def lighthouse_address(settings: TrainSettings) -> str:
     """Returns the address of the membership server of an elastic run, or "" in a static one."""
-    return settings.policy.lighthouse(os.environ.get("LASGD_LIGHTHOUSE", ""))
+    return os.environ.get("LASGD_LIGHTHOUSE", "") if settings.elastic else ""
 
 
 def on_exit(stack: ExitStack, close: Callable[[str | None], None]) -> None:

@@ -25,7 +25,6 @@ from lasgd.library.common.errors import ConfigurationError, LasgdError, escape_c
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.run_folder.records import (
     DEPARTED_MESSAGE,
@@ -85,7 +84,7 @@ def launch(
             settings.elastic_node_size,
             on_lost=lambda _, message: notes.append(message),
             forwards_sigterm=join is not None,
-            survives_lost_rank=settings.policy.survives_lost_rank,
+            survives_lost_rank=settings.elastic,
         )
         outcome = _wait_exited(ranks, settings, out, notes)
         # Say this at once, because the full report waits until the other machines are done.
@@ -117,7 +116,7 @@ def launch(
 
 def _shows_progress(settings: TrainSettings) -> bool:
     """Returns whether the launcher draws the progress display, because any rank may be lost."""
-    return settings.policy.display_rank is None
+    return settings.elastic
 
 
 def _was_interrupted(outcome: SupervisorResult) -> bool:
@@ -270,7 +269,7 @@ def _host_store(
     service = MembershipService(settings.replicas, is_new=True)
     host = network.host_address if network else "127.0.0.1"
     server = stack.enter_context(StoreServer(host, 0, secret, [service, MachineRegistry(service)]))
-    environment["LASGD_LIGHTHOUSE"] = settings.policy.lighthouse(server.address)
+    environment["LASGD_LIGHTHOUSE"] = server.address if settings.elastic else ""
     if loopback := loopback_interface():  # the host name may not resolve
         environment["GLOO_SOCKET_IFNAME"] = loopback
     if settings.elastic_node_size == 1:  # otherwise each node has a store of its own
@@ -301,7 +300,7 @@ def _rank_command(
         environment = environment | network.environment(link)
     log = log_path(out, rank)
     error_file = log.with_suffix(".error.json")
-    if rank == settings.policy.display_rank:
+    if rank == 0 and not settings.elastic:
         log = None  # this rank draws the progress display, so it keeps the terminal
     return RankCommand(argv, environment, error_file, log)
 
@@ -325,7 +324,8 @@ def _open_network(
 
     # The fallback delays only the collectives of a static run's averaging.
     message = f"links can be emulated only with network namespaces: {reason}"
-    settings.policy.require(MembershipPolicy.ABORT, f"--elastic: {message}")
+    if settings.elastic:
+        raise ConfigurationError(f"--elastic: {message}")
     if settings.nodes is not None:
         raise ConfigurationError(f"--nodes: {message}")
     if condition.needs_namespaces:

@@ -113,7 +113,7 @@ class RankTrainingRun:
             f"{settings.condition}"
         )
         self.display = ProgressDisplay(self.title)  # prints nothing unless it is entered
-        if int(os.environ.get("RANK", "0")) == settings.policy.display_rank:
+        if int(os.environ.get("RANK", "0")) == 0 and not settings.elastic:
             stack.enter_context(self.display)
 
         self.display.status("opening data and model")
@@ -141,7 +141,7 @@ class RankTrainingRun:
         self._wait_restored(resume)
         if self.recorder.is_leader():
             self._prepare_folder()
-        if group.policy.survives_lost_rank:
+        if group.is_elastic:
             stack.enter_context(graceful_stop(self.leave, [signal.SIGTERM]))
 
     # Setting up
@@ -362,7 +362,7 @@ class RankTrainingRun:
 
     def _print_warning(self, message: str) -> None:
         rank = self.connection.group.rank
-        if rank != self.settings.policy.display_rank:  # which shows its warnings in the display
+        if rank != 0 or self.settings.elastic:  # otherwise the display shows it
             print(f"rank {rank}: {message}", flush=True)
 
     def _extend_report(self, report: RankReport) -> None:

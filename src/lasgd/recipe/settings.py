@@ -18,7 +18,6 @@ from pydantic import (
 )
 
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.codecs import WireOption
 from lasgd.library.core.outer_momentum import (
     split_sgd_momentum,
@@ -146,10 +145,6 @@ class TrainSettings(BaseModel):
     (docs/how-to/elastic-training.md)."""
     max_restarts: Annotated[int, Field(ge=0)] | None = None
     """Maximum number of failed ranks that an elastic run replaces on this machine. Default: 10."""
-    min_ranks: Annotated[int, Field(ge=1)] = 1
-    """Warn when an elastic run has fewer ranks than this across all machines."""
-    wait_for_ranks: bool = False
-    """Pause training while there are fewer than --min-ranks ranks."""
 
     samples: Annotated[int, Field(ge=1)] | None = None
     """Training budget as the total number of samples over all ranks."""
@@ -236,7 +231,9 @@ class TrainSettings(BaseModel):
         given = self.explicit_algorithm_settings()
         if not self.supports_outer_momentum:
             return self.momentum, given
-        world_size = self.policy.planned_world_size(self.replicas)
+        world_size = self.replicas
+        if self.elastic:  # a second rank may join
+            world_size = max(world_size, 2)
         return split_sgd_momentum(self.momentum, world_size, self.fragments, given)
 
     @property
@@ -269,11 +266,6 @@ class TrainSettings(BaseModel):
         if not self.elastic:
             return 1
         return self.world_size // self.replicas
-
-    @property
-    def policy(self) -> MembershipPolicy:
-        """What the run does when it loses a rank."""
-        return MembershipPolicy.select(self.elastic)
 
     @model_validator(mode="after")
     def _check_single_budget(self) -> TrainSettings:
@@ -329,8 +321,6 @@ MAY_DIFFER = frozenset(
         "within_node",
         "elastic",
         "max_restarts",
-        "min_ranks",
-        "wait_for_ranks",
         "workers",
         "timeout_s",
         "start_timeout_s",

@@ -212,6 +212,4 @@ def _averaging_config(settings: TrainSettings) -> AveragingConfig:
         must_match=must_match,
         ddp=make_algorithm(settings).averages_gradients,
         lighthouse=lighthouse_address(settings),
-        min_ranks=settings.min_ranks,
-        wait_for_ranks=settings.wait_for_ranks,
     )

@@ -29,7 +29,6 @@ from helpers import (
 )
 from lasgd.library.checkpoint.stateful import RngState
 from lasgd.library.checkpoint.storage import ShardStorage, load_shard
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.recipe.resume import RecipeCheckpointState
 from lasgd.recipe.settings import TrainSettings
@@ -262,7 +261,7 @@ def test_added_ranks_resume_from_the_same_checkpoint(start, folder):
 def test_in_an_elastic_run_the_leader_saves_for_all_ranks_even_when_it_leaves(start, tmp_path):
     leader, follower = ranks = start()
     for rank in ranks:
-        rank.averaging.runtime.group.policy = MembershipPolicy.CONTINUE
+        rank.averaging.runtime.group.is_elastic = True
         rank.averaging.runtime.run_state.samples = 50
     follower.save(1)
     assert (

@@ -32,7 +32,6 @@ from lasgd.library.communication.network.message_stream import (
     OutgoingMessage,
     Priority,
 )
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
 from lasgd.library.core.status_header import (
@@ -88,12 +87,6 @@ def test_text_from_a_peer_cannot_control_a_terminal():
 def test_a_short_message_cannot_inflate_without_limit():
     with pytest.raises(MalformedMessageError, match="too large"):
         decompress(zlib.compress(bytes(MAX_JSON_BYTES + 1), level=1), "rank 3", "its settings")
-
-
-def test_an_elastic_run_does_not_repeat_an_exchange_whose_message_was_malformed():
-    MembershipPolicy.CONTINUE.on_lost_rank(PeerError("lost"))
-    with pytest.raises(MalformedMessageError):
-        MembershipPolicy.CONTINUE.on_lost_rank(MalformedMessageError("malformed"))
 
 
 @pytest.mark.parametrize(

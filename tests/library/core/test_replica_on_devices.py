@@ -19,7 +19,6 @@ from torch import nn
 import simulated_device
 from lasgd.library.common import devices
 from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core import stream_fences
 from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult
 from lasgd.library.core.boost_preconditioner import BoostPreconditioner
@@ -49,7 +48,7 @@ class LoopbackGroup:
 
     rank, members, world_size, bytes_sent = 0, (0,), 1, 0
     links = dict
-    policy = MembershipPolicy.ABORT
+    is_elastic = False
     rendezvous = SimpleNamespace(messenger=None)
     abort = staticmethod(lambda: None)
 

@@ -14,7 +14,6 @@ from helpers import LIMIT_S, raise_any, small_model, train_step, until_finished,
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_lease import MembershipLease
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, ShardRank
@@ -36,7 +35,7 @@ def is_leader(
     } | state
     rendezvous = SimpleNamespace(is_member=lambda _: state["has_lease"], **state)
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
-    group.rendezvous, group.policy = rendezvous, MembershipPolicy.CONTINUE
+    group.rendezvous, group.is_elastic = rendezvous, True
     run_state: Any = SimpleNamespace(members=members, best_rank=None)
     return Leadership(group, run_state, node or LoneRank(torch.nn.Module())).is_leader()
 

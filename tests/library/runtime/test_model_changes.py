@@ -31,7 +31,6 @@ from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.lighthouse_client import LighthouseRendezvous
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.core.algorithm_requests import AllReduceResult
@@ -129,7 +128,6 @@ def test_a_rank_joins_and_another_is_lost_after_unfreezing():
         assert r < 2 or extended.wait(LIMIT_S)
         group = RankGroup(
             LighthouseRendezvous(address, secret, GlooTransport, r),
-            MembershipPolicy.CONTINUE,
             LIMIT_S,
         )
         model, optimizer = models[r], adamw(models[r])

@@ -128,7 +128,7 @@ class _FollowerExchange(_NodeExchange):
 
     def _own_state(self, objects: Mapping[str, Any]) -> Any:
         # The only shard of an elastic run may be loaded by any node, so it has no such state.
-        if not self._runtime.group.policy.shards_checkpoints:
+        if self._runtime.group.is_elastic:
             return {}
         states = {}
         for name, stateful in objects.items():

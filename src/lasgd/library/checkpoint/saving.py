@@ -116,7 +116,7 @@ class CheckpointSaver:
             return
         if has_departed and not runtime.role.is_alone:
             return  # a node has saved when its ranks agreed to leave
-        is_only_shard = not self._group.policy.shards_checkpoints and runtime.role.is_alone
+        is_only_shard = self._group.is_elastic and runtime.role.is_alone
         if is_only_shard and not runtime.replica.is_healthy:
             # No run could resume from it, and it might replace a usable file of the same number.
             # The checkpoint remains due until the rank has recovered.
@@ -169,7 +169,7 @@ class CheckpointSaver:
     def _storage(self) -> ShardStorage | None:
         """Returns where this rank writes its shard, or None if it writes none."""
         group = self._group
-        if group.policy.shards_checkpoints:
+        if not group.is_elastic:
             return ShardStorage(self._folder, group.members.index(group.rank), group.world_size)
         # A checkpoint with more training in it is kept until the run has caught up.
         if self._is_leader() and self._runtime.run_state.samples >= self._origin.samples_on_disk:
@@ -236,7 +236,7 @@ class CheckpointSaver:
         shard["initial_lrs"] = self._origin.initial_lrs
         shard["run_budget"] = run_budget(runtime)
         wait_averaging = runtime.start_state_dict(has_buffers)
-        is_only_shard = not self._group.policy.shards_checkpoints
+        is_only_shard = self._group.is_elastic
 
         def wait_shard() -> Shard:
             copies.wait()

@@ -175,7 +175,7 @@ class CheckpointSelector:
                 "others"
             ]
         # An elastic run saves a single shard, so resharding is its normal case.
-        if self._is_exact(candidate) or self._group.policy.survives_lost_rank:
+        if self._is_exact(candidate) or self._group.is_elastic:
             return []
         return [saved_by]
 
@@ -334,7 +334,7 @@ class CheckpointSelector:
     def _written_files(self) -> list[ShardFile]:
         """Returns the files on this rank's disk that a rank in its place has written."""
         files = self._files[self._index]
-        if self._group.policy.shards_checkpoints:
+        if not self._group.is_elastic:
             place = self._index, self._group.world_size
             return [file for file in files if (file.index, file.num_shards) == place]
         # Ranks that list the same files share a folder, and the lowest of them has written to it.

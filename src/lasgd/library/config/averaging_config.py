@@ -9,7 +9,6 @@ from typing import Any, Literal
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.transport.base import TransportFactory
 from lasgd.library.communication.transport.selection import TRANSPORTS, TransportSelector
 from lasgd.library.config.checks import check_integers, check_range
@@ -68,10 +67,6 @@ class AveragingConfig:
     lighthouse: str | None = field(default_factory=lambda: os.environ.get("LASGD_LIGHTHOUSE"))
     """The HOST:PORT of the membership server, by default LASGD_LIGHTHOUSE. With it, ranks may fail
     and join."""
-    min_ranks: int = 1
-    """A warning is logged when the run has fewer ranks than this."""
-    wait_for_ranks: bool = False
-    """Whether an elastic run pauses training while it has fewer than `min_ranks` ranks."""
     transport: str | TransportFactory = field(
         default_factory=lambda: os.environ.get("LASGD_TRANSPORT") or "auto"
     )
@@ -81,7 +76,6 @@ class AveragingConfig:
 
     def __post_init__(self) -> None:
         check_integers(0, evaluations=self.evaluations, checkpoints=self.checkpoints)
-        check_integers(1, min_ranks=self.min_ranks)
         check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
         check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
@@ -98,7 +92,7 @@ class AveragingConfig:
         expected = "'auto', 'gloo', 'zeromq' or a function that creates a transport"
         self._check("transport", is_known, expected)
 
-        for name in ("ddp", "broadcast_buffers", "keep_mean", "wait_for_ranks"):
+        for name in ("ddp", "broadcast_buffers", "keep_mean"):
             self._check(name, isinstance(getattr(self, name), bool), "True or False")
         for name in ("algorithm_settings", "must_match"):
             value = getattr(self, name) or {}
@@ -120,11 +114,6 @@ class AveragingConfig:
         if self.ddp and self.transport == "auto":  # DDP needs a torch.distributed process group
             return TransportSelector("gloo")
         return TransportSelector(self.transport)
-
-    @property
-    def policy(self) -> MembershipPolicy:
-        """Whether the run continues after losing a rank, which needs a lighthouse, or aborts."""
-        return MembershipPolicy.select(elastic=bool(self.lighthouse))
 
     def _check(self, name: str, is_valid: bool, expected: str) -> None:
         if not is_valid:

@@ -167,7 +167,7 @@ class Recorder(RuntimeComponent):
         """Returns whether this rank leads the run folder or would take over from a lost leader."""
         # The followers of a multi-GPU node never do.
         is_member = self._runtime.rank == self._runtime.group.rank
-        return is_member and (self._group.policy.survives_lost_rank or self.is_leader())
+        return is_member and (self._group.is_elastic or self.is_leader())
 
     def add(self, entry: LogEntry) -> None:
         """Writes the latest metrics to metrics.jsonl and progress.jsonl on the leader rank.
@@ -286,7 +286,7 @@ class Recorder(RuntimeComponent):
 
     def _must_end_record(self) -> bool:
         """Returns whether this rank writes the run.json of a run that it leaves early."""
-        if self._group.policy.survives_lost_rank:  # the other ranks continue without this one
+        if self._group.is_elastic:  # the other ranks continue without this one
             return self._registration.is_last()
         return self.is_leader()
 

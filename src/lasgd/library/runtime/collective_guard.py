@@ -245,7 +245,7 @@ class CollectiveGuard:
         group = self._context.group
         path = self._model_file
         # The ranks of an elastic run do not exchange this, so each writes a file of its own.
-        is_writer = group.policy.survives_lost_rank or group.rank == group.members[0]
+        is_writer = group.is_elastic or group.rank == group.members[0]
         if path is None and is_writer and self._context.is_member:
             path = save_fallback_model(self._role.module, group.rank)
         location = f" and in {path} on rank {group.rank}" if path else ""
@@ -258,7 +258,7 @@ class CollectiveGuard:
         """Returns all ranks' nonempty texts, or only this rank's if others may not take part."""
         context = self._context
         payloads = [text.encode()]
-        if not context.group.policy.survives_lost_rank:
+        if not context.group.is_elastic:
             # Another rank may be in a long step or an evaluation, which is not a failure.
             timeout_s = context.timeout_s + context.peer_stats.stall_detector.limit_s
             with contextlib.suppress(PeerError):

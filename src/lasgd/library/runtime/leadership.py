@@ -39,7 +39,7 @@ class Leadership:
         if self._role.local_rank > 0:
             return False
         is_first = not self.preceding_ranks()
-        are_members_final = rendezvous.is_complete or not group.policy.survives_lost_rank
+        are_members_final = rendezvous.is_complete or not group.is_elastic
         if are_members_final or len(self._run_state.members) == 1:
             return is_first and not rendezvous.has_other_leader
         if not group.is_open:

@@ -16,7 +16,6 @@ import torch
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.mean_collector import MeanSnapshot
 from lasgd.library.core.rank_counters import IntervalCallback, RankRequestFlags
 from lasgd.library.core.replica_health import Health
@@ -216,8 +215,6 @@ class RankRuntime:
         self.counters.start_clock(time.perf_counter())
         for component in self.workers.components:
             component.start()
-        if not self.group.is_joining:
-            self.workers.min_ranks.set_members(self.group.members)
         self._error_at_start = sys.exception()
 
     def ensure_started(self) -> None:
@@ -353,7 +350,6 @@ class RankRuntime:
         self.duplicate_check.compare(members, latest)
         self._deliver_replica()
         self.loop.step_done()
-        self._wait_enough_ranks()
 
     def _deliver_replica(self) -> None:
         evaluation = self.run_state.evaluation
@@ -368,17 +364,6 @@ class RankRuntime:
         """Skips the evaluations that were due before this rank joined or resumed."""
         self._replicas_delivered = self.run_state.evaluation
         self.context.means.resume_from(self.run_state.evaluation)
-
-    def _wait_enough_ranks(self) -> None:
-        """Pauses training, but only if the user has asked for that with `wait_for_ranks`."""
-        if waited_s := self.workers.min_ranks.wait(self._is_pause_over):
-            self.counters.add_wait(waited_s)
-            self.counters.start_clock(time.perf_counter())
-
-    def _is_pause_over(self) -> bool:
-        self.poll_workers()
-        self.workers.sync.wait_synchronized()
-        return self.finished
 
     @torch.no_grad()
     def _reset_optimizers(self) -> None:
@@ -461,8 +446,10 @@ class RankRuntime:
 
     def leave(self) -> None:
         """Implements `Averaging.leave`. Signal-safe."""
-        message = "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
-        self.group.policy.require(MembershipPolicy.CONTINUE, message)
+        if not self.group.is_elastic:
+            raise ConfigurationError(
+                "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
+            )
         self.workers.sync.request_leave()
         self.workers.communicator.begin()
 

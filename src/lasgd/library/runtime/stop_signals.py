@@ -50,9 +50,7 @@ class StopSignalHandler(RuntimeComponent):
             signal.signal(signum, signal.SIG_DFL)
             signal.raise_signal(signum)
         self._signal = signum
-        if self._runtime.role.is_alone:
-            self._runtime.workers.min_ranks.stop_pausing()
-        else:  # the ranks of a node must end a pause together
+        if not self._runtime.role.is_alone:  # the ranks of a node must leave together
             self._runtime.leave()
 
     def _after_iteration(self) -> None:

@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 
 from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import detail_level
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.communication_controller import fewest_fragments
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.fragment_views import FragmentViews
@@ -36,12 +35,10 @@ from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.frozen_weights import FrozenWeightServer
 from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.library.runtime.membership.manager import MembershipManager
-from lasgd.library.runtime.membership.min_ranks import MinRanksGuard
 from lasgd.library.runtime.membership.trained_parameters import TrainedParameterMonitor
 from lasgd.library.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.library.runtime.monitoring.stats import TrainingStats, stats
-from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
@@ -64,12 +61,8 @@ class RankWorkers:
 
         Collective. `batch_sizes` has the samples per step of each initial member.
         """
-        config = plan.config
-        if config.wait_for_ranks and plan.group.world_size < config.min_ranks:
-            message = "wait_for_ranks: ranks can only join an elastic run"
-            plan.group.policy.require(MembershipPolicy.CONTINUE, message)
         self._plan = plan
-        self._has_peers = plan.group.policy.planned_world_size(plan.group.world_size) > 1
+        self._has_peers = plan.group.planned_world_size > 1
         self.optimizers = list(plan.optimizers)
         self.components: list[RuntimeComponent] = []
         """Everything that is started, finalized and closed with the run, in that order."""
@@ -78,9 +71,7 @@ class RankWorkers:
         self._drift_correction: DriftCorrection | None = None
 
         self.context = self._create_context(batch_sizes, tensors_in_use)
-        self.min_ranks = MinRanksGuard(config.min_ranks, config.wait_for_ranks, self.warn)
-        callbacks = LoopCallbacks(self.min_ranks.set_members, reset_optimizers)
-        self.sync = plan.role.create_sync(self.context, callbacks)
+        self.sync = plan.role.create_sync(self.context, reset_optimizers)
         self._unamplified = self.context.run_state.surveys.treatment.unamplified
         self._create_rounds()
         self._create_step_components()
@@ -124,7 +115,7 @@ class RankWorkers:
                 run_state,
                 replica.counters,
                 batch_sizes,
-                is_elastic=plan.group.policy.survives_lost_rank,
+                is_elastic=plan.group.is_elastic,
                 split=plan.role.batch_split,
                 has_begun=lambda: self.communicator.has_begun,
             )
@@ -195,7 +186,7 @@ class RankWorkers:
         self.components.append(self.communicator)
         self.components.append(blocking_rounds)
 
-        leave = self.sync.request_leave if group.policy.survives_lost_rank else None
+        leave = self.sync.request_leave if group.is_elastic else None
         self.components.append(ParentWatchdog(context.replica.counters, group.rank, leave))
         self.components.append(self.trained_parameters)
         if self.write_monitor.checks_steps and self._has_peers:
@@ -355,7 +346,6 @@ class RankWorkers:
         self.context.scalars.set_members(members)
         self.averager.set_members(members)
         self.context.peer_stats.set_members(members)
-        self.sync.record_members(members)
         if self._drift_correction is not None:
             self._drift_correction.set_members(members)
 
@@ -419,7 +409,7 @@ def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool)
         plan.layout,
         RankCounters(plan.batch_size, plan.group.rank),
         fragments,
-        keeps_mean=algorithm.supports_fragments or plan.group.policy.survives_lost_rank,
+        keeps_mean=algorithm.supports_fragments or plan.group.is_elastic,
         averages_on_host=on_host,
         sends_from_device=sends_from_device,
         hooks=hooks,

@@ -1,7 +1,4 @@
-"""Static and elastic runs use the same group and the same transport factory.
-
-Only the policy differs.
-"""
+"""Static and elastic runs use the same group and the same transport factory."""
 
 from __future__ import annotations
 
@@ -15,10 +12,10 @@ import torch
 import lasgd
 from helpers import LIMIT_S, small_model, until_finished
 from lasgd import AveragingConfig, ConfigurationError, PeerError, RankGroup
+from lasgd.library.common.errors import MalformedMessageError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from scripted_network import ScriptedNetwork
 
@@ -26,33 +23,41 @@ from scripted_network import ScriptedNetwork
 class ShrinkingRendezvous(StaticRendezvous):
     """Starts with two ranks, of which rank 1 is already lost, and continues with rank 0 alone."""
 
-    def __init__(self):
+    def __init__(self, is_elastic: bool = True):
         network = ScriptedNetwork(2, deliver_at_once=True)
         network.group(1).leave("out of memory")
         super().__init__(network.group(0))
         self.has_model = True
+        self.is_elastic = is_elastic
 
     def wait_next(self, has_failed):
         self.members = (0,)
         return ScriptedNetwork(1, deliver_at_once=True).group(0)
 
 
-def exchange_after_a_loss(policy: MembershipPolicy) -> list[bytes]:
-    group = RankGroup(ShrinkingRendezvous(), policy)
+def exchange_after_a_loss(is_elastic: bool) -> list[bytes]:
+    group = RankGroup(ShrinkingRendezvous(is_elastic))
     return group.wait_retrying(lambda: group.wait_exchange("topic", b"value", LIMIT_S), LIMIT_S)
 
 
-def test_the_policy_alone_decides_whether_a_lost_rank_ends_the_run():
-    assert exchange_after_a_loss(MembershipPolicy.CONTINUE) == [b"value"]
+def test_the_rendezvous_alone_decides_whether_a_lost_rank_ends_the_run():
+    assert exchange_after_a_loss(is_elastic=True) == [b"value"]
     with pytest.raises(PeerError, match="out of memory"):
-        exchange_after_a_loss(MembershipPolicy.ABORT)
+        exchange_after_a_loss(is_elastic=False)
 
 
 def test_a_rank_with_the_model_stops_repeating_an_exchange_that_the_others_have_completed():
-    group = RankGroup(ShrinkingRendezvous(), MembershipPolicy.CONTINUE)
+    group = RankGroup(ShrinkingRendezvous())
     exchange = Mock(side_effect=[PeerError("first"), PeerError("second"), None])
     with pytest.raises(PeerError, match="second"):
         group.wait_retrying(exchange, timeout_s=0.0)
+
+
+def test_an_elastic_run_does_not_repeat_an_exchange_whose_message_was_malformed():
+    group = RankGroup(ShrinkingRendezvous())
+    group.handle_failure(PeerError("lost"))
+    with pytest.raises(MalformedMessageError):
+        group.handle_failure(MalformedMessageError("malformed"))
 
 
 @pytest.mark.parametrize("elastic", [False, True])
@@ -68,16 +73,8 @@ def test_a_second_transport_needs_only_a_factory(elastic, monkeypatch):
         )
         with lasgd.attach(model, optimizer, samples=5, batch_size=1, config=config) as averaging:
             until_finished(0, model, averaging, optimizer)
-    assert averaging.runtime.group.policy is MembershipPolicy.select(elastic)
+    assert averaging.runtime.group.is_elastic is elastic
     assert network.collectives > averaging.stats().rounds > 0
-
-
-def test_a_static_run_refuses_to_wait_for_ranks_that_cannot_join():
-    model, config = small_model(), AveragingConfig(min_ranks=2, wait_for_ranks=True)
-    with pytest.raises(ConfigurationError, match="can only join an elastic run"):
-        lasgd.attach(
-            model, torch.optim.SGD(model.parameters()), samples=5, batch_size=1, config=config
-        )
 
 
 def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
@@ -90,7 +87,6 @@ def test_attach_has_at_most_thirteen_parameters_and_its_config_is_frozen():
     ("name", "value"),
     [
         ("lighthouse", "host"),
-        ("min_ranks", 0),
         ("ddp", "no"),
         ("transport", "nccl"),
         ("must_match", [1]),

@@ -21,7 +21,6 @@ from lasgd.library.communication.rendezvous.lighthouse_client import (
     RETAINED_GENERATIONS,
     LighthouseRendezvous,
 )
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport import gloo_transport
 from lasgd.library.communication.transport.failure_reports import call_with_timeout
@@ -33,9 +32,7 @@ from training_runs import wait_until
 def connect(
     address: str, secret: Secret, timeout_s: float, rank: int = -1, factory=GlooTransport
 ) -> RankGroup:
-    return RankGroup(
-        LighthouseRendezvous(address, secret, factory, rank), MembershipPolicy.CONTINUE, timeout_s
-    )
+    return RankGroup(LighthouseRendezvous(address, secret, factory, rank), timeout_s)
 
 
 @pytest.mark.timeout(60)

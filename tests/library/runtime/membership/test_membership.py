@@ -14,7 +14,6 @@ from torch import nn
 
 from lasgd.library.algorithms.common import final_average
 from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
@@ -83,7 +82,7 @@ class FakeGroup:
         self.hub, self.rank, self.is_joining = hub, rank, is_joining
         self.generation = "" if is_joining else "the first"
         self.has_failed = self.is_change_requested = self.is_complete = self.is_local = False
-        self.rendezvous, self.policy = self, MembershipPolicy.CONTINUE
+        self.rendezvous, self.is_elastic = self, True
         self.rounds = 0  # of this generation: like Gloo, the hub matches them by their order
 
     is_connected = property(lambda self: not self.has_failed)
@@ -91,7 +90,7 @@ class FakeGroup:
     world_size = property(lambda self: len(self.hub.members))
 
     def handle_failure(self, error: PeerError) -> None:
-        self.policy.on_lost_rank(error)
+        pass
 
     def wait_next_generation(self) -> None:
         self.hub.enter_next(self.rank)

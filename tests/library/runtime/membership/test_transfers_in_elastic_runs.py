@@ -65,7 +65,7 @@ class Rank(threading.Thread):
             optimizer = torch.optim.SGD(self.model.parameters(), lr=1e-4, momentum=0.9)
             secret, factory = Secret.from_environment(), self.config.transport_factory
             rendezvous = LighthouseRendezvous(self.config.lighthouse, secret, factory, self.number)
-            self.group = lasgd.RankGroup(rendezvous, self.config.policy, LIMIT_S)
+            self.group = lasgd.RankGroup(rendezvous, LIMIT_S)
             averaging = lasgd.attach(
                 self.model, optimizer, config=self.config, group=self.group, **self.options
             )

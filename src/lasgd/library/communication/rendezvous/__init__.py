@@ -6,7 +6,6 @@ an elastic run, a server called the *lighthouse* forms a new one whenever a rank
 Read the modules in this order:
 
     group                 `RankGroup`, which runs collectives on the current generation's transport
-    membership_policy     whether a lost rank ends the run
     base                  the `Rendezvous` interface, which supplies the transports
     lighthouse_client     the rank's side of an elastic run
     membership_service    the lighthouse's side

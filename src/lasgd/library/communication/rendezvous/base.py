@@ -17,6 +17,9 @@ class Rendezvous(ABC):
     with a single generation.
     """
 
+    is_elastic = False
+    """Whether further generations may follow the first."""
+
     def __init__(self, rank: int, members: Sequence[int]):
         self.rank = rank
         self.members = tuple(members)

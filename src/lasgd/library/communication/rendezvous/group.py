@@ -14,7 +14,6 @@ from lasgd.library.common.errors import MalformedMessageError, PeerError
 from lasgd.library.common.protocol import Count, decode_all, encode
 from lasgd.library.communication.network.messenger import LinkStatus
 from lasgd.library.communication.rendezvous.base import Rendezvous, StaticRendezvous
-from lasgd.library.communication.rendezvous.membership_policy import MembershipPolicy
 from lasgd.library.communication.transport.base import Rows, Segment, Transport, check_row
 
 T = TypeVar("T")
@@ -27,18 +26,19 @@ class RankGroup:
     """The ranks that average together. `lasgd.connect` returns one.
 
     A group passes through generations, each with fixed members and its own transport. A failed
-    collective raises PeerError and ends the generation, and the `policy` decides whether another
-    one follows. One thread uses the group at a time, and all members call its `wait_...` methods in
+    collective raises PeerError and ends the generation, and in an elastic run another one
+    follows. One thread uses the group at a time, and all members call its `wait_...` methods in
     the same order.
     """
 
-    def __init__(self, rendezvous: Rendezvous, policy: MembershipPolicy, timeout_s: float = 0.0):
+    def __init__(self, rendezvous: Rendezvous, timeout_s: float = 0.0):
         """Takes ownership of `rendezvous` and waits up to `timeout_s` for the initial members.
 
         Raises PeerError.
         """
         self.rendezvous = rendezvous
-        self.policy = policy
+        self.is_elastic = rendezvous.is_elastic
+        """Whether ranks may join, and the run continues after losing one."""
         self.progress_s = 0.0
         """The `time.perf_counter()` when a transfer of weights or checkpoints has last advanced.
         """
@@ -63,7 +63,7 @@ class RankGroup:
 
         For a subgroup, `members` lists its global ranks.
         """
-        return cls(StaticRendezvous(transport, members), MembershipPolicy.ABORT)
+        return cls(StaticRendezvous(transport, members))
 
     @property
     def rank(self) -> int:
@@ -82,6 +82,13 @@ class RankGroup:
     def world_size(self) -> int:
         """The number of current members."""
         return len(self.members)
+
+    @property
+    def planned_world_size(self) -> int:
+        """The world size to choose hyperparameters for, which is at least 2 if ranks can join."""
+        if self.is_elastic:
+            return max(self.world_size, 2)
+        return self.world_size
 
     @property
     def is_joining(self) -> bool:
@@ -144,8 +151,8 @@ class RankGroup:
         Raises PeerError if the run cannot continue.
         """
         has_failed = self._failure is not None
-        if has_failed:
-            self.policy.on_lost_rank(PeerError(self._failure))
+        if has_failed and not self.is_elastic:
+            raise PeerError(self._failure)
         self._disconnect()
         self._begin_generation(self.rendezvous.wait_next(has_failed))
 
@@ -155,11 +162,13 @@ class RankGroup:
         An elastic run expels the sender of a malformed message. A rank that does not have the model
         yet must not expel those that do, so it gives up itself.
         """
-        is_attributed = isinstance(error, MalformedMessageError) and bool(error.culprits)
-        may_expel = self.policy.survives_lost_rank and self.rendezvous.has_model
-        if not (is_attributed and may_expel) or self.rank in error.culprits:
-            self.policy.on_lost_rank(error)
+        if not self.is_elastic:
+            raise error
+        if not isinstance(error, MalformedMessageError):
             return
+        # While its sender is a member, another attempt would fail in the same way.
+        if not (error.culprits and self.rendezvous.has_model) or self.rank in error.culprits:
+            raise error
         logging.getLogger("lasgd").warning(f"rank {self.rank}: {error}. That rank is expelled")
         self.rendezvous.expel(error.culprits[0])
         self.abort()
@@ -167,7 +176,7 @@ class RankGroup:
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls the collective function `step`.
 
-        If a rank is lost, raises PeerError or retries, as the policy says.
+        If a rank is lost, an elastic run retries, and any other raises PeerError.
 
         Use it before training or after its end. Retries stop after `timeout_s` without a transfer
         of data, because ranks on which `step` has succeeded do not repeat it. If the other ranks

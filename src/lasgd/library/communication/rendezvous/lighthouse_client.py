@@ -84,6 +84,8 @@ class LighthouseRendezvous(Rendezvous):
     group is blocked in a collective.
     """
 
+    is_elastic = True
+
     def __init__(
         self,
         address: str,

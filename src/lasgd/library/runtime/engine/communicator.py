@@ -172,7 +172,7 @@ class Communicator(BackgroundComponent):
         self._seen_checkpoint = self._run_state.checkpoint
         if not is_newly_due or self._run_state.wire != "sparse":
             return
-        if not self._context.group.policy.shards_checkpoints:  # one rank saves for all
+        if self._context.group.is_elastic:  # one rank saves for all
             return
 
         counters = self._context.replica.counters

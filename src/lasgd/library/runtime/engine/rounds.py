@@ -7,7 +7,6 @@ in it, the `RoundExecutor` adds the status header and the timeout, and the `Aver
 from __future__ import annotations
 
 import time
-from collections.abc import Hashable
 from functools import partial
 
 from torch import Tensor
@@ -22,7 +21,6 @@ from lasgd.library.core.algorithm_requests import (
 )
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import RoundReport, check_header
-from lasgd.library.core.timeouts import AdaptiveTimeout
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.round_cost import RoundCost
@@ -39,7 +37,6 @@ class RoundExecutor:
         self._context = context
         self._averager = averager
         self._membership = membership
-        self._timeout = AdaptiveTimeout(context.timeout_s)
         self._due_s: float | None = None  # None if the next round has not been scheduled
         # The next header reports these two about the previous round, to let the ranks measure the
         # link. A fragment count of 0 means that the duration does not describe it.
@@ -84,19 +81,15 @@ class RoundExecutor:
         header = self._own_header(sent)
 
         begin_s = time.perf_counter()
-        kind = self._kind_of(request)
-        timeout_s = self._timeout_s(kind)
+        timeout_s = context.timeout_s
+        if self.arrived_s is None:
+            # The first round also waits for the slowest rank to begin training.
+            timeout_s = context.config.start_timeout_s
         context.peer_stats.begin_round(timeout_s)
-        try:
-            # This sums the header in place, which fills in the rows of the other ranks.
-            mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
-        except PeerError:
-            # The estimate may have been too short, and the next members may have other links.
-            self._timeout.reset()
-            raise
+        # This sums the header in place, which fills in the rows of the other ranks.
+        mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
 
         check_header(header.numpy(), context.run_state.members)
-        self._timeout.record(kind, arrived_s - begin_s)
         self._warnings.check()
         context.peer_stats.update(header)
         context.scalars.update(context.run_state.members, context.peer_stats.latest)
@@ -136,25 +129,6 @@ class RoundExecutor:
             self._round_fragments,
             report,
         )
-
-    def _kind_of(self, request: AllReduceMean) -> Hashable:
-        """Returns a key that is equal for rounds that should take about equally long."""
-        replica = self._context.replica
-        return (
-            replica.layout.size,
-            len(replica.fragments),
-            self._context.run_state.codec,
-            request.exact,
-            request.sent.purpose,
-        )
-
-    def _timeout_s(self, kind: Hashable) -> float:
-        context = self._context
-        configured_s = context.timeout_s
-        if self.arrived_s is None:
-            # The first round also waits for the slowest rank to begin training.
-            configured_s = context.config.start_timeout_s
-        return context.group.policy.round_timeout_s(configured_s, self._timeout.limit_s(kind))
 
     def _collect_mean(self, request: AllReduceMean, mean: AllReduceResult) -> None:
         is_ordinary = request.sent.purpose is RoundPurpose.ORDINARY and not request.exact

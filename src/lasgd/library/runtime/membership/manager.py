@@ -108,7 +108,7 @@ class MembershipManager:
             group: The connections to the other members.
             replica: This rank's model.
             run_state: The progress and schedule that all ranks share.
-            timeout_s: The timeout for agreeing on unfrozen parameters, in a static run.
+            timeout_s: The timeout for agreeing on unfrozen parameters.
             mean_transfer: Keeps rounds compressed while a rank catches up. None in an fp32 run.
             on_members: Called with the new members after each change, before the next round.
             on_layout: Called with the new layout after the averaged parameters have changed.
@@ -383,17 +383,14 @@ class MembershipManager:
         self._is_broadcast_due = False
         if self._buffers is None or not self._group.is_connected:
             return
-        policy = self._group.policy
-        timeout_s = policy.round_timeout_s(self._timeout_s, EXCHANGE_TIMEOUT_S)
         try:
-            self._buffers.wait_broadcast(timeout_s)
+            self._buffers.wait_broadcast(self._timeout_s)
         except PeerError as error:
             self._group.handle_failure(error)
 
     def _wait_extended(self) -> None:
         """Adds the parameters that any rank has unfrozen to the layout. Collective."""
         layout = self._replica.layout
-        policy = self._group.policy
         own_votes = []
         for name in layout.frozen:
             is_unfrozen = name in self._unfrozen
@@ -401,9 +398,8 @@ class MembershipManager:
             own_votes.append([is_unfrozen, is_optimized])
         votes = torch.tensor(own_votes, dtype=torch.float64)
 
-        timeout_s = policy.round_timeout_s(self._timeout_s, EXCHANGE_TIMEOUT_S)
         try:
-            self._group.wait_all_reduce(votes.view(-1), torch.empty(0), timeout_s)
+            self._group.wait_all_reduce(votes.view(-1), torch.empty(0), self._timeout_s)
         except PeerError as error:
             self._group.handle_failure(error)
             return  # the membership change that follows gives all members the same layout
@@ -428,7 +424,7 @@ class MembershipManager:
 
     def wait_final_confirmed(self, run_round: RoundFunction) -> None:
         """Waits until every member has the complete final average, and resends what some lack."""
-        if self._group.policy.survives_lost_rank:
+        if self._group.is_elastic:
             self._final_rounds.wait_confirmed(run_round, EXCHANGE_TIMEOUT_S)
         # The lowest member is the final leader, but has to claim that. A rank that has missed the
         # confirmation may repeat it without the others, and be the lowest member too.

@@ -173,7 +173,7 @@ class MeanTransfer:
 
     def remember(self, begin: int, elements: int, codes: Tensor) -> None:
         """Keeps the gathered `codes` of the current sparse round, for ranks that may miss it."""
-        if not self._group.policy.survives_lost_rank:
+        if not self._group.is_elastic:
             return
         prefix = _UPDATE.pack(begin, elements, self._run_state.round_format.controller.index_bits)
         number = self._run_state.round + 1  # the run state has not counted this round yet

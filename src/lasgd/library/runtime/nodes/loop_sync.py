@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
 
 from torch import Tensor, nn
 
@@ -15,14 +14,6 @@ from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 
 
-@dataclass(frozen=True)
-class LoopCallbacks:
-    """What the ranks of a node must do at the same optimizer step, to keep their weights equal."""
-
-    set_members: Callable[[Sequence[int]], None]
-    reset_optimizers: Callable[[], None]
-
-
 class LoopSync(RuntimeComponent):
     """The synchronization of a lone rank, on which everything takes effect at once.
 
@@ -30,13 +21,13 @@ class LoopSync(RuntimeComponent):
     There, every `wait_...` method is collective over the node.
     """
 
-    def __init__(self, context: RankContext, callbacks: LoopCallbacks):
+    def __init__(self, context: RankContext, reset_optimizers: Callable[[], None]):
         self.loop_state = context.run_state
         """The progress of the run as the training loop sees it, equal on all ranks of a node."""
         self.node_health = NodeHealth.NONE
         """The combined health of the ranks, if each averages its own shard of one model."""
         self._context = context
-        self._callbacks = callbacks
+        self._reset_optimizers = reset_optimizers
 
     def local_scaling(self) -> LocalScaling:
         """Returns what the hyperparameters of this rank's next local step depend on."""
@@ -51,11 +42,7 @@ class LoopSync(RuntimeComponent):
 
     def record_recovery(self) -> None:
         """Learns that the model has been reset to the mean of the other ranks."""
-        self._callbacks.reset_optimizers()
-
-    def record_members(self, members: Sequence[int]) -> None:
-        """Learns of a membership change. The communicator calls it."""
-        self._callbacks.set_members(members)
+        self._reset_optimizers()
 
     def request_leave(self) -> None:
         """Makes this rank leave the run. Signal-safe."""

@@ -10,7 +10,6 @@ from torch import Tensor, nn
 
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.rendezvous.base import StaticRendezvous
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.torchrun import single_rank_rendezvous
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
@@ -19,7 +18,7 @@ from lasgd.library.core.flat_layout import FlatLayout, local_names, local_tensor
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.runtime.data.shared_data import BatchSplit
 from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks, LoopSync
+from lasgd.library.runtime.nodes.loop_sync import LoopSync
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 from lasgd.library.runtime.nodes.node_sync import FollowerSync, ShardSync, WholeModelSync
 from lasgd.library.runtime.nodes.node_weights import NodeWeights
@@ -106,9 +105,9 @@ class ShardRank(NodeRank):
         """Returns the group of the ranks that hold the same shard."""
         return self.node.wait_static_group(config)
 
-    def create_sync(self, context: RankContext, callbacks: LoopCallbacks) -> LoopSync:
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the synchronization of a node in which no weights move between ranks."""
-        return ShardSync(context, callbacks, self.node)
+        return ShardSync(context, reset_optimizers, self.node)
 
     def lower_ranks(self, group: RankGroup, members: Sequence[int]) -> Sequence[int]:
         """Returns all lower ranks. It knows only its own column, but a static run loses none."""
@@ -151,9 +150,9 @@ class NodeLeader(WholeModelRank):
             raise
         return group
 
-    def create_sync(self, context: RankContext, callbacks: LoopCallbacks) -> LoopSync:
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the synchronization that distributes corrections to the followers."""
-        return WholeModelSync(context, callbacks, self.node, self.weights)
+        return WholeModelSync(context, reset_optimizers, self.node, self.weights)
 
 
 class NodeFollower(WholeModelRank):
@@ -173,7 +172,8 @@ class NodeFollower(WholeModelRank):
         leader, *_ = self.node.wait_ranks_assigned(config, lambda proposed: None)
         store = single_rank_rendezvous().store
         unconnected = GlooTransport(store, 0, 1, config.start_timeout_s)
-        group = RankGroup(StaticRendezvous(unconnected, [leader]), config.policy)
+        group = RankGroup.from_transport(unconnected, [leader])
+        group.is_elastic = self._is_elastic
         self.wait_members(group)
         return group
 
@@ -182,9 +182,9 @@ class NodeFollower(WholeModelRank):
         members, is_joining = self.node.wait_first("members", None)
         group.rendezvous.mirror_leader(members, is_joining)
 
-    def create_sync(self, context: RankContext, callbacks: LoopCallbacks) -> LoopSync:
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the synchronization that receives corrections from the leader."""
-        return FollowerSync(context, callbacks, self.node, self.weights)
+        return FollowerSync(context, reset_optimizers, self.node, self.weights)
 
     def lower_ranks(self, group: RankGroup, members: Sequence[int]) -> Sequence[int]:
         """Returns the node's leader, which lives as long as this rank does."""

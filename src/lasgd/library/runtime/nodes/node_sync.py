@@ -31,7 +31,7 @@ from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import NodeHealth
 from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks, LoopSync
+from lasgd.library.runtime.nodes.loop_sync import LoopSync
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 from lasgd.library.runtime.nodes.node_weights import NodeWeights, wait_broadcast
 
@@ -81,8 +81,10 @@ class NodeSyncIntervalTuner:
 class NodeSync(LoopSync):
     """The status exchange of a node. Subclasses move the weights. Runs on the training thread."""
 
-    def __init__(self, context: RankContext, callbacks: LoopCallbacks, node: MultiGpuNode):
-        super().__init__(context, callbacks)
+    def __init__(
+        self, context: RankContext, reset_optimizers: Callable[[], None], node: MultiGpuNode
+    ):
+        super().__init__(context, reset_optimizers)
         # The communicator changes the run state at any time, so the loop sees a copy.
         self.loop_state = copy.deepcopy(context.run_state)
         self._node = node
@@ -112,9 +114,6 @@ class NodeSync(LoopSync):
     def record_recovery(self) -> None:
         """Makes all ranks reset their optimizers at the next exchange."""
         self._has_recovered = True
-
-    def record_members(self, members: Sequence[int]) -> None:
-        """Does nothing, because the next exchange announces the members."""
 
     def request_leave(self) -> None:
         """Makes the whole node leave at the next exchange. Signal-safe."""
@@ -173,13 +172,12 @@ class NodeSync(LoopSync):
 
         self._scaling = LocalScaling(*statuses[0]["scaling"])
         self.loop_state.load_state_dict(statuses[0]["run"])
-        self._callbacks.set_members(self.loop_state.members)
         for status in statuses:
             for flag in RankRequestFlags(status["requests"]):
                 counters.request(flag)
         self._wait_applied(statuses)
         if any(status["has_recovered"] for status in statuses):
-            self._callbacks.reset_optimizers()
+            self._reset_optimizers()
         return max(status["steps"] for status in statuses)
 
     def _status(self) -> Status:
@@ -239,8 +237,10 @@ class NodeSync(LoopSync):
 class ShardSync(NodeSync):
     """Synchronizes ranks that average their own shards, and so must recover together."""
 
-    def __init__(self, context: RankContext, callbacks: LoopCallbacks, node: MultiGpuNode):
-        super().__init__(context, callbacks, node)
+    def __init__(
+        self, context: RankContext, reset_optimizers: Callable[[], None], node: MultiGpuNode
+    ):
+        super().__init__(context, reset_optimizers, node)
         self.node_health = NodeHealth.HEALTHY
 
     def _wait_applied(self, statuses: Sequence[Status]) -> None:
@@ -262,11 +262,11 @@ class WholeModelSync(NodeSync):
     def __init__(
         self,
         context: RankContext,
-        callbacks: LoopCallbacks,
+        reset_optimizers: Callable[[], None],
         node: MultiGpuNode,
         weights: NodeWeights,
     ):
-        super().__init__(context, callbacks, node)
+        super().__init__(context, reset_optimizers, node)
         self._weights = weights
         self._has_stepped = False
 
@@ -335,11 +335,11 @@ class FollowerSync(WholeModelSync):
     def __init__(
         self,
         context: RankContext,
-        callbacks: LoopCallbacks,
+        reset_optimizers: Callable[[], None],
         node: MultiGpuNode,
         weights: NodeWeights,
     ):
-        super().__init__(context, callbacks, node, weights)
+        super().__init__(context, reset_optimizers, node, weights)
         # No communicator changes the run state of a follower, so the exchange updates it directly.
         self.loop_state = context.run_state
 

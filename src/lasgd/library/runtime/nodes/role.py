@@ -14,7 +14,7 @@ from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.runtime.data.shared_data import BatchSplit
 from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.nodes.loop_sync import LoopCallbacks, LoopSync
+from lasgd.library.runtime.nodes.loop_sync import LoopSync
 
 
 class Role:
@@ -69,9 +69,9 @@ class Role:
         """Returns into how many fragments the model can be cut, counting up to MIN_FRAGMENTS."""
         return len(layout.cut(MIN_FRAGMENTS))
 
-    def create_sync(self, context: RankContext, callbacks: LoopCallbacks) -> LoopSync:
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the object that synchronizes the training loop with the results of rounds."""
-        return LoopSync(context, callbacks)
+        return LoopSync(context, reset_optimizers)
 
     # During the run
 
