@@ -86,7 +86,7 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
                 (tmp_path / "fast").touch()
                 assert second.wait() == 0, second.err
         assert lighthouse.wait(20) == 0
-        assert "2 ranks: 0, 1" in lighthouse.out
+        assert "training with ranks 0, 1, on" in lighthouse.out
     assert "left the run" in str(read_run(tmp_path / "first").error)
     log = (tmp_path / "first" / "logs" / "rank-0.log").read_text()
     assert "1 of at least 2 ranks take part: the run continues" in log, "from the beginning"

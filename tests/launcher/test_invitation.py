@@ -20,7 +20,6 @@ import pytest
 
 from lasgd.commands.app import main
 from lasgd.commands.run import build_parser
-from lasgd.launcher.helper_registry import HelperRegistry
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
 from lasgd.library.common.errors import ConfigurationError, PeerError
@@ -201,9 +200,9 @@ def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has
     monkeypatch.setattr(
         "lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999
     )
-    monkeypatch.setattr("lasgd.launcher.helper_registry.PROTOCOL_VERSION", 999)
+    monkeypatch.setattr("lasgd.launcher.machine_registry.PROTOCOL_VERSION", 999)
     options_of_host = LighthouseOptions(host="127.0.0.1", port=0)
-    with Lighthouse(options_of_host, "", services=[HelperRegistry("first", 1)]) as lighthouse:
+    with Lighthouse(options_of_host, "", helper_startup_s=1) as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
         assert "has version 999 of the lasgd protocol, but this machine has" in refusal(
             capsys, "run", *options, "train.py"

@@ -6,18 +6,20 @@ import json
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from lasgd.launcher.machine_registry import (
     CLOSED_TIMEOUT_S,
-    MAX_REPORT_INTERVAL_S,
+    OUTAGE_TIMEOUT_S,
     SILENT_TIMEOUT_S,
     MachineRegistry,
     MachineReport,
     RunStatus,
 )
-from lasgd.library.common.errors import MalformedMessageError
 from lasgd.library.communication.network.authentication import DEAD_CONNECTION_S
+from lasgd.library.communication.network.key_value_service import RequestRejected
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
 
 
 class Run:
@@ -32,23 +34,25 @@ class Run:
             has_started=has_started, has_ended=False, exited=frozenset(), present=()
         )
         self.membership.report_exited = lambda ranks: vars(self.membership).update(exited=ranks)
-        self.registry = MachineRegistry(self.membership, machines, lambda: self.now_s)
-        self.registry.set_host(host * 16)
+        self.registry = MachineRegistry(self.membership, machines, now_s=lambda: self.now_s)
+        self.registry.host_connection = host * 16
         self.report("a")
         self.report("b")
 
     def request(self, operation: str, argument: bytes) -> bytes:
         replies: list[bytes] = []
         self.registry.handle_request(operation, [argument], replies.extend)
-        return replies[0]
+        return b"".join(replies)
 
     def report(
         self, name: str, state: Any = "running", code: int | None = None, leader: int | None = None
     ):
         self.now_s += 0.01
         failure = f"{name} has no bananas" if state == "failed" else ""
-        report = MachineReport(name * 16, state, {"abcd".index(name): code}, failure, leader)
-        return RunStatus.decode(self.request("machine", report.encode()))
+        exit_codes = [("abcd".index(name), code)]
+        report = MachineReport(name * 16, name, "", state, failure, exit_codes, leader)
+        reply = self.request("machine", msgspec.json.encode(report))
+        return msgspec.json.decode(reply, type=RunStatus)
 
     def disconnect(self, name: str) -> None:
         self.now_s += 0.01
@@ -64,7 +68,7 @@ class Run:
 def test_a_machine_that_fails_before_the_start_ends_those_that_would_wait_for_it(failing, waiting):
     run = Run(has_started=False)
     run.report(failing, "failed", 1)
-    failure = run.report(waiting).failure
+    failure = run.report(waiting).summary
     assert (
         failure == f"the run cannot start, because a machine has failed: {failing} has no bananas"
     )
@@ -74,26 +78,26 @@ def test_a_machine_that_arrives_after_the_failure_is_ended_too():
     run = Run(machines=3, has_started=False)
     run.report("a", "failed", 1)
     run.report("b", "left", -15)
-    assert "cannot start" in run.report("c").failure
+    assert "cannot start" in run.report("c").summary
 
 
 def test_the_run_starts_without_a_failed_machine_if_enough_others_are_there():
     run = Run(has_started=False)
     run.report("c")
-    assert not run.report("b", "failed", 1).is_decided
+    assert run.report("b", "failed", 1).exit_code is None
 
 
 def test_the_start_keeps_waiting_for_a_machine_that_was_killed():
     run = Run(has_started=False)
     run.disconnect("b")
-    assert not run.wait(2 * CLOSED_TIMEOUT_S).is_decided
+    assert run.wait(2 * CLOSED_TIMEOUT_S).exit_code is None
 
 
 def test_a_lighthouse_without_ranks_of_its_own_serves_another_attempt():
     run = Run(has_started=False, host="")
     run.report("a", "failed", 1)
     run.report("b", "failed", 1)
-    assert not run.report("c").is_decided
+    assert run.report("c").exit_code is None
 
 
 def test_the_lighthouse_is_not_needed_once_all_machines_have_failed_and_disconnected():
@@ -102,12 +106,12 @@ def test_the_lighthouse_is_not_needed_once_all_machines_have_failed_and_disconne
     assert run.registry.is_needed
     run.report("b", "failed", 1)
     run.disconnect("b")
-    assert not run.registry.is_needed and run.registry.status.failure
+    assert not run.registry.is_needed and run.registry.status.summary
     assert run.membership.exited == {0, 1}
 
 
 @pytest.mark.parametrize(
-    ("is_killed", "timeout_s"), [(True, CLOSED_TIMEOUT_S), (False, SILENT_TIMEOUT_S)]
+    ("is_killed", "timeout_s"), [(True, CLOSED_TIMEOUT_S), (False, OUTAGE_TIMEOUT_S)]
 )
 def test_the_run_fails_with_its_last_machine_in_seconds_if_that_is_killed_and_later_if_silent(
     is_killed, timeout_s
@@ -116,8 +120,8 @@ def test_the_run_fails_with_its_last_machine_in_seconds_if_that_is_killed_and_la
     run.report("a", "left", 0)
     if is_killed:
         run.disconnect("b")
-    assert not run.wait(timeout_s - 1).is_decided
-    assert "its command was killed or has lost its connection" in run.wait(2).failure
+    assert run.wait(timeout_s - 1).exit_code is None
+    assert "its command was killed or has lost its connection" in run.wait(2).summary
     assert not run.registry.is_needed and run.membership.exited == {0, 1}
 
 
@@ -126,7 +130,7 @@ def test_a_connection_that_times_out_during_an_outage_is_not_taken_for_a_killed_
     run.report("a", "left", 0)
     run.wait(DEAD_CONNECTION_S)
     run.disconnect("b")
-    assert not run.wait(2 * CLOSED_TIMEOUT_S).is_decided
+    assert run.wait(2 * CLOSED_TIMEOUT_S).exit_code is None
 
 
 def test_a_machine_whose_rank_still_trains_has_not_been_killed():
@@ -134,7 +138,7 @@ def test_a_machine_whose_rank_still_trains_has_not_been_killed():
     run.membership.present = (1,)
     run.disconnect("b")
     run.wait(2 * CLOSED_TIMEOUT_S)
-    assert [report.state for report in run.registry.others] == ["running"]
+    assert run.report("a", "left", 0).exit_code is None and run.membership.exited == {0}
 
 
 def test_a_machine_that_reconnects_is_running_again():
@@ -142,23 +146,25 @@ def test_a_machine_that_reconnects_is_running_again():
     run.disconnect("b")
     run.wait(2 * CLOSED_TIMEOUT_S)
     run.report("b")
-    assert not run.report("a", "left", 0).is_decided and run.membership.exited == {0}
+    assert run.report("a", "left", 0).exit_code is None and run.membership.exited == {0}
 
 
 def test_a_run_that_its_last_machine_has_left_has_not_failed():
     run = Run()
     run.report("b", "failed", 1)
     status = run.report("a", "left", 0)
-    assert (status.is_decided, status.failure) == (True, "")
+    assert (status.exit_code, status.summary) == (0, "")
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, b"succeeded"), (1, b"failed"), (-9, b"failed")])
 def test_a_finished_run_succeeds_only_with_the_script_of_its_leader(code, state):
     run = Run()
-    assert not run.report("b", "finished", 0, leader=0).is_decided
+    assert run.report("b", "finished", 0, leader=0).exit_code is None
     assert run.request("script_state", b"0") == b"running"
     status = run.report("a", "running", code)
-    assert status.is_decided and ("the leader, rank 0" in status.failure) == (code != 0)
+    assert status.exit_code == (code != 0) and ("the leader, rank 0" in status.summary) == (
+        code != 0
+    )
     assert run.request("script_state", b"0") == state
 
 
@@ -166,33 +172,116 @@ def test_a_finished_run_fails_if_the_machine_of_its_leader_is_lost():
     run = Run()
     run.report("a", "finished", 0, leader=1)
     run.disconnect("b")
-    assert "the leader, rank 1" in run.wait(2 * CLOSED_TIMEOUT_S).failure
+    assert "the leader, rank 1" in run.wait(2 * CLOSED_TIMEOUT_S).summary
 
 
 def test_a_leader_that_another_launcher_has_started_is_not_waited_for():
     status = Run().report("a", "finished", 0, leader=7)
-    assert (status.is_decided, status.failure) == (True, "")
+    assert (status.exit_code, status.summary) == (0, "")
 
 
 def test_a_machine_that_hangs_after_the_end_keeps_the_lighthouse_only_briefly():
     run = Run()
     run.report("a", "finished", 0, leader=0)
     assert run.registry.is_needed
-    run.wait(MAX_REPORT_INTERVAL_S + 1)
+    run.wait(SILENT_TIMEOUT_S + 1)
     assert not run.registry.is_needed
 
 
-@pytest.mark.parametrize(
-    "message",
-    [MachineReport("a" * 16, "failed", {0: 1, 2: None}, "why", 3), RunStatus(failure="why")],
-)
-def test_a_message_with_any_wrong_field_is_rejected(message):
-    assert message.decode(message.encode()) == message
-    fields = json.loads(message.encode())
-    payloads = [b"", b"\xff", b"{}", b"[" * 100_000, json.dumps(fields[1:]).encode()]
-    for index in range(len(fields)):
-        for wrong in (1.5, {}, [[]], ["x"], "x" * 5000):
-            payloads.append(json.dumps([*fields[:index], wrong, *fields[index + 1 :]]).encode())
-    for payload in payloads:
-        with pytest.raises(MalformedMessageError):
-            message.decode(payload)
+def test_a_report_that_was_overtaken_by_a_later_one_changes_nothing():
+    run = Run()
+    run.report("a", "left", 0)
+    for state, version in [("finished", 2), ("running", 1)]:
+        report = MachineReport("b" * 16, state=state, version=version)
+        run.request("machine", msgspec.json.encode(report))
+    assert run.registry.status.exit_code == 0
+
+
+def test_the_first_machine_names_another_one_that_has_failed():
+    run = Run()
+    run.report("b", "failed", 1)
+    events = [run.registry.events.get() for _ in range(run.registry.events.qsize())]
+    assert events == ["b has joined", "b has left, because b has no bananas"]
+    assert run.registry.names[1] == "b"
+
+
+@pytest.mark.parametrize("field", MachineReport.__struct_fields__)
+def test_a_report_with_any_wrong_field_is_rejected(field):
+    for wrong in (1.5, {}, [[]], ["x"], "x" * 5000):
+        with pytest.raises(RequestRejected):
+            Run().request("machine", json.dumps({"connection": "a" * 16, field: wrong}).encode())
+
+
+class Server:
+    """The registry of an unchanged program on a machine called "pc", with a virtual clock."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.registry = MachineRegistry(MembershipService(1), 1, 100, lambda: self.now_s)
+        self.registry.status = msgspec.structs.replace(self.registry.status, main="pc")
+
+    def report(self, number: int, host: str = "pc", place: str = "", **fields) -> list[RunStatus]:
+        """Returns a list that receives the reply."""
+        replies = []
+        phase = self.registry.status.phase
+        report = MachineReport(f"{number:016x}", host, place, known_phase=phase, **fields)
+        payload = msgspec.json.encode(report)
+        self.registry.handle_request(
+            "machine",
+            [payload],
+            lambda r: replies.append(msgspec.json.decode(r[0], type=RunStatus)),
+        )
+        return replies
+
+    def events_at(self, now_s: float) -> list[str]:
+        self.now_s = now_s
+        self.registry.tick(now_s)
+        return [self.registry.events.get() for _ in range(self.registry.events.qsize())]
+
+    def late(self) -> list[str]:
+        replies = []
+        self.registry.handle_request("helpers", [b""], replies.extend)
+        return [name for name, is_awaited in json.loads(replies[0]).items() if not is_awaited]
+
+
+def test_names_are_unique_and_a_command_that_is_repeated_keeps_its_name():
+    server = Server()
+    server.report(1, place="a")
+    server.report(2, "laptop")
+    server.report(1, state="left", reason="it has failed")
+    server.report(3, place="b")
+    server.report(4, place="a")
+    assert server.events_at(0) == [
+        "pc-2 has joined",
+        "laptop has joined",
+        "pc-2 has left, because it has failed",
+        "pc-3 has joined",
+        "pc-2 has joined",
+    ]
+
+
+def test_a_silent_machine_leaves_and_returns_and_a_slow_one_is_not_awaited_for_ever():
+    server = Server()
+    server.report(1, "laptop")
+    assert server.events_at(19) == ["laptop has joined"] and not server.late()
+    assert server.events_at(21) == ["laptop has left, because it has not answered for 20 s"]
+    assert server.late() == ["laptop"]
+    server.report(1, "laptop")
+    assert server.events_at(22) == ["laptop is back"] and not server.late()
+    server.now_s = 101
+    server.report(1, "laptop")
+    assert server.late() == ["laptop"]
+
+
+def test_the_end_is_told_at_once_and_machines_that_then_leave_are_no_news():
+    server = Server()
+    replies = server.report(1)
+    server.events_at(1)
+    assert not replies
+    server.registry.end(3, "")
+    server.events_at(1)
+    assert replies[0].exit_code == 3
+    server.report(1, state="left", reason="the run has ended")
+    assert server.registry.is_needed
+    server.registry.handle_request("disconnected", [b"%016x" % 1], lambda _: None)
+    assert server.events_at(1) == [] and not server.registry.is_needed

@@ -6,7 +6,8 @@ import time
 from typing import Annotated
 
 from lasgd.commands.option_groups import FLATTEN
-from lasgd.launcher.lighthouse import POLL_INTERVAL_S, Lighthouse, LighthouseOptions
+from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
+from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import raise_on_sigint
@@ -33,14 +34,13 @@ def lighthouse(
         Lighthouse(options or LighthouseOptions(), command, ranks=ranks) as server,
     ):
         try:
-            while (
-                not server.service.has_ended or server.service.present or server.machines.is_needed
-            ):
+            while not server.service.has_ended or server.is_needed:
                 server.report()
                 time.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
             return 0
-    if failure := server.machines.status.failure:
-        raise LasgdError(failure)
+    status = server.machines.status
+    if status.exit_code:
+        raise LasgdError(status.summary)
     print_line("the run has ended")
     return 0

@@ -18,11 +18,11 @@ from typing import NoReturn
 
 from lasgd.launcher.gpus import visible_gpus
 from lasgd.launcher.helper_machine import DEFAULT_WAIT_S, HelperMachine
-from lasgd.launcher.helper_registry import HelperRegistry
 from lasgd.launcher.instrumentation.settings import MAX_WAIT_S, STARTUP_S, ProgramSettings
 from lasgd.launcher.invitation import INVITATION, PROMPT, Invitation
 from lasgd.launcher.lighthouse import ANNOUNCE_AFTER_S, Lighthouse, LighthouseOptions
 from lasgd.launcher.local_ranks import RankLauncher
+from lasgd.launcher.machine_link import MachineLink
 from lasgd.launcher.main_machine import run_main_program
 from lasgd.launcher.processes import notices
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
@@ -32,7 +32,6 @@ from lasgd.launcher.program_processes import ProgramProcesses
 from lasgd.library.common.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.library.common.protocol import MAX_SECONDS
 from lasgd.library.common.rank_state_file import QUIET
-from lasgd.library.system.host import host_name
 from lasgd.library.system.terminal import portable_path, quote_command
 
 HELP = (
@@ -230,19 +229,21 @@ def _run_unchanged(
         allows_differences=options.allow_differences,
     )
     if invitation is not None:
-        machine = stack.enter_context(closing(HelperMachine(invitation, options.wait)))
+        link = stack.enter_context(closing(MachineLink(invitation, calls_attach=False)))
+        machine = HelperMachine(link, options.wait)
         _set_variable(stack, notices.LOG_VARIABLE, str(notices.start_log()))
         processes = ProgramProcesses(command, devices, invitation.secret, folder)
         return machine.run(processes, replace(settings, lighthouse=invitation.address))
 
     # A shortened program that begins without its helpers loses training, not only time.
-    registry = HelperRegistry(host_name(), MAX_WAIT_S if options.shortened else STARTUP_S)
-    lighthouse = stack.enter_context(_start_lighthouse(options, command.words, registry))
+    startup_s = MAX_WAIT_S if options.shortened else STARTUP_S
+    lighthouse = stack.enter_context(_start_lighthouse(options, command.words, startup_s))
     _set_variable(stack, notices.LOG_VARIABLE, str(notices.start_log()))
     address, secret, *_ = lighthouse.local
-    settings = replace(settings, lighthouse=address, seed=registry.seed, machine=registry.name)
+    status = lighthouse.machines.status
+    settings = replace(settings, lighthouse=address, seed=status.seed or 0, machine=status.main)
     processes = ProgramProcesses(command, devices, secret, folder)
-    exit_code = run_main_program(processes, settings, registry)
+    exit_code = run_main_program(processes, settings, lighthouse.machines)
     if exit_code == 0:
         lighthouse.retire_invitation()
     return exit_code
@@ -290,7 +291,7 @@ def _check_options(options: argparse.Namespace, calls_attach: bool) -> None:
 
 
 def _start_lighthouse(
-    options: argparse.Namespace, words: Sequence[str], *services: HelperRegistry
+    options: argparse.Namespace, words: Sequence[str], helper_startup_s: float | None = None
 ) -> Lighthouse:
     given = {}
     for name in vars(LighthouseOptions()):
@@ -309,7 +310,9 @@ def _start_lighthouse(
         prefix.append("--")
     arguments = quote_command([*prefix, *map(portable_path, words)])
     template = f"lasgd run --join {{}} {arguments}"
-    return Lighthouse(LighthouseOptions(**given), template, words[0], services=services)
+    return Lighthouse(
+        LighthouseOptions(**given), template, words[0], helper_startup_s=helper_startup_s
+    )
 
 
 def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+import math
 import os
 import re
 import signal
 import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from lasgd.launcher.invitation import Invitation
-from lasgd.launcher.machine_registry import SILENT_TIMEOUT_S, MachineRegistry
+from lasgd.launcher.machine_registry import MachineRegistry
+from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.safe_output import print_error, print_line
 from lasgd.launcher.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
 from lasgd.library.common.errors import ConfigurationError, format_count, format_ranks
@@ -29,7 +31,7 @@ from lasgd.library.communication.network.interfaces import (
     local_address,
 )
 from lasgd.library.communication.network.secret import Secret, private_folder
-from lasgd.library.communication.network.store_server import StoreServer, StoreService
+from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     MembershipService,
@@ -38,10 +40,9 @@ from lasgd.library.system import private_files
 from lasgd.library.system.host import host_name
 from lasgd.library.system.terminal import quote_command
 
-POLL_INTERVAL_S = 0.2
 ANNOUNCE_AFTER_S = 2.0
-"""The other machines usually end within this time, in which case the lighthouse does not say that
-it waits."""
+"""The other machines usually end within this time, in which case a launcher does not say that it
+waits."""
 RECOVERY_S = 20.0
 """How long a restarted lighthouse waits for the ranks that it served. Otherwise it could start a
 second run."""
@@ -80,13 +81,13 @@ class Lighthouse(contextlib.AbstractContextManager):
         command: str,
         name: str = "",
         ranks: int = 1,
-        services: Sequence[StoreService] = (),
+        helper_startup_s: float | None = None,
     ):
         """Starts the server, and prints `command`, in which "{}" stands for the invitation.
 
         The working directory, `name` and the port identify the run. Its start waits for at least
-        `ranks` ranks. An empty `command` is not printed. The server also hosts `services`. Raises
-        ConfigurationError.
+        `ranks` ranks. An empty `command` is not printed. See `MachineRegistry` for
+        `helper_startup_s`. Raises ConfigurationError.
         """
         announced = _ANNOUNCED_ADDRESS.fullmatch(options.address or "")
         if announced is None:
@@ -102,8 +103,6 @@ class Lighthouse(contextlib.AbstractContextManager):
         self._file = options.invitation_file or folder / f"invitation-{key}"
         self._marker = folder / f"serving-{key}"  # exists while ranks depend on this lighthouse
         self._status = ""  # the line that `report` has printed last
-        self._members: tuple[int, ...] = ()  # of that line
-        self._reported_failures: set[str] = set()  # by the name of the machine
 
         # After a restart, the other machines still use the secret and port of the old invitation.
         stored = None
@@ -135,8 +134,8 @@ class Lighthouse(contextlib.AbstractContextManager):
             self.service = MembershipService(
                 ranks, is_new=is_new, machines=options.machines, recovery_s=recovery_s
             )
-            self.machines = MachineRegistry(self.service, options.machines)
-            services = [self.service, self.machines, *services]
+            self.machines = MachineRegistry(self.service, options.machines, helper_startup_s)
+            services = [self.service, self.machines]
             self._server = StoreServer(host, port, secret, services, listener)
 
     def __exit__(self, *_: object) -> None:
@@ -149,83 +148,41 @@ class Lighthouse(contextlib.AbstractContextManager):
         self._file.unlink(missing_ok=True)
         self._mark(False)
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether another machine still trains, or waits for the outcome of the run."""
+        # Members count too, because those that torchrun has started have no launcher.
+        return self.machines.is_needed or not self.service.exited.issuperset(self.service.present)
+
     def report(self) -> None:
-        """Prints changes of the members and of the number of missing machines, and new failures."""
-        self._report_failures()
+        """Prints which machines have joined and left, and changes of the members."""
+        while not self.machines.events.empty():
+            print_line(f"{time.strftime('%H:%M:%S')}  {self.machines.events.get()}")
         members = self.service.present
-        missing = self.service.missing_machines
         if members:
-            status = f"{format_count(len(members), 'rank')}: {', '.join(map(str, members))}"
-        elif missing:
+            names = (self.machines.names.get(rank, "another machine") for rank in members)
+            status = f"training with {format_ranks(members)}, on {', '.join(dict.fromkeys(names))}"
+        elif missing := self.service.missing_machines:
             status = f"waiting for {format_count(missing, 'more machine')}"
         else:
             return
         if status != self._status and not self.service.has_ended:
             self._status = status
             self._mark(bool(members))
-            changes = self._describe_changes(members)
-            self._members = members
-            print_line(f"{time.strftime('%H:%M:%S')}  {changes}{status}")
+            print_line(f"{time.strftime('%H:%M:%S')}  {status}")
 
-    def _describe_changes(self, members: Sequence[int]) -> str:
-        """Returns which machines have joined and left since the latest line, and why."""
-        changes = []
-        for rank in sorted(set(members) ^ set(self._members)):
-            if rank in members:
-                event = "has joined"
-            elif rank in self.service.left:
-                event = "has left"
-            else:
-                event = "was lost, because it was killed or does not answer"
-            changes.append(f"{self.machines.hosts.get(rank, 'a machine')} (rank {rank}) {event}")
-        if not changes:
-            return ""
-        return f"{', '.join(changes)}. Training with "
+    def wait_unneeded(self) -> bool:
+        """Serves the other machines after this one's ranks have exited.
 
-    def _report_failures(self) -> None:
-        for machine in self.machines.others:
-            if machine.failure and machine.name not in self._reported_failures:
-                self._reported_failures.add(machine.name)
-                ranks = format_ranks(list(machine.exit_codes))
-                print_line(
-                    f"{time.strftime('%H:%M:%S')}  {machine.host} ({ranks}) has failed: "
-                    f"{machine.failure}"
-                )
-
-    def serve_others(self) -> str:
-        """Blocks until the other machines are done or a signal arrives.
-
-        Call it after this machine's ranks have exited. Returns why the run has failed, or "" if it
-        has not or if that is unknown.
+        Returns False if a signal has ended the wait.
         """
-        service = self.service
-        machines = self.machines
-        interrupts = InterruptCounter()
-        # The latest members. They count too, because their launcher may not send reports.
-        others: set[int] = set()
-        seen_s = time.perf_counter()
-        has_announced = False
-        announce_s = seen_s + ANNOUNCE_AFTER_S
-        with interrupts.install([signal.SIGINT, signal.SIGTERM]):
-            while not interrupts.count:
-                self._report_failures()
-                present = set(service.present) - service.exited
-                if present:
-                    others = present
-                    seen_s = time.perf_counter()
-                # A member that has neither left nor exited may only have lost its connection.
-                may_return = not service.has_ended and bool(others - service.left - service.exited)
-                is_waiting = may_return and time.perf_counter() - seen_s < SILENT_TIMEOUT_S
-                if not (present or is_waiting or machines.is_needed):
-                    self._mark(False)
-                    return machines.status.failure
-                if not has_announced and time.perf_counter() > announce_s:
-                    has_announced = True
-                    print_line(
-                        "this command keeps serving the other machines; Ctrl-C or SIGTERM stops it"
-                    )
-                time.sleep(POLL_INTERVAL_S)
-        return ""
+        notice = "this command keeps serving the other machines; Ctrl-C or SIGTERM stops it"
+        for _ in poll_until_signal(notice):
+            self.report()
+            if not self.is_needed:
+                self._mark(False)
+                return True
+        return False
 
     def _mark(self, is_serving: bool) -> None:
         with contextlib.suppress(OSError):
@@ -266,6 +223,19 @@ class Lighthouse(contextlib.AbstractContextManager):
             raise ConfigurationError(
                 f"cannot write the invitation to {self._file}: {error.strerror}"
             ) from error
+
+
+def poll_until_signal(notice: str) -> Iterator[None]:
+    """Yields periodically until Ctrl-C or SIGTERM. Prints `notice` if that takes a while."""
+    interrupts = InterruptCounter()
+    announce_s = time.perf_counter() + ANNOUNCE_AFTER_S
+    with interrupts.install([signal.SIGINT, signal.SIGTERM]):
+        while not interrupts.count:
+            yield
+            if time.perf_counter() > announce_s:
+                announce_s = math.inf
+                print_line(notice)
+            time.sleep(POLL_INTERVAL_S)
 
 
 def _read_stored(path: Path) -> Invitation:

@@ -11,9 +11,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from lasgd.launcher.invitation import Invitation
-from lasgd.launcher.lighthouse import Lighthouse
+from lasgd.launcher.lighthouse import Lighthouse, poll_until_signal
 from lasgd.launcher.machine_link import MachineLink
+from lasgd.launcher.machine_registry import leader_failure
 from lasgd.launcher.processes.child import POLL_INTERVAL_S
+from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import (
     ROOT_CAUSE_TIMEOUT_S,
     ProcessSupervisor,
@@ -29,10 +31,11 @@ from lasgd.launcher.rank_outcomes import (
     judge_machine,
     may_replace,
 )
-from lasgd.library.common.errors import LasgdError, PeerError
+from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
+from lasgd.library.core.timeouts import LEADER_TIMEOUT_S
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.library.system.ports import reserve_port
 from lasgd.library.system.signals import SIGKILL
@@ -100,25 +103,20 @@ class RankLauncher:
         self._abort_reason = ""  # why ranks were terminated that could never have joined the run
         self._lighthouse = lighthouse
 
-        name = os.urandom(8).hex()
         if isinstance(lighthouse, Lighthouse):
-            lighthouse.machines.set_host(name)
-            address, secret, *_ = lighthouse.local
+            invitation = lighthouse.local
+            link = MachineLink(invitation, True, lighthouse.machines.host_connection)
         else:
-            address, secret, *_ = lighthouse
-        self._link = stack.enter_context(closing(MachineLink(address, secret, name)))
-        self._link.wait_reported()  # from here on, the lighthouse stays for this machine
-        if isinstance(self._link.problem, OSError):
-            raise PeerError(
-                f"the lighthouse at {address} is gone. See the output of the first machine's "
-                "command"
-            )
+            invitation = lighthouse
+            link = MachineLink(invitation, calls_attach=True)
+        self._link = stack.enter_context(closing(link))
+        address, secret, *_ = invitation
         self._store = stack.enter_context(closing(StoreClient(address, secret)))
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
         self._environment = secret.environment() | {
             "LASGD_LIGHTHOUSE": address,
             "LASGD_INVITATION": "",
-            "LASGD_MACHINE": f"{name}/{count // node_size}",
+            "LASGD_MACHINE": f"{link.report.connection}/{count // node_size}",
             **default_environment(count),
         }
 
@@ -172,19 +170,41 @@ class RankLauncher:
         """
         link = self._link
         exit_codes = self.supervisor.exit_codes
-        failure = result.failure if result.state == "failed" else ""
-        link.update(
-            state=result.state, exit_codes=exit_codes, failure=failure, leader=result.leader
+        link.wait_reported(
+            result.failure,
+            state=result.state,
+            exit_codes=list(exit_codes.items()),
+            leader=result.leader,
         )
-        link.wait_reported()
         if isinstance(self._lighthouse, Lighthouse):
-            is_cancelled = self.supervisor.is_ending and not self._link.status.has_started
-            if is_cancelled:
+            is_cancelled = self.supervisor.is_ending and not link.status.has_started
+            if is_cancelled or not self._lighthouse.wait_unneeded():
                 return ""
-            return self._lighthouse.serve_others()
+            return self._lighthouse.machines.status.summary
         has_remote_leader = result.leader is not None and result.leader not in exit_codes
         if (result.state == "finished" and has_remote_leader) or result.state == "lost":
-            return link.wait_outcome()
+            return self._wait_leader(result.leader)
+        return ""
+
+    def _wait_leader(self, leader: int | None) -> str:
+        """Waits until the leader's script has ended on another machine.
+
+        Returns why the run has failed, or "". If the outcome cannot be learned, or a signal
+        arrives, it returns "", and only the exit code of the leader's machine tells the outcome.
+        """
+        link = self._link
+        deadline_s = time.perf_counter() + LEADER_TIMEOUT_S
+        notice = "waiting for the leader's script to end on another machine; Ctrl-C stops waiting"
+        for _ in poll_until_signal(notice):
+            is_reachable = link.is_reachable  # read first, because the last reply precedes a loss
+            if link.status.exit_code is not None:
+                return link.status.summary
+            # The lighthouse is gone, and the leader was still running on its machine.
+            if not is_reachable and leader is not None and leader in link.status.host_ranks:
+                return leader_failure(leader)
+            if not is_reachable or time.perf_counter() > deadline_s:
+                break
+        print_line("training has finished. The leader's own command reports how its script ends")
         return ""
 
     def _read_state(self, rank: int) -> tuple[str, int | None]:
@@ -202,18 +222,19 @@ class RankLauncher:
 
         A lighthouse in this process also prints changes of the members.
         """
-        exit_codes = self.supervisor.exit_codes
-        status = self._link.status
-        self._link.update(exit_codes=exit_codes)
-        is_lighthouse_done = (
-            status.has_ended and status.is_decided and self._link.problem is not None
-        )
+        link = self._link
+        exit_codes = list(self.supervisor.exit_codes.items())
+        if exit_codes != link.report.exit_codes:
+            link.wait_reported(exit_codes=exit_codes)
+        status = link.status
+        is_decided = status.exit_code is not None
+        is_lighthouse_done = status.has_ended and is_decided and not link.is_reachable
         if is_lighthouse_done:
             with suppress(OSError):
                 (self._folder / RUN_OVER_FILE).touch()
-        running = [rank for rank, code in exit_codes.items() if code is None]
-        if status.failure and not status.has_started:
-            self._abort_reason = status.failure
+        running = [rank for rank, code in exit_codes if code is None]
+        if status.exit_code and not status.has_started:
+            self._abort_reason = status.summary
         elif is_lighthouse_done and not any(self._read_state(rank)[0] for rank in running):
             self._abort_reason = "the run has ended before this machine could join it"
         if self._abort_reason:
@@ -281,7 +302,7 @@ class RankLauncher:
         waits = state == "training" and not is_script_failure(status) and not status.is_peer_error
         if not waits:
             self._link.wait_reported()
-            if isinstance(self._link.problem, OSError):
+            if not self._link.is_reachable:
                 return None
         new_rank = self._start_node(first, waits)
         if new_rank is not None:

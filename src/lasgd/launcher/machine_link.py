@@ -1,131 +1,89 @@
-"""Keeps the lighthouse informed about this machine, and learns from it how the run has ended."""
+"""Keeps the lighthouse informed about this machine, and learns from it how the run is going."""
 
 from __future__ import annotations
 
-import queue
-import signal
+import contextlib
+import hashlib
+import os
 import threading
-import time
-from dataclasses import replace
 from typing import Any
 
-from lasgd.launcher.machine_registry import MachineReport, RunStatus, leader_failure
-from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.common.errors import PeerError
-from lasgd.library.common.signals import InterruptCounter
-from lasgd.library.communication.network.secret import Secret
+import msgspec
+from msgspec.structs import replace
+
+from lasgd.launcher.instrumentation.gain import MAX_TEXT_LENGTH
+from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.machine_registry import SILENT_TIMEOUT_S, MachineReport, RunStatus
+from lasgd.launcher.processes.child import POLL_INTERVAL_S
+from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError, escape_controls
+from lasgd.library.common.protocol import check_protocol, encode
 from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.core.timeouts import LEADER_TIMEOUT_S
 from lasgd.library.system.host import host_name
 
-TRAINING_INTERVAL_S = 10.0
-"""The time between unchanged reports during training, when links may be fully used."""
-WAITING_INTERVAL_S = 0.5
-"""The same before and after training."""
-REQUEST_TIMEOUT_S = 60.0
-"""A lighthouse that is silent for this long counts as lost. One that refuses the connection does so
-at once."""
+RETRY_INTERVAL_S = 0.5
 DELIVERY_TIMEOUT_S = 5.0
-"""How long the launcher waits for the reply to a report before it continues without one."""
-ANNOUNCE_AFTER_S = 3.0
-"""The launcher says that it waits for the leader's script only if that takes this long."""
-POLL_INTERVAL_S = 0.1
+"""How long the launcher waits for the reply to a change. The background thread then repeats it."""
 
 
 class MachineLink:
-    """Reports to the lighthouse's `MachineRegistry`.
+    """Reports to the lighthouse's `MachineRegistry`. A background thread keeps a request open."""
 
-    A background thread repeats the latest report.
-    """
-
-    def __init__(self, address: str, secret: Secret, name: str):
-        """Starts the thread. `name` consists of 16 random hexadecimal digits."""
-        self.report = MachineReport(name, host=host_name())
-        self.status = RunStatus()
-        """The latest reply."""
-        self.problem: OSError | PeerError | None = None
-        """Why the latest report has failed. An OSError means that the lighthouse could not be
-        reached."""
-        self._client = StoreClient(address, secret, waits_for_restart=False, name=self.report.name)
-        self._changed = threading.Event()
-        self._is_closed = False
-        self._waiters: queue.SimpleQueue[threading.Event] = queue.SimpleQueue()
-        threading.Thread(target=self._send_reports, name="lasgd-machine", daemon=True).start()
+    def __init__(self, invitation: Invitation, calls_attach: bool, connection: str = ""):
+        """Joins the run, which from here on waits for this machine. Raises LasgdError."""
+        place = hashlib.sha256(os.fsencode(f"{host_name()} {os.getcwd()}")).hexdigest()
+        self.report = MachineReport(connection or os.urandom(8).hex(), host_name(), place)
+        self._client = StoreClient(
+            invitation.address, invitation.secret, False, self.report.connection
+        )
+        self._closed = threading.Event()
+        self.is_reachable = True
+        """Whether the latest request has been answered."""
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            try:
+                self.status = self._request(self.report, SILENT_TIMEOUT_S)
+                """The latest reply. Either thread replaces it."""
+            except OSError:
+                raise PeerError(
+                    f"the lighthouse at {invitation.address} is gone. See the output of the first "
+                    "machine's command"
+                ) from None
+            if calls_attach != (self.status.seed is None):
+                raise ConfigurationError(
+                    "the program of only one of the two machines calls lasgd.attach. Use the same "
+                    "command on every machine"
+                )
+            on_error.pop_all()
+        threading.Thread(target=self._follow_run, name="lasgd-machine", daemon=True).start()
 
     def close(self) -> None:
         """Closes the connection, which tells the lighthouse that this machine is done with it."""
-        self._is_closed = True
-        self._changed.set()
+        self._closed.set()
         self._client.close()
 
-    def update(self, **fields: Any) -> None:
-        """Changes fields of the report, which is sent in the background."""
-        report = replace(self.report, **fields)
-        if report != self.report:
-            self.report = report
-            self._changed.set()
+    def wait_reported(self, reason: str = "", **fields: Any) -> None:
+        """Changes fields of the report, sends it, and updates `status` and `is_reachable`."""
+        reason = escape_controls(reason)[:MAX_TEXT_LENGTH]
+        self.report = replace(self.report, reason=reason, version=self.report.version + 1, **fields)
+        try:
+            self.status = self._request(self.report, DELIVERY_TIMEOUT_S)
+        except (OSError, LasgdError) as error:
+            self.is_reachable &= isinstance(error, TimeoutError)  # the link may just be slow
 
-    def wait_reported(self, timeout_s: float = DELIVERY_TIMEOUT_S) -> None:
-        """Sends the report now, and waits until `status` or `problem` holds the result.
-
-        It returns without a result after `timeout_s`.
-        """
-        attempted = threading.Event()
-        self._waiters.put(attempted)
-        self._changed.set()
-        attempted.wait(timeout_s)
-
-    def wait_outcome(self, timeout_s: float = LEADER_TIMEOUT_S) -> str:
-        """Waits until the leader's script has ended on another machine.
-
-        Returns why the run has failed, or "". If the outcome cannot be learned, or a signal
-        arrives, it returns "", and only the exit code of the leader's machine tells the outcome.
-        """
-        leader = self.report.leader
-        begin_s = time.perf_counter()
-        has_announced = False
-        interrupts = InterruptCounter()
-        with interrupts.install([signal.SIGINT, signal.SIGTERM]):
-            while not self.status.is_decided:
-                waited_s = time.perf_counter() - begin_s
-                # The lighthouse is gone, and the leader was still running on its machine.
-                if self.problem and leader is not None and leader in self.status.host_ranks:
-                    return leader_failure(leader)
-                if self.problem or interrupts.count or waited_s > timeout_s:
-                    print_line(
-                        "training has finished. The leader's own command reports how its script "
-                        "ends"
-                    )
-                    return ""
-                if waited_s > ANNOUNCE_AFTER_S and not has_announced:
-                    has_announced = True
-                    print_line(
-                        "waiting for the leader's script to end on another machine; Ctrl-C stops "
-                        "waiting"
-                    )
-                time.sleep(POLL_INTERVAL_S)
-        return self.status.failure
-
-    def _send_reports(self) -> None:
-        while True:
-            # Clear the event before reading the report, so that a later change is sent at once.
-            self._changed.clear()
-            if self._is_closed:
-                return
-            # A caller that begins to wait after this point needs a newer request.
-            waiters = [self._waiters.get() for _ in range(self._waiters.qsize())]
+    def _follow_run(self) -> None:
+        while not self._closed.wait(POLL_INTERVAL_S if self.is_reachable else RETRY_INTERVAL_S):
+            known_phase = self.status.phase if self.is_reachable else None
+            report = replace(self.report, known_phase=known_phase)
             try:
-                [reply] = self._client.request_values(
-                    1, "machine", self.report.encode(), timeout_s=REQUEST_TIMEOUT_S
-                )
-                self.status = RunStatus.decode(reply)
-                self.problem = None
-            except (OSError, PeerError) as error:
-                self.problem = error
-            for attempted in waiters:
-                attempted.set()
-            is_training = self.status.has_started and not self.status.has_ended
-            if is_training and not self.problem:
-                self._changed.wait(TRAINING_INTERVAL_S)
-            else:
-                self._changed.wait(WAITING_INTERVAL_S)
+                self.status = self._request(report, SILENT_TIMEOUT_S)
+                self.is_reachable = True
+            except (OSError, LasgdError):
+                self.is_reachable = False
+
+    def _request(self, report: MachineReport, timeout_s: float) -> RunStatus:
+        payload = encode(msgspec.to_builtins(report))
+        status = self._client.request_json(
+            "machine", payload, timeout_s=timeout_s, schema=RunStatus
+        )
+        check_protocol(status.protocol, "the first machine")
+        return status

@@ -1,98 +1,107 @@
 """The lighthouse's record of the launchers, from which it decides whether the run has succeeded.
 
 The membership service knows only the ranks that have connected. A launcher also knows those that
-failed before that, and how their scripts ended afterwards. Like the membership service, the
-registry is rebuilt after a restart.
+failed before that, and how their scripts ended afterwards. Each launcher always has a request open.
+That is its sign of life, and the reply tells it how the run is going and how it has ended. Like the
+membership service, the registry is rebuilt after a restart.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
+import os
+import queue
+import random
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from msgspec import Meta
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
-from lasgd.library.common.errors import MalformedMessageError, escape_controls
-from lasgd.library.common.protocol import Label, RandomId, Rank, decode, decode_text, encode
+from lasgd.launcher.instrumentation.gain import MAX_TEXT_LENGTH, Gain, Text
+from lasgd.library.common.errors import MalformedMessageError
+from lasgd.library.common.protocol import (
+    PROTOCOL_VERSION,
+    Count,
+    Label,
+    RandomId,
+    Rank,
+    decode,
+    decode_text,
+    encode,
+)
 from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
 from lasgd.library.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.system.host import MAX_HOST_NAME_LENGTH, host_name
 
 MachineState = Literal["running", "finished", "left", "failed", "lost"]
 """Whether a machine has ranks, or else how they have ended. One that stops reporting while running
 is lost too."""
 
-SILENT_TIMEOUT_S = 120.0
-"""How long the lighthouse waits for a machine that is silent, because the network may recover."""
+REPLY_AFTER_S = 3.0
+"""A request is answered after this long, unless the run enters another phase before."""
+SILENT_TIMEOUT_S = 20.0
+"""A machine counts as absent after this long without a request, or without a reply."""
+OUTAGE_TIMEOUT_S = 120.0
+"""The outcome of a run waits this long for a silent machine, because the network may recover."""
 CLOSED_TIMEOUT_S = 4.0
 """The same if its connection was closed, which usually means that its command was killed."""
-MAX_REPORT_INTERVAL_S = 15.0
-"""A connected launcher reports at least this often, so the lighthouse stays this long for it to
-learn the outcome."""
-MAX_FAILURE_LENGTH = 500
-MAX_MACHINES = 4096
-
-_Failure = Annotated[str, Meta(max_length=MAX_FAILURE_LENGTH)]
-_QuotedFailure = Annotated[str, Meta(max_length=2 * MAX_FAILURE_LENGTH)]
-_ExitCodes = Annotated[list[tuple[Rank, int | None]], Meta(max_length=MAX_RANKS)]
-_Report = tuple[RandomId, MachineState, _ExitCodes, _Failure, Rank | None, Label]
-_Status = tuple[bool, bool, bool, _QuotedFailure, Ranks]
+MAX_MACHINES = 1024
 
 
-@dataclass(frozen=True)
-class MachineReport:
-    """What a launcher tells the lighthouse about its machine."""
+class MachineReport(Struct, frozen=True, omit_defaults=True):
+    """The request of a launcher."""
 
-    name: str
-    """The random name of the launcher's connection."""
+    connection: RandomId
+    host: Label = ""
+    place: Label = ""
+    """A digest of its host and its folder, by which a command that is repeated keeps its name."""
     state: MachineState = "running"
-    exit_codes: dict[int, int | None] = field(default_factory=dict)
-    """The exit code of every rank that the launcher has started, or None while it runs."""
-    failure: str = ""
-    leader: int | None = None
+    reason: Text = ""
+    """Why it is no longer running."""
+    exit_codes: Annotated[Sequence[tuple[Rank, int | None]], Meta(max_length=MAX_RANKS)] = ()
+    """Every rank that the launcher has started, with its exit code, or with None while it runs."""
+    leader: Rank | None = None
     """The rank whose script is expected to save the model, if this machine has finished the run."""
-    host: str = "a machine"
-
-    def encode(self) -> bytes:
-        """Returns the argument of a request."""
-        failure = escape_controls(self.failure)[:MAX_FAILURE_LENGTH]
-        exit_codes = list(self.exit_codes.items())
-        return encode([self.name, self.state, exit_codes, failure, self.leader, self.host])
-
-    @staticmethod
-    def decode(payload: bytes) -> MachineReport:
-        """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
-        name, state, exit_codes, *rest = decode(payload, "a launcher", "its report", schema=_Report)
-        return MachineReport(name, state, dict(exit_codes), *rest)
+    version: Count = 0
+    """The number of changes so far. Two threads send reports, so they can overtake each other."""
+    known_phase: tuple[bool, bool, bool] | None = None
+    """The reply is delayed for as long as this is the `RunStatus.phase`."""
 
 
-@dataclass(frozen=True)
-class RunStatus:
-    """The lighthouse's reply to a report."""
+class RunStatus(Struct, frozen=True, omit_defaults=True):
+    """The reply to a launcher."""
 
+    protocol: Count
+    name: Label = ""
+    main: Label = ""
+    """What messages call the machine that has asked, and the first one."""
+    exit_code: int | None = None
+    summary: Text = ""
+    """The outcome of the run once that is decided, and why it has failed or what it has gained."""
+
+    # Only for programs that call `attach`:
     has_started: bool = False
     has_ended: bool = False
     """Whether training has finished. The scripts may still be running."""
-    is_decided: bool = False
-    """Whether `failure` is the outcome of the run."""
-    failure: str = ""
-    host_ranks: tuple[int, ...] = ()
+    host_ranks: Ranks = msgspec.field(default_factory=list)
     """The ranks that are running on the machine of the lighthouse, and would be lost with it."""
 
-    def encode(self) -> bytes:
-        """Returns the result of a request."""
-        return encode(astuple(self))
+    # Only for unchanged programs:
+    seed: Count | None = None
+    """The seed of a program that sets none. A restart of the first machine changes it."""
+    state: Text = ""
+    headline: Text = ""
 
-    @staticmethod
-    def decode(payload: bytes) -> RunStatus:
-        """Parses the result of `encode`. Raises MalformedMessageError for anything else."""
-        *fields, host_ranks = decode(
-            payload, "the lighthouse", "the status of the run", schema=_Status
-        )
-        return RunStatus(*fields, host_ranks=tuple(host_ranks))
+    @property
+    def phase(self) -> tuple[bool, bool, bool]:
+        """The part of the status whose changes launchers learn at once."""
+        return self.has_started, self.has_ended, self.exit_code is not None
 
 
 def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str | None:
@@ -104,7 +113,7 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
         missing_for_start: How many more running machines the run needs to start. It is 0 once it
             has started.
     """
-    failures = [machine.failure for machine in machines if machine.state == "failed"]
+    failures = [machine.reason for machine in machines if machine.state == "failed"]
     if missing_for_start > 0 and failures:
         return f"the run cannot start, because a machine has failed: {failures[0]}"
     leaders = [machine.leader for machine in machines if machine.leader is not None]
@@ -119,7 +128,7 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
         return None
     if not machines or states[-1] == "left":
         return ""
-    reason = machines[-1].failure or "its ranks were lost"
+    reason = machines[-1].reason or "its ranks were lost"
     return f"no machine has finished the run. The last one has failed: {reason}"
 
 
@@ -130,15 +139,14 @@ def script_state(
 
     A rank that no launcher has reported counts as succeeded.
     """
-    owners = [machine for machine in machines if rank in machine.exit_codes]
-    if not owners:
-        return "succeeded"
-    machine = owners[-1]
-    if machine.exit_codes[rank] == 0:
-        return "succeeded"
-    if machine.exit_codes[rank] is None and machine.state == "running":
-        return "running"
-    return "failed"
+    for machine in reversed(machines):
+        exit_codes = dict(machine.exit_codes)
+        if rank not in exit_codes:
+            continue
+        if exit_codes[rank] is None and machine.state == "running":
+            return "running"
+        return "succeeded" if exit_codes[rank] == 0 else "failed"
+    return "succeeded"
 
 
 def leader_failure(leader: int) -> str:
@@ -151,162 +159,228 @@ def leader_failure(leader: int) -> str:
 @dataclass
 class _Machine:
     report: MachineReport
-    seen_s: float
-    ended_s: float = math.inf  # when it first reported that its ranks have exited
-    closed_s: float = math.inf  # when its connection was closed
+    name: str
+    joined_s: float
+    seen_s: float = 0.0
+    lost_s: float = 0.0  # when it counts as lost, unless it reports again
+    ended_s: float = math.inf  # when it first reported an end, or was killed
+    is_connected: bool = True
+    reply: ReplyCallback | None = None
 
     @property
-    def lost_s(self) -> float:
-        return min(self.seen_s + SILENT_TIMEOUT_S, self.closed_s + CLOSED_TIMEOUT_S)
-
-    @property
-    def end_s(self) -> float:
-        return min(self.ended_s, self.closed_s, self.lost_s)
-
-    def report_at(self, now_s: float, present: Collection[int]) -> MachineReport:
-        # Ranks exit with their launcher. If one is `present`, the launcher has only lost a
-        # connection, as when a laptop wakes up, and its next report will come over a new one.
-        has_live_rank = any(rank in present for rank in self.report.exit_codes)
-        if self.report.state == "running" and now_s > self.lost_s and not has_live_rank:
-            return replace(
-                self.report,
-                state="lost",
-                failure="its command was killed or has lost its connection",
-            )
-        return self.report
+    def is_present(self) -> bool:
+        return self.is_connected and self.report.state == "running"
 
 
 class MachineRegistry:
     """Collects the reports of the launchers.
 
-    Runs on the store server's thread; any thread may read the attributes.
+    Runs on the store server's thread. Any thread may read the attributes, and call `end`.
     """
 
-    operations: Collection[str] = ("machine", "script_state", "disconnected")
+    operations: Collection[str] = ("machine", "script_state", "gain", "helpers", "disconnected")
 
     def __init__(
         self,
         membership: MembershipService,
         machines: int = 1,
+        helper_startup_s: float | None = None,
         now_s: Callable[[], float] = time.perf_counter,
     ):
-        """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
-        self.status = RunStatus()
-        self.others: tuple[MachineReport, ...] = ()
-        """The latest reports of all machines except the host."""
-        self.hosts: dict[int, str] = {}
-        """The host name of every rank that a launcher has started."""
+        """The run whose ranks `membership` tracks starts when `machines` machines are ready.
+
+        With `helper_startup_s`, it is instead that of an unchanged program, which waits that long
+        for a machine that has joined.
+        """
+        seed = None if helper_startup_s is None else random.SystemRandom().getrandbits(31)
+        self.status = RunStatus(PROTOCOL_VERSION, main=host_name(), seed=seed)
+        self.host_connection = os.urandom(8).hex()
+        """The connection with which a launcher in the lighthouse's own process reports."""
+        self.events: queue.SimpleQueue[str] = queue.SimpleQueue()
+        """A sentence for every other machine that joins or leaves."""
+        self.gain = Gain()
+        self.names: dict[int, str] = {}
+        """The machine of every rank that a launcher has started."""
         self.is_needed = False
-        """Whether another machine is still running, or waits for the outcome of the run."""
-        self._host = ""  # see `set_host`
+        """Whether the run is undecided, or another machine may not have learned the outcome."""
         self._membership = membership
         self._required = machines
+        self._helper_startup_s = helper_startup_s or 0.0
         self._now_s = now_s
-        self._machines: dict[str, _Machine] = {}
+        self._machines: dict[str, _Machine] = {}  # by connection
+        self._outcome: tuple[int | None, str] = None, ""
         self._undecided_s = now_s()  # when the outcome was last undecided
 
-    def set_host(self, name: str) -> None:
-        """Names the launcher in whose process the lighthouse runs, before its first report."""
-        self._host = name
+    def end(self, exit_code: int, summary: str) -> None:
+        """Tells all machines how the main program has ended."""
+        self._outcome = exit_code, summary
 
-    def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
-        """Handles one of the `operations`.
-
-        They are a launcher's report, a rank's question about the script of the leader, and the
-        relay's notice that a connection was closed.
-        """
+    def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
+        """Handles a launcher's report, the requests of programs, or the relay's event."""
         if len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
+        [payload] = arguments
+        now_s = self._now_s()
         try:
-            answer([self._reply(operation, arguments[0], self._now_s())])
+            if operation == "machine":
+                report = decode(payload, "a launcher", "its report", schema=MachineReport)
+                self._record(report, reply, now_s)
+            elif operation == "script_state":
+                rank = decode(payload, "a rank", operation, schema=Rank)
+                reply([script_state(self._reports(now_s), rank).encode()])
+            elif operation == "gain":
+                self.gain = decode(payload, "the main program", "its gain", schema=Gain)
+                reply([])
+            elif operation == "helpers":
+                reply([encode(self._awaited_helpers(now_s))])
+            else:
+                self._record_disconnection(decode_text(payload), now_s)
+                reply([])
         except MalformedMessageError as error:
             raise RequestRejected(str(error)) from error
 
-    def _reply(self, operation: str, argument: bytes, now_s: float) -> bytes:
-        if operation == "script_state":
-            rank = decode(argument, "a rank", operation, schema=Rank)
-            return script_state(self._reports(now_s), rank).encode()
-        if operation == "machine":
-            self._record(MachineReport.decode(argument), now_s)
+    def tick(self, now_s: float) -> None:
+        """Updates the attributes, notices silent machines, and sends the replies that are due."""
+        if self.status.seed is None:
+            self._judge_ranks(now_s)
+        exit_code, summary = self._outcome
+        self.status = replace(self.status, exit_code=exit_code, summary=summary[:MAX_TEXT_LENGTH])
+        if exit_code is None:
+            self._undecided_s = now_s
+
+        is_other_connected = False
+        for connection, machine in self._machines.items():
+            silent_s = now_s - machine.seen_s
+            is_due = silent_s > REPLY_AFTER_S or machine.report.known_phase != self.status.phase
+            if machine.reply and is_due:
+                self._answer(machine, machine.reply)
+                machine.reply = None
+            if silent_s > SILENT_TIMEOUT_S:
+                self._announce_leaving(machine, f"it has not answered for {SILENT_TIMEOUT_S:g} s")
+                machine.is_connected = False
+            is_other_connected |= machine.is_connected and connection != self.host_connection
+        may_be_uninformed = is_other_connected and now_s < self._undecided_s + SILENT_TIMEOUT_S
+        self.is_needed = exit_code is None or may_be_uninformed
+
+    def _record(self, report: MachineReport, reply: ReplyCallback, now_s: float) -> None:
+        machine = self._machines.get(report.connection) or self._add(report, now_s)
+        if report.version >= machine.report.version:
+            self._update(machine, report, now_s)
+        machine.is_connected = True
+        machine.seen_s = now_s
+        machine.lost_s = now_s + OUTAGE_TIMEOUT_S
+        if report.known_phase is None:
+            self.tick(now_s)
+            self._answer(machine, reply)
         else:
-            self._record_disconnection(decode_text(argument), now_s)
-        self.tick(now_s)
-        return self.status.encode()
+            machine.reply = reply
 
-    def _record(self, report: MachineReport, now_s: float) -> None:
-        previous = self._machines.get(report.name)
-        if previous is None:
-            # A standalone lighthouse serves the next attempt, whose outcome must not depend on the
-            # machines of the last one.
-            is_attempt_over = self.status.is_decided and not self.status.has_ended
-            if is_attempt_over and not self._host:
-                self._machines.clear()
-            if len(self._machines) >= MAX_MACHINES:
-                raise RequestRejected(f"{MAX_MACHINES:,} machines are registered already")
-        machine = _Machine(report, now_s)
-        self._machines[report.name] = machine
-        if report.state != "running":
+    def _update(self, machine: _Machine, report: MachineReport, now_s: float) -> None:
+        if report.state == "running":
+            machine.ended_s = math.inf
+            if not machine.is_connected:
+                self._announce(machine, "is back")
+        else:
             # Reports are repeated, and the first one determines the order of the ends.
-            machine.ended_s = now_s
-            if previous is not None:
-                machine.ended_s = min(now_s, previous.ended_s)
+            machine.ended_s = min(machine.ended_s, now_s)
+            if report.state != "finished":
+                self._announce_leaving(machine, report.reason or "its ranks have stopped")
+        machine.report = report
 
-    def _record_disconnection(self, name: str, now_s: float) -> None:
-        machine = self._machines.get(name)
+    def _add(self, report: MachineReport, now_s: float) -> _Machine:
+        # A standalone lighthouse serves the next attempt, whose outcome must not depend on the
+        # machines of the last one.
+        is_attempt_over = self.status.exit_code is not None and not self.status.has_ended
+        if is_attempt_over and self.host_connection not in self._machines:
+            self._machines.clear()
+        if len(self._machines) >= MAX_MACHINES:
+            raise RequestRejected(f"{MAX_MACHINES:,} machines have joined already")
+        machine = _Machine(report, self._choose_name(report), now_s)
+        self._machines[report.connection] = machine
+        self._announce(machine, "has joined")
+        return machine
+
+    def _choose_name(self, report: MachineReport) -> str:
+        """Returns a name that is unused, or belongs to an earlier command in the same place."""
+        if report.connection == self.host_connection:
+            return self.status.main
+        taken = {self.status.main}
+        for other in self._machines.values():
+            if other.is_present or other.report.place != report.place:
+                taken.add(other.name)
+        host = report.host[:MAX_HOST_NAME_LENGTH]
+        names = itertools.chain([host], (f"{host}-{number}" for number in itertools.count(2)))
+        return next(name for name in names if name not in taken)
+
+    def _record_disconnection(self, connection: str, now_s: float) -> None:
+        machine = self._machines.get(connection)
         if machine is None:
             return
+        self._announce_leaving(machine, "its command was killed, or its connection was cut")
+        machine.is_connected = False
         # After a longer silence, it is the lighthouse that has closed the connection, during an
         # outage from which the machine may recover.
-        is_sudden = now_s - machine.seen_s < MAX_REPORT_INTERVAL_S
-        machine.closed_s = now_s if is_sudden else math.inf
+        if now_s - machine.seen_s < SILENT_TIMEOUT_S - REPLY_AFTER_S:
+            machine.lost_s = now_s + CLOSED_TIMEOUT_S
+            machine.ended_s = min(machine.ended_s, now_s)
+
+    def _announce_leaving(self, machine: _Machine, reason: str) -> None:
+        if machine.is_present and self._outcome[0] is None:
+            self._announce(machine, f"has left, because {reason}")
+
+    def _announce(self, machine: _Machine, event: str) -> None:
+        if machine.report.connection != self.host_connection:
+            self.events.put(f"{machine.name} {event}")
+
+    def _answer(self, machine: _Machine, reply: ReplyCallback) -> None:
+        gain = self.gain
+        status = replace(self.status, name=machine.name, state=gain.state, headline=gain.headline)
+        reply([encode(msgspec.to_builtins(status))])
+
+    def _awaited_helpers(self, now_s: float) -> dict[str, bool]:
+        """Returns for each machine whether the main program should wait for its first step."""
+        return {
+            machine.name: machine.is_present and now_s - machine.joined_s <= self._helper_startup_s
+            for machine in self._machines.values()
+        }
 
     def _reports(self, now_s: float) -> list[MachineReport]:
-        machines = sorted(self._machines.values(), key=lambda machine: machine.end_s)
-        return [machine.report_at(now_s, self._membership.present) for machine in machines]
+        """Returns the latest reports as `judge_run` needs them."""
+        reports = []
+        for machine in sorted(self._machines.values(), key=lambda m: min(m.ended_s, m.lost_s)):
+            report = machine.report
+            # Ranks exit with their launcher. If one is present, the launcher has only lost a
+            # connection, as when a laptop wakes up, and its next report will come over a new one.
+            has_live_rank = any(rank in self._membership.present for rank, _ in report.exit_codes)
+            if report.state == "running" and now_s > machine.lost_s and not has_live_rank:
+                reason = "its command was killed or has lost its connection"
+                report = replace(report, state="lost", reason=reason)
+            reports.append(report)
+        return reports
 
-    def tick(self, now_s: float) -> None:
-        """Updates the attributes, and tells the membership service which ranks have exited."""
-        reports = self._reports(now_s)
-        running = [report for report in reports if report.state == "running"]
+    def _judge_ranks(self, now_s: float) -> None:
+        """Decides the outcome, and tells the membership service which ranks have exited."""
         membership = self._membership
-        membership.report_exited(_exited_ranks(reports))
+        reports = self._reports(now_s)
+        exited, host_ranks, names = set(), [], {}
+        for report in reports:
+            for rank, code in report.exit_codes:
+                names[rank] = self._machines[report.connection].name
+                if code is not None or report.state == "lost":
+                    exited.add(rank)
+                elif report.connection == self.host_connection:
+                    host_ranks.append(rank)
+        self.names = names
+        membership.report_exited(frozenset(exited))
 
         missing_for_start = 0
         if not membership.has_started:
-            missing_for_start = self._required - len(running)
+            missing_for_start = self._required - sum(each.state == "running" for each in reports)
         failure = judge_run(reports, missing_for_start)
-        if failure is None:
-            self._undecided_s = now_s
-        self.status = RunStatus(
+        self._outcome = (None, "") if failure is None else (int(bool(failure)), failure)
+        self.status = replace(
+            self.status,
             has_started=membership.has_started,
             has_ended=membership.has_ended,
-            is_decided=failure is not None,
-            failure=failure or "",
-            host_ranks=self._running_host_ranks(),
+            host_ranks=host_ranks,
         )
-        self.hosts = {rank: report.host for report in reports for rank in report.exit_codes}
-        self.others = tuple(report for report in reports if report.name != self._host)
-
-        # A connected launcher learns the outcome from the reply to its next report.
-        may_be_uninformed = now_s < self._undecided_s + MAX_REPORT_INTERVAL_S
-        self.is_needed = failure is None or (may_be_uninformed and self._is_other_connected(now_s))
-
-    def _running_host_ranks(self) -> tuple[int, ...]:
-        host = self._machines.get(self._host)
-        if host is None:
-            return ()
-        return tuple(rank for rank, code in host.report.exit_codes.items() if code is None)
-
-    def _is_other_connected(self, now_s: float) -> bool:
-        others = [machine for name, machine in self._machines.items() if name != self._host]
-        return any(machine.closed_s > now_s and machine.lost_s > now_s for machine in others)
-
-
-def _exited_ranks(reports: Sequence[MachineReport]) -> frozenset[int]:
-    """Returns the ranks that have an exit code, and all ranks of the lost machines."""
-    exited = set()
-    for report in reports:
-        for rank, code in report.exit_codes.items():
-            if code is not None or report.state == "lost":
-                exited.add(rank)
-    return frozenset(exited)

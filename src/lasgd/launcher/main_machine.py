@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from lasgd.launcher.helper_registry import HelperRegistry
-from lasgd.launcher.instrumentation.gain import MAX_TEXT_LENGTH, describe_end
+from lasgd.launcher.instrumentation.gain import describe_end
 from lasgd.launcher.instrumentation.settings import ProgramSettings
+from lasgd.launcher.machine_registry import MachineRegistry
 from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.notices import print_notice, record
 from lasgd.launcher.program_processes import NO_STEP, ProgramProcesses, shell_code
@@ -16,7 +16,7 @@ LINGER_S = 1.0
 
 
 def run_main_program(
-    processes: ProgramProcesses, settings: ProgramSettings, registry: HelperRegistry
+    processes: ProgramProcesses, settings: ProgramSettings, registry: MachineRegistry
 ) -> int:
     """Returns the main program's exit code, after saying how much time the helpers have saved."""
     startup_s = time.process_time()  # of the launcher, which has only imported modules so far
@@ -41,8 +41,8 @@ def run_main_program(
     elif code == 0:
         print_notice(f"no optimizer step was seen. {NO_STEP}")
 
-    registry.end(code, summary[:MAX_TEXT_LENGTH])
+    registry.end(code, summary)
     deadline_s = time.perf_counter() + LINGER_S
-    while registry.present and time.perf_counter() < deadline_s:
+    while registry.is_needed and time.perf_counter() < deadline_s:
         time.sleep(POLL_INTERVAL_S)
     return code

@@ -16,6 +16,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import msgspec
+
 from decoders.target import (
     EndOfInput,
     Target,
@@ -170,7 +172,7 @@ def membership_requests() -> Process:
     def process(data: bytes) -> None:
         now_s = 0.0
         membership = MembershipService(2, lambda: now_s, is_new=True)
-        registry = MachineRegistry(membership, 2, lambda: now_s)
+        registry = MachineRegistry(membership, 2, now_s=lambda: now_s)
         for request in messages_of(data):
             operation, *arguments = frames_of(request)
             name = operation.decode(errors="replace")
@@ -214,10 +216,14 @@ def membership_request_seeds() -> list[bytes]:
     heartbeat = request(b"heartbeat", 0, heard=[1], **status)
     change = request(b"next_generation", 0, failed="g", **status)
     finished = message(
-        b"machine", MachineReport(OWN.name, "finished", {0: 0, 2: None}, leader=0).encode()
+        b"machine",
+        msgspec.json.encode(
+            MachineReport(OWN.name, state="finished", exit_codes=[(0, 0), (2, None)], leader=0)
+        ),
     )
     failed = message(
-        b"machine", MachineReport(PEER.name, "failed", {1: 1}, "rank 1 has failed").encode()
+        b"machine",
+        msgspec.json.encode(MachineReport(PEER.name, state="failed", reason="rank 1 has failed")),
     )
     return [
         sequence(
@@ -305,9 +311,7 @@ def lighthouse_replies() -> Process:
 
     def process(data: bytes) -> None:
         client.replies = (message(OK, reply) for reply in messages_of(data))
-        assert_printable(
-            RunStatus.decode(client.request_values(1, "machine", timeout_s=0.0)[0]).failure
-        )
+        assert_printable(client.request_json("machine", timeout_s=0.0, schema=RunStatus).summary)
         allocate_rank(client)
         rendezvous.wait_initial(math.inf)
         for contact in rendezvous.contacts.values():
@@ -327,7 +331,7 @@ def lighthouse_reply_seeds() -> list[bytes]:
         "is_complete": False,
         "protocol": PROTOCOL_VERSION,
     }
-    status = RunStatus(has_started=True, host_ranks=(0,)).encode()
+    status = msgspec.json.encode(RunStatus(PROTOCOL_VERSION, has_started=True, host_ranks=[0]))
     return [
         sequence(status, allocation, assignment),
         sequence(status, allocation, refusal, running),
