@@ -5,7 +5,6 @@ One thread plays both roles. The simulated device reports every access that no e
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import math
 import random
@@ -113,10 +112,6 @@ class Rank:
         self.replica.correct(fragment, sent, self.wait_mean(sent), momentum=0.5, boost=1.0)
         self.maybe_step()
 
-    def move(self, to_host: bool) -> None:
-        self.replica.store.move(to_host)
-        self.averager.follow_replica()
-
     def finish(self) -> torch.Tensor:
         self.replica.release()
         for fragment in self.replica.fragments:
@@ -135,11 +130,9 @@ def lazy_device(monkeypatch):
         monkeypatch.setattr(torch.Tensor, "to", lambda *a, non_blocking=False, **k: to(*a, **k))
 
 
-def train(rank: Rank, moves: dict[int, bool] | None = None) -> list[torch.Tensor]:
-    """Returns the final weights and the tensors of all checkpoints. `moves` is by round."""
+def train(rank: Rank) -> list[torch.Tensor]:
+    """Returns the final weights and the tensors of all checkpoints."""
     for index in range(18):
-        if index in (moves or {}):
-            rank.move(to_host=moves[index])
         rank.round(fragments=3 if index < 12 else 2)
     saved = [state[name] for state in rank.states for name in ("residual", "latest_mean")]
     return [rank.finish(), *saved]
@@ -160,30 +153,6 @@ def test_weights_and_checkpoints_are_those_of_a_cpu_wherever_the_averages_are(de
     assert_same(train(Rank(device, wire, on_host=True, dtype=dtype)), expected)
     if device.type != "mps":
         assert_same(train(Rank(device, wire, dtype=dtype)), expected)
-        moving = Rank(device, wire, on_host=True, dtype=dtype)
-        assert_same(train(moving, moves={4: False, 10: True, 14: False}), expected)
-
-
-@on_devices("cuda")
-def test_a_move_that_runs_out_of_memory_at_any_point_changes_nothing(device):
-    expected = train(Rank(CPU, "int8"))
-    rank = Rank(device, "int8", on_host=True)
-    move = rank.move
-    failures = []
-
-    def move_when_possible(to_host: bool) -> None:
-        for room_bytes in range(0, 100_000, 1000):
-            capacity_bytes = simulated_device.usage.used_bytes + room_bytes
-            simulated_device.settings.capacity_bytes = capacity_bytes
-            with contextlib.suppress(torch.OutOfMemoryError):
-                move(to_host)
-                break
-            failures.append(room_bytes)
-        simulated_device.settings.capacity_bytes = 2**30
-
-    rank.move = move_when_possible
-    assert_same(train(rank, moves={8: False}), expected)
-    assert len(failures) > 10 and not rank.replica.fences.is_offloaded
 
 
 @on_devices("cuda")

@@ -217,13 +217,6 @@ def can_pin_memory() -> bool:
     return has_streams(torch.device(accelerator_type() or "cpu"))
 
 
-def release_host_cache() -> None:
-    """Returns unused pinned memory to the system, if this version of PyTorch can."""
-    empty_host_cache = getattr(torch.accelerator, "empty_host_cache", None)
-    if empty_host_cache is not None:
-        empty_host_cache()
-
-
 # Streams and events, of a device that `has_streams`
 
 

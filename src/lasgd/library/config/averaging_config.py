@@ -41,7 +41,7 @@ class AveragingConfig:
     30 s apart. For a large model on a CPU, their CPU time is limited too."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
     """Where a GPU model's averaging buffers are, about three copies of the parameters: "device" or
-    "host". The default is LASGD_AVERAGES_ON, or else "auto": on the GPU only while it has room."""
+    "host". The default is LASGD_AVERAGES_ON, or else "auto": on the GPU if it has ample room."""
     ddp: bool = False
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""

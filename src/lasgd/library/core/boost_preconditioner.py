@@ -180,11 +180,6 @@ class SignFlipCounter:
         # The signs that were compared, and those that have flipped, in units of 1 / _ONE.
         self._counts = torch.zeros(2, tiles, dtype=torch.int64, device=device)
 
-    def load(self, other: SignFlipCounter) -> None:
-        """Copies the statistics of `other`, which may be on another device."""
-        self._signs.copy_(other._signs)
-        self._counts.copy_(other._counts)
-
     def steadiness(self, tiles: slice, samples: Tensor, momentum: float) -> Tensor:
         """Counts the sign flips of these `tiles` since the previous call, and returns their rho.
 
@@ -237,13 +232,6 @@ class BoostPreconditioner:
             blocks = find_blocks(fragment, self._limits.batch, excluded)
             self._batches.append(_split_into_batches(blocks, self._limits.batch))
             self._flips.append(SignFlipCounter(sum(block.tiles for block in blocks), device))
-
-    def copy_to(self, device: torch.device) -> BoostPreconditioner:
-        """Returns a copy that continues with the same results on another device."""
-        copy = BoostPreconditioner(self._fragments, device, self._excluded)
-        for new, old in zip(copy._flips, self._flips, strict=True):
-            new.load(old)
-        return copy
 
     def add(
         self,

@@ -122,11 +122,6 @@ class FragmentState:
         self.copies = copies
         self.discard_copy()
 
-    def move_to(self, views: FragmentViews, copies: Mapping[str, Tensor] | None) -> None:
-        """Continues in other memory, which holds the same values."""
-        self.views = views
-        self.copies = copies
-
     def await_mean(self, is_needed: bool) -> None:
         """Sets whether the rank needs the next mean of this fragment to recover."""
         self.awaits_mean = is_needed

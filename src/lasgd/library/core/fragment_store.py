@@ -97,16 +97,12 @@ class FragmentStore:
 
     # Flat vectors
 
-    def allocate(
-        self, size: int, dtype: torch.dtype, is_shared: bool = True, on_host: bool | None = None
-    ) -> Tensor:
-        """Returns an uninitialized flat tensor on the host or the GPU, by default as the residual.
+    def allocate(self, size: int, dtype: torch.dtype, is_shared: bool = True) -> Tensor:
+        """Returns an uninitialized flat tensor on the same device as the residual.
 
         On the host, only a tensor that `is_shared` with the training stream is pinned.
         """
-        if on_host is None:
-            on_host = self.fences.is_on_host
-        if not on_host:
+        if not self.fences.is_on_host:
             # When it is freed, the memory returns to the stream that has used it last.
             with self.fences.side_stream():
                 return torch.empty(size, dtype=dtype, device=self.layout.device)
@@ -219,56 +215,12 @@ class FragmentStore:
         )
         return self.uses_copies and not fits_in_residual
 
-    def _allocate_copies(
-        self, layout: FlatLayout, on_host: bool | None = None
-    ) -> dict[str, Tensor]:
+    def _allocate_copies(self, layout: FlatLayout) -> dict[str, Tensor]:
         copies = {}
         for slot in layout.slots:
-            memory = self.allocate(slot.end - slot.begin, slot.dtype, on_host=on_host)
+            memory = self.allocate(slot.end - slot.begin, slot.dtype)
             copies[slot.name] = memory.view(slot.shape)
         return copies
-
-    # Moving between the GPU and the host
-
-    @torch.no_grad()
-    def move(self, to_host: bool) -> None:
-        """Moves all vectors to the host or to the model's GPU, unless the store is frozen.
-
-        The communicator calls it between two rounds. It takes the lock. If the GPU runs out of
-        memory, it raises that error and changes nothing.
-        """
-        layout = self.layout
-        with self.fences.side_stream():
-            residual = self.allocate(layout.size, layout.dtype, on_host=to_host)
-            floors = self.allocate(len(self._floors), layout.dtype, on_host=to_host)
-            copies = None
-            if self.copies is not None:
-                copies = self._allocate_copies(layout, to_host)
-            staging = DeviceStaging(layout) if to_host else None
-            all_views = self._create_views(self.fragments, residual, floors, to_host, staging)
-            mean = None
-            if self.latest_mean is not None:
-                mean = self.allocate(layout.size, layout.dtype, is_shared=False, on_host=to_host)
-
-            with self.lock:
-                if self.is_frozen:
-                    return
-                self.fences.before_communicator_access()
-                if self.latest_mean is not None and mean is not None:
-                    self.latest_mean.move_to(mean.copy_(self.latest_mean.values))
-                # These copies block, so both threads may use their results at once.
-                self.residual = residual.copy_(self.residual)
-                self._floors = floors.copy_(self._floors)
-                if copies is not None and self.copies is not None:
-                    for name, copy in copies.items():
-                        copy.copy_(self.copies[name])
-                self.copies = copies
-                self._staging = staging
-                for entry, views in zip(self.states, all_views, strict=True):
-                    entry.move_to(views, copies)
-                self.fences.set_offloaded(to_host)
-        self._outgoing.release()
-        self._incoming.release()
 
     # Repartitioning, on the side stream
 
@@ -334,35 +286,18 @@ class FragmentStore:
         self, count: int, layout: FlatLayout, residual: Tensor
     ) -> list[FragmentState]:
         """Returns `count` fragments without pending corrections, and allocates their buffers."""
-        is_outdated = self._staging is None or self._staging.layout is not layout
-        if self.fences.is_offloaded and is_outdated:
-            self._staging = DeviceStaging(layout)
-        all_views = self._create_views(
-            layout.cut(count), residual, self._floors, self.fences.is_on_host, self._staging
-        )
-        return [FragmentState(views) for views in all_views]
-
-    def _create_views(
-        self,
-        fragments: list[ModelFragment],
-        residual: Tensor,
-        floors: Tensor,
-        on_host: bool,
-        staging: DeviceStaging | None,
-    ) -> list[FragmentViews]:
-        """Allocates a send buffer, and divides the vectors. Offloaded ones need a `staging`."""
+        fragments = layout.cut(count)
         # A round averages one fragment, so all of them share one send buffer.
         largest = max(fragment.size for fragment in fragments)
-        send_buffer = self.allocate(largest, residual.dtype, is_shared=False, on_host=on_host)
+        send_buffer = self.allocate(largest, residual.dtype, is_shared=False)
         residuals = residual.split([fragment.size for fragment in fragments])
-        all_floors = floors.split([fragment.buffer_size for fragment in fragments])
-        all_views = []
-        for parts in zip(fragments, residuals, all_floors, strict=True):
-            if staging is None:
-                all_views.append(FragmentViews(*parts, send_buffer))
-            else:
-                all_views.append(OffloadedViews(*parts, send_buffer, staging))
-        return all_views
+        floors = self._floors.split([fragment.buffer_size for fragment in fragments])
+        parts = zip(fragments, residuals, floors, strict=True)
+        if not self.fences.is_offloaded:
+            return [FragmentState(FragmentViews(*part, send_buffer)) for part in parts]
+        if self._staging is None or self._staging.layout is not layout:
+            self._staging = DeviceStaging(layout)
+        return [FragmentState(OffloadedViews(*part, send_buffer, self._staging)) for part in parts]
 
     def _set_states(self, states: list[FragmentState]) -> None:
         self.states = states

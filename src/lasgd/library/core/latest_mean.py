@@ -68,19 +68,6 @@ class LatestMean:
         self._values = values
         self._known = set()
 
-    def move_to(self, values: Tensor) -> None:
-        """Continues with `values`, a copy of the storage on another device, between two rounds.
-
-        If the device has too little memory, it raises and changes nothing.
-        """
-        previous = None
-        if self._previous is not None:
-            previous = values.new_empty(len(self._previous))
-        if self._boost is not None:
-            self._boost = self._boost.copy_to(values.device)
-        self._values = values
-        self._previous = previous
-
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean into it.
 

@@ -30,17 +30,12 @@ class StreamFences:
         self.device = device
         """The device of the model."""
         self.is_offloaded = is_offloaded
-        """True if the residual and the latest mean are in CPU memory while the model is on a GPU.
-        It changes only under the lock, between two rounds."""
+        """True if the residual and the latest mean of a GPU model are in CPU memory."""
 
     @property
     def is_on_host(self) -> bool:
         """True if the residual and the latest mean are in CPU memory."""
         return True
-
-    def set_offloaded(self, is_offloaded: bool) -> None:
-        """Records that the residual and the latest mean have moved."""
-        self.is_offloaded = is_offloaded
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
         """Returns an uninitialized flat CPU tensor that suits copies from and to the model."""

@@ -36,7 +36,7 @@ from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
 from lasgd.library.runtime.engine.guarded_rounds import GuardedRounds
-from lasgd.library.runtime.engine.offloading import Offloading, starts_on_host
+from lasgd.library.runtime.engine.offloading import should_offload
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.step_driver import StepDriver
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -157,13 +157,14 @@ class GenerationAveraging:
             momentum_limit=lambda parameter: self._override.outer_momentum_of(parameter),
             training_stage=object,
         )
-        may_move = config.averages_on == "auto"
+        has_trained = self._settings.first_step > 0
+        on_host = should_offload(layout, config.averages_on, first_fragments, has_trained)
         replica = Replica(
             layout,
             RankCounters(batch_size=1, rank=self._group.rank),
             first_fragments,
             keeps_mean=True,
-            averages_on_host=starts_on_host(layout, config.averages_on, first_fragments, may_move),
+            averages_on_host=on_host,
             sends_from_device=True,
             hooks=hooks,
         )
@@ -290,5 +291,4 @@ def _create_communicator(context: RankContext) -> Communicator:
     averager = CompressingAverager(group, replica, context.run_state)
     membership = MembershipManager(group, replica, context.run_state, ROUND_TIMEOUT_S)
     rounds = GuardedRounds(context, averager, membership)
-    offloading = Offloading(replica, averager, may_move=context.config.averages_on == "auto")
-    return Communicator(context, rounds, membership, offloading)
+    return Communicator(context, rounds, membership)

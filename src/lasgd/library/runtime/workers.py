@@ -24,7 +24,7 @@ from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
 from lasgd.library.runtime.engine.ddp import DDPGradientSync, GradientSyncedReplica
-from lasgd.library.runtime.engine.offloading import Offloading, starts_on_host
+from lasgd.library.runtime.engine.offloading import should_offload
 from lasgd.library.runtime.engine.p2p_worker import P2PWorker
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor
@@ -169,8 +169,7 @@ class RankWorkers:
             buffers=self._filled_buffers,
         )
         self.rounds = RoundExecutor(context, self.averager, membership)
-        offloading = Offloading(replica, self.averager, _may_move_averages(plan))
-        self.communicator = Communicator(context, self.rounds, membership, offloading)
+        self.communicator = Communicator(context, self.rounds, membership)
 
     def _create_step_components(self) -> None:
         """Creates the components that are called at every optimizer step."""
@@ -391,19 +390,13 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
     )
 
 
-def _may_move_averages(plan: RunPlan) -> bool:
-    # Baselines use their replica on several threads, and have no moment between two rounds.
-    return plan.config.averages_on == "auto" and plan.algorithm.supports_fragments
-
-
 def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
     """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
     algorithm = plan.algorithm
     fragments = algorithm.fragments(plan.config.fragments)
     if fragments == "auto":
         fragments = fewest_fragments(algorithm.min_fragments, plan.layout.size)
-    may_move = _may_move_averages(plan)
-    on_host = starts_on_host(plan.layout, plan.config.averages_on, fragments, may_move)
+    on_host = should_offload(plan.layout, plan.config.averages_on, fragments, has_trained=False)
     replica_class = GradientSyncedReplica if plan.config.ddp else Replica
     return replica_class(
         plan.layout,

@@ -1,4 +1,4 @@
-"""The averages are on a GPU only while it has room for them."""
+"""The averages are on a GPU only if it has room for them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from torch import nn
 
 import lasgd
 import simulated_device
+from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.runtime.engine import offloading
 from mirror_transport import MirrorTransport
 from simulated_devices import on_devices
@@ -20,9 +21,8 @@ TIMEOUT_S = 60.0
 
 
 @pytest.fixture
-def attach(device, monkeypatch):
+def attach(device):
     """A function that attaches a model of COPY_BYTES, on a device with room for `copies` more."""
-    monkeypatch.setattr(offloading, "CHECK_INTERVAL_S", 0.0)
     runs = []
 
     def attach(copies: float, **config):
@@ -55,18 +55,22 @@ def attach(device, monkeypatch):
 
 @on_devices("cuda")
 @pytest.mark.smoke
-def test_averages_move_to_a_gpu_with_room_and_back_when_the_script_needs_it(attach, device):
-    runtime, step_until = attach(copies=50)
-    fences = runtime.replica.fences
-    assert fences.is_offloaded
-    step_until(lambda: not fences.is_offloaded)
+@pytest.mark.parametrize(("copies", "is_offloaded"), [(200, False), (50, True)])
+def test_attach_takes_only_a_small_part_of_a_gpu(attach, copies, is_offloaded):
+    runtime, step_until = attach(copies)
+    step_until(lambda: runtime.run_state.round > 8)
+    assert runtime.replica.fences.is_offloaded == is_offloaded
 
-    activations = torch.empty(44 * COPY_BYTES, dtype=torch.uint8, device=device)
-    step_until(lambda: fences.is_offloaded)
-    del activations
-    last_round = runtime.run_state.round + 8
-    step_until(lambda: runtime.run_state.round > last_round)
-    assert fences.is_offloaded
+
+@on_devices("cuda")
+@pytest.mark.parametrize(("copies", "is_offloaded"), [(20, False), (4, True)])
+def test_a_program_that_has_trained_gives_the_averages_the_room_it_has_left(
+    device, copies, is_offloaded
+):
+    layout = FlatLayout(nn.Linear(400, 400, bias=False).to(device))
+    capacity_bytes = simulated_device.usage.used_bytes + copies * COPY_BYTES
+    simulated_device.settings.capacity_bytes = capacity_bytes
+    assert offloading.should_offload(layout, "auto", 4, has_trained=True) == is_offloaded
 
 
 @on_devices("cuda", "mps")

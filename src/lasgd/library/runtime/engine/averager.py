@@ -122,13 +122,8 @@ class Averager:
         """The flat mean against which differences are encoded, or None without compression."""
         return None
 
-    @property
-    def is_transferring(self) -> bool:
-        """Whether the latest mean is being sent or received, and so must stay where it is."""
-        return self.mean_transfer is not None and self.mean_transfer.is_active
-
     def follow_replica(self) -> None:
-        """Continues with the replica's latest mean, which has a new layout or a new device."""
+        """Continues with the replica's latest mean, which has a new layout."""
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the checksum and the communication buffers after a membership change."""
@@ -445,7 +440,7 @@ class CompressingAverager(Averager):
         # Each peer gets an equal share twice, in the scatter and in the gather.
         return 2 * self._replica.layout.size / (self._group.world_size * bytes_per_s)
 
-    # Changes of the layout, the device or the members
+    # Changes of the layout or the members
 
     @property
     def reference(self) -> Tensor:
@@ -453,7 +448,7 @@ class CompressingAverager(Averager):
         return self._all_reduce.latest
 
     def follow_replica(self) -> None:
-        """Continues with the replica's latest mean, which has a new layout or a new device.
+        """Continues with the replica's latest mean, which has a new layout.
 
         After a change of the layout, a cycle of full-precision rounds makes it equal on all ranks.
         """

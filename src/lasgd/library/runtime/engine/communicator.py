@@ -33,7 +33,6 @@ from lasgd.library.core.algorithm_requests import (
 )
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
-from lasgd.library.runtime.engine.offloading import Offloading
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent
@@ -72,7 +71,6 @@ class Communicator(BackgroundComponent):
         context: RankContext,
         rounds: RoundExecutor,
         membership: MembershipManager,
-        offloading: Offloading,
     ):
         coroutine = None
         if context.algorithm.communicate is not None:
@@ -90,7 +88,6 @@ class Communicator(BackgroundComponent):
         self._run_state = context.run_state
         self._rounds = rounds
         self._membership = membership
-        self._offloading = offloading
         self._is_first_round = True
         self._seen_checkpoint = 0  # the newest checkpoint that was due before the previous round
 
@@ -159,7 +156,6 @@ class Communicator(BackgroundComponent):
         self._enter_ending_if_agreed()
         if not self._is_active():
             return StopResponse()
-        self._offloading.update()
         return None
 
     def _wait_checkpoint_saved(self) -> None:

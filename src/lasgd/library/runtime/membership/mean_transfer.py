@@ -237,11 +237,6 @@ class MeanTransfer:
         return self._replica_mean[begin : begin + mean.numel()].copy_(mean)
 
     @property
-    def is_active(self) -> bool:
-        """Whether pieces of the reference may still be sent or received."""
-        return self._is_receiving or not self._is_complete
-
-    @property
     def _is_complete(self) -> bool:
         return all(exchange.is_complete for exchange in self._exchanges.values())
 
