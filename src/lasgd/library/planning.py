@@ -50,7 +50,7 @@ def wait_plan(arguments: AttachArguments, role: Role, group: RankGroup) -> RunPl
     adapts_steps = arguments.adapt_steps and can_adapt
 
     if adapts_steps:
-        max_fragments = role.max_fragments(layout)
+        max_fragments = len(layout.cut(MIN_FRAGMENTS)) if role.is_member else MIN_FRAGMENTS
         algorithm = _derive_momentum(arguments, world_size, max_fragments, low_precision)
         algorithm = _wait_agreed_momentum(algorithm, arguments, role, group)
     else:
@@ -131,7 +131,7 @@ def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> InitialState
         role.averaged,
         plan.layout,
         plan.config.start_timeout_s,
-        has_checkpoint=role.has_whole_model and arguments.files.has_checkpoint(),
+        has_checkpoint=arguments.files.has_checkpoint(),
     )
     role.wait_members(group)  # a lost rank may have changed the members
     if plan.samples is not None:

@@ -118,12 +118,6 @@ class CheckpointedRunFiles(RecordedRunFiles):
     def wait_resumed(self, runtime: RankRuntime, must_resume: bool) -> Checkpointer | None:
         """Makes the run save checkpoints, and resumes from the newest of any rank. Collective."""
         recorder = self._recorder
-        if not runtime.role.has_whole_model:
-            self.warn(
-                "in a static run, run= saves no checkpoints of a fully_shard model. See "
-                "examples/sharded.py"
-            )
-            return None
         objects: dict[str, Any] = {"model": runtime.role.module}
         for index, optimizer in enumerate(runtime.workers.optimizers):
             name = f"optimizer {index}" if index else "optimizer"

@@ -22,7 +22,6 @@ from lasgd.library.recording.trackers import TrackerSink
 from lasgd.library.run_folder.lock import RankFolderLock, lock_folder
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.library.runtime.leadership import Leadership
-from lasgd.library.runtime.nodes.role import LoneRank
 from scripted_network import ScriptedNetwork
 
 
@@ -142,7 +141,7 @@ def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
     calls = []
     state: Any = SimpleNamespace(members=(), best_rank=None)
     group: Any = SimpleNamespace(rank=1, is_joining=False)
-    leadership = Leadership(group, state, LoneRank(torch.nn.Module()))
+    leadership = Leadership(group, state)
     tracker: Any = SimpleNamespace(
         log=lambda _, samples: calls.append(samples), close=lambda: calls.append("closed")
     )

@@ -16,13 +16,15 @@ from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_lease import MembershipLease
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.runtime.leadership import Leadership
-from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, ShardRank
-from lasgd.library.runtime.nodes.role import LoneRank
 from scripted_network import ScriptedNetwork
 
 
 def is_leader(
-    rank: int, members: tuple[int, ...], node: Any = None, is_joining: bool = False, **state: bool
+    rank: int,
+    members: tuple[int, ...],
+    is_member: bool = True,
+    is_joining: bool = False,
+    **state: bool,
 ) -> bool:
     """Returns the answer of a connected rank of an elastic run, whose rendezvous differs from the
     usual by `state`.
@@ -37,7 +39,7 @@ def is_leader(
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
     group.rendezvous, group.is_elastic = rendezvous, True
     run_state: Any = SimpleNamespace(members=members, best_rank=None)
-    return Leadership(group, run_state, node or LoneRank(torch.nn.Module())).is_leader()
+    return Leadership(group, run_state, is_member).is_leader()
 
 
 def test_a_rank_that_may_have_been_evicted_leads_only_if_it_was_alone_or_the_run_is_complete():
@@ -53,19 +55,8 @@ def test_a_joining_rank_leads_once_it_is_admitted_even_if_the_run_ends_before_it
     assert is_leader(2, (2, 3), is_joining=True, is_complete=True)
 
 
-@pytest.mark.parametrize("is_sharded", [False, True])
-def test_only_the_first_rank_of_the_first_node_leads(is_sharded):
-    answers = []
-    for rank in range(4):
-        local_rank = rank % 2
-        role = ShardRank if is_sharded else (NodeLeader, NodeFollower)[local_rank]
-        node = object.__new__(role)  # without the connections of a node
-        node.local_rank = local_rank
-        # Sharded ranks average with those of the same local rank, whereas a follower sees the group
-        # of its node.
-        offset = local_rank * is_sharded
-        answers.append(is_leader(rank - local_rank + offset, (offset, offset + 2), node))
-    assert answers == [True, False, False, False]
+def test_a_follower_of_the_first_node_does_not_lead():
+    assert is_leader(0, (0, 2)) and not is_leader(0, (0, 2), is_member=False)
 
 
 @pytest.fixture

@@ -104,8 +104,7 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
         yield ComputeGradient()
         yield StepOptimizer()
         # This is the step boundary. If the communicator is using the residual right now, both calls
-        # leave their work to the next boundary. Only a multi-GPU node that is finishing a recovery
-        # waits for it, because all its ranks must merge at the same step.
+        # leave their work to the next boundary.
         replica.merge()
         replica.hand_over()
 

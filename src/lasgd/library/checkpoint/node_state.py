@@ -13,10 +13,9 @@ from torch.optim import Optimizer
 from lasgd.library.checkpoint.stateful import optimizers_in, plain_state
 from lasgd.library.checkpoint.storage import Shard
 from lasgd.library.common.devices import HostCopies
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
 from lasgd.library.runtime.data.local_loader import estimate_states
-from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, WholeModelRank
+from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, NodeRank
 from lasgd.library.runtime.nodes.node_weights import sharded_like, unsharded
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
@@ -46,7 +45,7 @@ class StateExchange:
 class _NodeExchange(StateExchange):
     """What the leader and the followers of a node have in common."""
 
-    def __init__(self, role: WholeModelRank):
+    def __init__(self, role: NodeRank):
         self._node = role.node
         self._weights = role.weights
 
@@ -119,7 +118,7 @@ class _LeaderExchange(_NodeExchange):
 
 
 class _FollowerExchange(_NodeExchange):
-    def __init__(self, role: WholeModelRank, runtime: RankRuntime):
+    def __init__(self, role: NodeRank, runtime: RankRuntime):
         super().__init__(role)
         self._runtime = runtime
 
@@ -157,13 +156,8 @@ class _FollowerExchange(_NodeExchange):
 
 
 def create_exchange(runtime: RankRuntime) -> StateExchange:
-    """Returns the exchange for the rank's role. Raises ConfigurationError if it cannot save."""
+    """Returns the exchange for the rank's role."""
     role = runtime.role
-    if not role.has_whole_model:
-        raise ConfigurationError(
-            "in a static run, save a fully_shard model with torch.distributed.checkpoint: "
-            "examples/sharded.py"
-        )
     if isinstance(role, NodeLeader):
         return _LeaderExchange(role)
     if isinstance(role, NodeFollower):

@@ -32,8 +32,7 @@ next correction. That correction overwrites it. Where this is not possible, the 
 memory (`store.copies`). External writes are changes of x that no optimizer has made.
 
 The lock is held for one pass over a fragment. If it is taken at a step boundary, the training
-thread leaves the merge and the hand-over to the next boundary. It waits for the lock there in only
-one case: when the ranks of a multi-GPU node finish a recovery, which they must do at the same step.
+thread leaves the merge and the hand-over to the next boundary.
 
 On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
 they do nothing. They enclose the accesses to shared tensors:
@@ -65,7 +64,7 @@ from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
 from lasgd.library.core.model_reader import ModelReader
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
-from lasgd.library.core.replica_health import Health, NodeHealth
+from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_hooks import NO_HOOKS, ReplicaHooks
 from lasgd.library.core.replica_recovery import Recovery
 from lasgd.library.core.stream_fences import create_fences
@@ -178,7 +177,6 @@ class Replica:
             self.write_rounds.restart_return_if_written()
             is_usable = has_copy and self._check_copy(entry, treatment)
             if not is_usable:
-                self.recovery.check_node()
                 latest = store.latest_mean_of(fragment)
                 entry.read_mean(latest, self.counters.local_steps)  # s <- m'
 
@@ -203,7 +201,6 @@ class Replica:
             is_invalid = has_copy and not self.store.is_finite(entry.views.sent)
             if is_invalid and not self._may_roll_back(entry):
                 self.recovery.start(Health.NOT_FINITE)
-            self.recovery.check_node()
             entry.read_mean(self.store.latest_mean_of(fragment), self.counters.local_steps)
             return self._create_input(entry.views, 0.0, UNIFORM, has_update=self.is_recovering)
 
@@ -408,8 +405,7 @@ class Replica:
         """Applies all pending corrections to the model: x <- x + r ;  r <- 0.
 
         Call it on the training thread, between two optimizer steps. Corrections that cannot be
-        applied now stay pending for the next call. Only the end of a recovery may allocate tensors,
-        or block on a multi-GPU node.
+        applied now stay pending for the next call. Only the end of a recovery may allocate tensors.
         """
         store = self.store
         if not self._acquire_for_merge():  # which takes the lock that `finally` releases
@@ -444,12 +440,7 @@ class Replica:
         # Reading this without the lock is safe: a correction that is missed stays pending.
         if not any(entry.is_pending for entry in self.store.states):
             return False
-        node_health = self.hooks.node_health()
-        if not node_health.allows_merge(self.is_healthy):
-            return False
-        # The ranks of a node must finish a recovery at the same step, so only they wait.
-        must_wait = node_health is NodeHealth.READY
-        if not self.store.lock.acquire(blocking=must_wait):
+        if not self.store.lock.acquire(blocking=False):
             self.deferred_merges += 1
             return False
         return True

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from enum import Enum, IntEnum
+from enum import IntEnum
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # displays import this module, and must not load torch for it
@@ -45,24 +45,6 @@ class Health(IntEnum):
             Health.JOINING: "joined",
             Health.RETURNING: "rejoined",
         }[self]
-
-
-class NodeHealth(Enum):
-    """The combined health of a node's ranks, which train synchronously and recover together."""
-
-    NONE = "the rank does not train synchronously with others"
-    HEALTHY = "all ranks of the node are healthy"
-    UNHEALTHY = "one rank is recovering, so all must collect the mean and apply it together"
-    READY = "all ranks have collected the mean, and apply it at the next step boundary"
-
-    def allows_merge(self, is_healthy: bool) -> bool:
-        """Returns whether a rank may apply pending corrections.
-
-        An unhealthy rank waits until its node is ready.
-        """
-        if self is NodeHealth.HEALTHY:
-            return is_healthy
-        return self in (NodeHealth.NONE, NodeHealth.READY)
 
 
 MAX_DRIFT_GROWTH = 4.0

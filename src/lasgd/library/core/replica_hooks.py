@@ -10,7 +10,6 @@ from torch import Tensor
 
 from lasgd.library.core.flat_layout import ModelFragment
 from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.replica_health import NodeHealth
 
 TensorTest = Callable[[Tensor], bool]
 
@@ -45,11 +44,6 @@ class ReplicaHooks:
     training_stage: Callable[[], object] = lambda: 0
     """Returns a value that changes when earlier drift is no longer comparable, for example when
     more layers are trained."""
-
-    # Called on both threads
-
-    node_health: Callable[[], NodeHealth] = lambda: NodeHealth.NONE
-    """Returns the combined health of the ranks that train this model synchronously."""
 
 
 NO_HOOKS = ReplicaHooks()

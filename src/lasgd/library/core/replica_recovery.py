@@ -15,7 +15,7 @@ from functools import partial
 from lasgd.library.core.fragment_state import FragmentState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica_health import DivergenceDetector, Health, NodeHealth
+from lasgd.library.core.replica_health import DivergenceDetector, Health
 from lasgd.library.core.replica_hooks import ReplicaHooks
 
 
@@ -50,20 +50,8 @@ class Recovery:
         """Starts a recovery if the weights to send hold NaN or Inf, or have drifted too far."""
         if not is_finite:
             self.start(Health.NOT_FINITE)
-        elif self._must_follow_node() or self._has_diverged(entry):
+        elif self._has_diverged(entry):
             self.start(Health.DIVERGED)
-
-    def check_node(self) -> None:
-        """Starts a recovery if another rank of the node has. It needs no snapshot.
-
-        Such a node stops merging, and pending corrections may then leave no room for any copy.
-        """
-        if self._must_follow_node():
-            self.start(Health.DIVERGED)
-
-    def _must_follow_node(self) -> bool:
-        # The ranks of a node hold one model, and recover together.
-        return self._hooks.node_health() is NodeHealth.UNHEALTHY and self.is_healthy
 
     def _has_diverged(self, entry: FragmentState) -> bool:
         latest = self._store.latest_mean

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.runtime.nodes.role import Role
 
 
 class Leadership:
@@ -21,7 +20,11 @@ class Leadership:
     """
 
     def __init__(
-        self, group: RankGroup, run_state: SharedRunState, role: Role, has_other_saver: bool = False
+        self,
+        group: RankGroup,
+        run_state: SharedRunState,
+        is_member: bool = True,
+        has_other_saver: bool = False,
     ):
         self.has_other_saver = has_other_saver
         """Whether a recorder saves the final model, even if the leader is lost."""
@@ -30,13 +33,13 @@ class Leadership:
         on rank 0."""
         self._group = group
         self._run_state = run_state
-        self._role = role
+        self._is_member = is_member
 
     def is_leader(self) -> bool:
         """Returns whether this rank is the leader of the run."""
         group = self._group
         rendezvous = group.rendezvous
-        if self._role.local_rank > 0:
+        if not self._is_member:
             return False
         is_first = not self.preceding_ranks()
         are_members_final = rendezvous.is_complete or not group.is_elastic
@@ -59,12 +62,17 @@ class Leadership:
         Checkpoints, records and trackers follow this order alone, so that they continue on a rank
         that is cut off.
         """
-        return self.with_best_first(self._role.lower_ranks(self._group, self._run_state.members))
+        group = self._group
+        if not self._is_member:  # another process stands for this one under the group's rank
+            return [group.rank]
+        if group.is_joining and not group.rendezvous.has_model:
+            return range(group.rank)  # it does not know the members yet, so assumes all are alive
+        return self.with_best_first([rank for rank in self._run_state.members if rank < group.rank])
 
     def with_best_first(self, lower_ranks: Sequence[int]) -> Sequence[int]:
         """Returns the ranks that precede this one, given those with a lower number."""
         best_rank = self._run_state.best_rank
-        if best_rank is None or best_rank in lower_ranks or self._role.local_rank > 0:
+        if best_rank is None or best_rank in lower_ranks or not self._is_member:
             return lower_ranks
         if best_rank == self._group.rank:
             return []

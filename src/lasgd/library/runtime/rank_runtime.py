@@ -82,7 +82,9 @@ class RankRuntime:
         self.metrics_logger = workers.metrics_logger
         self._hooks = self._create_hooks()
 
-        self.leadership = Leadership(plan.group, self.run_state, plan.role, plan.has_other_saver)
+        self.leadership = Leadership(
+            plan.group, self.run_state, plan.role.is_member, plan.has_other_saver
+        )
         self.ending = RunEnding(plan, workers)
         self.mean = MeanModelProvider(plan.role, workers, self.ending)
         self.loop = BatchIterator(

@@ -96,7 +96,6 @@ class RankWorkers:
             on_recovery=lambda: self.sync.record_recovery(),
             on_apply=lambda fragment: self.sync.record_applied(fragment),
             may_merge=lambda pending: self.sync.may_merge(pending),
-            node_health=lambda: self.sync.node_health,
             tensors_in_use=tensors_in_use,
             on_mean=self._add_drift,
             momentum_limit=self._momentum_limit,
@@ -109,8 +108,7 @@ class RankWorkers:
         )
 
         shared_data = None
-        can_rebalance = plan.algorithm.supports_elastic and plan.role.has_whole_model
-        if can_rebalance and plan.weighting != "shard":
+        if plan.algorithm.supports_elastic and plan.weighting != "shard":
             shared_data = SharedData(
                 run_state,
                 replica.counters,
@@ -284,7 +282,7 @@ class RankWorkers:
 
     def _log_hyperparameters(self) -> None:
         group = self._plan.group
-        if group.rank == group.members[0] and self._plan.role.local_rank == 0:
+        if group.rank == group.members[0] and self._plan.role.is_member:
             logger = logging.getLogger("lasgd.hyperparameters")
             logger.log(detail_level(), self._describe_hyperparameters())
 

@@ -14,14 +14,10 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.replica_health import Health, NodeHealth
+from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import HEADER_COLUMNS
-from lasgd.library.runtime.nodes.node_roles import NodeFollower, _local_shards
-from lasgd.library.runtime.nodes.node_sync import NodeSyncIntervalTuner
-from lasgd.library.runtime.nodes.role_selection import _check_equal_sizes
+from lasgd.library.runtime.nodes.node_roles import NodeFollower
 from lasgd.library.system import host
 from ports import free_port
 from warm_python import server
@@ -161,16 +157,14 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sharded", "sharded, without buffers"])
-def test_the_shards_of_a_model_are_averaged_with_the_same_shards_of_other_nodes(tmp_path, kind):
+def test_a_sharded_node_is_one_member_and_recovers_as_a_whole(tmp_path, kind):
     told = run(tmp_path, kind)
     assert_they_learnt_although_one_held_nan(told)
     assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
     assert told[0]["end"] != told[1]["end"]
-    assert [rank["members"] for rank in told] == [[0, 2], [1, 3], [0, 2], [1, 3]]
+    assert [rank["members"] for rank in told] == [[0, 2]] * 4
     # A busy machine can add a reset for divergence, while the cleared momentum builds up again.
-    assert [rank["unhealthy"][0] for rank in told] == [0, 1, 0, 1], (
-        "the whole node takes the others' mean"
-    )
+    assert told[0]["unhealthy"][0] == 0
 
 
 @pytest.mark.slow
@@ -185,37 +179,9 @@ def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path, ki
 def assert_they_learnt_although_one_held_nan(told: list[dict]) -> None:
     assert all(rank["samples"] >= 4 * 8 * STEPS for rank in told)
     assert len({rank["error"] for rank in told}) == 1
-    # With a sharded model, either rank of the node may find the NaN first, and the other follows.
     found = [rank["not finite"] for rank in told[:2]]
     assert max(map(len, found)) == 1, "no NaN survives the recovery"
     assert told[0]["error"] < LEARNT
-
-
-@pytest.mark.parametrize(("talk_s", "steps"), [(0.0001, 1), (0.004, 4), (0.1, 4)])
-def test_ranks_talk_the_more_seldom_the_longer_it_takes_beside_a_step_of_50_ms(
-    monkeypatch, talk_s, steps
-):
-    now_s = 100.0
-    monkeypatch.setattr("time.perf_counter", lambda: now_s)
-    pauses = NodeSyncIntervalTuner()
-    for _ in range(5):
-        now_s += 0.05 * pauses.steps
-        pauses.begin()
-        now_s += talk_s
-        pauses.end(pauses.steps)
-    assert pauses.steps == steps
-
-
-def test_an_unhealthy_rank_applies_no_correction_before_its_whole_node_can():
-    assert [who.allows_merge(is_healthy=False) for who in NodeHealth] == [True, False, False, True]
-    assert [who.allows_merge(is_healthy=True) for who in NodeHealth] == [True, True, False, True]
-
-
-def test_a_rank_with_nothing_to_train_averages_a_single_zero():
-    model = nn.Linear(3, 3, bias=False)
-    assert [slot.name for slot in FlatLayout(_local_shards(model, True)).slots] == ["weight"]
-    layout = FlatLayout(_local_shards(model.requires_grad_(False), True))
-    assert (layout.size, layout.slots[0].tensor().tolist(), len(layout.frozen)) == (1, [0.0], 1)
 
 
 def test_a_follower_shows_its_leaders_group_on_windows_which_has_no_hash_store(monkeypatch):
@@ -228,10 +194,3 @@ def test_a_follower_shows_its_leaders_group_on_windows_which_has_no_hash_store(m
     group = NodeFollower(node.module, node, config, MagicMock()).wait_group(config, MagicMock())
     assert (group.rank, group.members) == (4, (0, 4))
     group.leave()
-
-
-def test_sharded_nodes_with_different_numbers_of_ranks_are_refused_in_a_static_run():
-    with pytest.raises(
-        ConfigurationError, match=r"ranks 3, 4 are 2, ranks 0, 1, 2 are 3\. With fully_shard, start"
-    ):
-        _check_equal_sizes(((0, 1, 2), (3, 4)))

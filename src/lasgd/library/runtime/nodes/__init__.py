@@ -4,13 +4,12 @@
     node 0      rank 0         rank 1          a row trains with DDP or fully_shard
     node 1      rank 2
 
-A node takes part in the run as one member. `wait_role` (role_selection.py) chooses one of four
+A node takes part in the run as one member. `wait_role` (role_selection.py) chooses one of three
 roles when `attach` is called, and all other code uses the interface in role.py:
 
-    LoneRank        averages its own model
+    Role            is alone, and averages its own model
     NodeLeader      local rank 0, which averages the whole model of its node
     NodeFollower    takes no part in rounds, and copies the results of its leader
-    ShardRank       averages its own shard within its column (fully_shard in a static run)
 
 Each role has a `LoopSync`, which makes the ranks of a node act at the same optimizer step. See
 docs/design/0029-elastic-nodes.md.

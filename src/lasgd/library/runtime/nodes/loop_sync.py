@@ -8,7 +8,6 @@ from torch import Tensor, nn
 
 from lasgd.library.core.flat_layout import ModelFragment
 from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.replica_health import NodeHealth
 from lasgd.library.core.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -24,8 +23,6 @@ class LoopSync(RuntimeComponent):
     def __init__(self, context: RankContext, reset_optimizers: Callable[[], None]):
         self.loop_state = context.run_state
         """The progress of the run as the training loop sees it, equal on all ranks of a node."""
-        self.node_health = NodeHealth.NONE
-        """The combined health of the ranks, if each averages its own shard of one model."""
         self._context = context
         self._reset_optimizers = reset_optimizers
 

@@ -27,7 +27,6 @@ machine."""
 
 LENGTH_BYTES = 8
 """The size of the length field that precedes a payload."""
-INITIAL_MESSAGE_BYTES = 1024
 MAX_MESSAGE_BYTES = 2**16
 """Larger payloads are rare, so they take a second all-gather instead of slowing all others."""
 
@@ -38,15 +37,12 @@ class MultiGpuNode:
     All of them call its `wait_...` methods in the same order.
     """
 
-    def __init__(
-        self, module: nn.Module, process_group: dist.ProcessGroup, nodes: Nodes, timeout_s: float
-    ):
+    def __init__(self, module: nn.Module, process_group: dist.ProcessGroup, timeout_s: float):
         """Connects the ranks of the node. Collective over torch's default process group."""
         self.module = module
         """The model without its DDP wrapper."""
-        self.process_group = process_group
-        self.nodes = nodes
-        self.ranks = next(ranks for ranks in nodes if dist.get_rank() in ranks)
+        self.nodes = _wait_nodes(process_group, timeout_s)
+        self.ranks = next(ranks for ranks in self.nodes if dist.get_rank() in ranks)
         self.local_rank = self.ranks.index(dist.get_rank())
         self.rank = dist.get_rank()
         """The rank of this process in the run."""
@@ -54,14 +50,14 @@ class MultiGpuNode:
         store = PrefixStore(f"node/{self.ranks[0]}", self._store)
         options = TransportOptions(hosts_store)
         self.transport = GlooTransport(store, self.local_rank, len(self.ranks), timeout_s, options)
-        self._message_bytes = INITIAL_MESSAGE_BYTES
+        self._message_bytes = LENGTH_BYTES
 
     def wait_static_group(self, config: AveragingConfig) -> RankGroup:
-        """Returns the group of the ranks that have this local rank on all nodes of a static run."""
-        store = PrefixStore(f"local_rank/{self.local_rank}", self._store)
+        """Returns the group of the leaders of all nodes of a static run."""
+        store = PrefixStore("leaders", self._store)
         cores = max(1, usable_cores() // ranks_sharing_cores())
         options = TransportOptions(cores=cores, relay=self._relay)
-        members = [ranks[self.local_rank] for ranks in self.nodes]
+        members = [ranks[0] for ranks in self.nodes]
         index = self.nodes.index(self.ranks)
         transport = config.transport_factory(
             store, index, len(members), config.start_timeout_s, options
@@ -131,7 +127,7 @@ class MultiGpuNode:
             self._message_bytes = min(2 * size, MAX_MESSAGE_BYTES)
 
 
-def wait_nodes(process_group: dist.ProcessGroup, timeout_s: float) -> Nodes:
+def _wait_nodes(process_group: dist.ProcessGroup, timeout_s: float) -> Nodes:
     """Returns the ranks of every node, given that of this rank. Collective over all ranks.
 
     The ranks are exchanged as integers through the authenticated store. The default process group

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.common.devices import CPU
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.torchrun import single_rank_rendezvous
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.flat_layout import FlatLayout, local_names, local_tensor, memory_key
-from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.runtime.data.shared_data import BatchSplit
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.nodes.loop_sync import LoopSync
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
-from lasgd.library.runtime.nodes.node_sync import FollowerSync, ShardSync, WholeModelSync
+from lasgd.library.runtime.nodes.node_sync import FollowerSync, NodeSync
 from lasgd.library.runtime.nodes.node_weights import NodeWeights
 from lasgd.library.runtime.nodes.role import Role
 
@@ -30,12 +29,16 @@ class NodeRank(Role):
 
     is_alone = False
 
-    def __init__(self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig):
+    def __init__(
+        self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
+    ):
         super().__init__(model)
         self.node = node
+        self.weights = weights
         self.module = node.module
-        self.whole = node.module
-        self.local_rank = node.local_rank
+        self.whole = weights.whole
+        self.averaged = weights.whole
+        self.averages_a_copy = weights.is_sharded
         self.batch_split = BatchSplit(node.local_rank, len(node.ranks), node.wait_first)
         self._is_elastic = bool(config.lighthouse)
 
@@ -46,7 +49,7 @@ class NodeRank(Role):
                 f"{algorithm.name} averages whole replicas; only lasgd averages nodes of several "
                 "ranks"
             )
-        connects_to_lighthouse = self._is_elastic and self.local_rank == 0
+        connects_to_lighthouse = self._is_elastic and self.is_member
         if has_group and not connects_to_lighthouse:
             raise ConfigurationError(
                 "nodes of several ranks create their own groups; remove the argument `group`"
@@ -64,12 +67,6 @@ class NodeRank(Role):
         """Returns the JSON-serializable `value` of local rank 0."""
         return self.node.wait_first(topic, value)
 
-    def max_fragments(self, layout: FlatLayout) -> int:
-        """Returns the limit of local rank 0, whose settings the others adopt, or no limit."""
-        if self.local_rank > 0:
-            return MIN_FRAGMENTS
-        return super().max_fragments(layout)
-
     def rank_in(self, group: RankGroup) -> int:
         """Returns the rank of this process. The node is a member under that of its leader."""
         return self.node.rank
@@ -81,7 +78,11 @@ class NodeRank(Role):
         # The sizes of other machines are unknown in an elastic run, and assumed to be equal.
         index, count = super().data_shard(group, members)
         size = len(self.node.ranks)
-        return index * size + self.local_rank, count * size
+        return index * size + self.node.local_rank, count * size
+
+    def trained_tensor(self, averaged: Tensor) -> Tensor:
+        """Returns the tensor of `module` for which a tensor of the leader's copy stands."""
+        return self.weights.originals.get(id(averaged), averaged)
 
     def are_synchronous(self, ranks: Iterable[int]) -> bool:
         """Returns whether all these ranks belong to the node."""
@@ -92,46 +93,7 @@ class NodeRank(Role):
         self.node.transport.leave(reason)
 
 
-class ShardRank(NodeRank):
-    """Averages its own shard with the ranks that have the same local rank on the other nodes."""
-
-    has_whole_model = False
-
-    def __init__(self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig):
-        super().__init__(model, node, config)
-        self.averaged = _local_shards(node.module, config.broadcast_buffers)
-
-    def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
-        """Returns the group of the ranks that hold the same shard."""
-        return self.node.wait_static_group(config)
-
-    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
-        """Returns the synchronization of a node in which no weights move between ranks."""
-        return ShardSync(context, reset_optimizers, self.node)
-
-    def lower_ranks(self, group: RankGroup, members: Sequence[int]) -> Sequence[int]:
-        """Returns all lower ranks. It knows only its own column, but a static run loses none."""
-        return range(group.rank)
-
-
-class WholeModelRank(NodeRank):
-    """A rank of a node whose leader averages the whole model."""
-
-    def __init__(
-        self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
-    ):
-        super().__init__(model, node, config)
-        self.weights = weights
-        self.whole = weights.whole
-        self.averaged = weights.whole
-        self.averages_a_copy = weights.is_sharded
-
-    def trained_tensor(self, averaged: Tensor) -> Tensor:
-        """Returns the tensor of `module` for which a tensor of the leader's copy stands."""
-        return self.weights.originals.get(id(averaged), averaged)
-
-
-class NodeLeader(WholeModelRank):
+class NodeLeader(NodeRank):
     """Local rank 0, which is the member of the run and distributes the results to its followers."""
 
     def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
@@ -152,10 +114,10 @@ class NodeLeader(WholeModelRank):
 
     def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the synchronization that distributes corrections to the followers."""
-        return WholeModelSync(context, reset_optimizers, self.node, self.weights)
+        return NodeSync(context, reset_optimizers, self.node, self.weights)
 
 
-class NodeFollower(WholeModelRank):
+class NodeFollower(NodeRank):
     """A rank that takes no part in rounds. Its replica holds only a placeholder."""
 
     is_member = False
@@ -164,8 +126,8 @@ class NodeFollower(WholeModelRank):
         self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
     ):
         super().__init__(model, node, config, weights)
-        self.averaged = nn.Module()
-        _add_placeholder(self.averaged, node.module)
+        # A replica needs a parameter. On the host, it needs no streams or pinned memory either.
+        self.averaged = nn.ParameterDict({"placeholder": torch.zeros(1, device=CPU)})
 
     def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
         """Returns a group without connections that shows the leader's rank and members."""
@@ -185,36 +147,3 @@ class NodeFollower(WholeModelRank):
     def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the synchronization that receives corrections from the leader."""
         return FollowerSync(context, reset_optimizers, self.node, self.weights)
-
-    def lower_ranks(self, group: RankGroup, members: Sequence[int]) -> Sequence[int]:
-        """Returns the node's leader, which lives as long as this rank does."""
-        return [group.rank]
-
-
-def _local_shards(module: nn.Module, broadcast_buffers: bool) -> nn.Module:
-    """Returns a module that shares the persistent buffers and this rank's parameter shards.
-
-    The shards are captured once, because fully_shard swaps in unsharded parameters during the
-    forward pass.
-    """
-    shards = nn.Module()
-    local = local_names(module, broadcast_buffers)
-    seen: set[Hashable] = set()
-    for name, tensor in module.state_dict(keep_vars=True).items():
-        if not isinstance(tensor, Tensor) or name in local or memory_key(tensor) in seen:
-            continue
-        seen.add(memory_key(tensor))
-        # The names contain dots, which register_parameter and register_buffer refuse.
-        if isinstance(tensor, nn.Parameter):
-            shards._parameters[name] = nn.Parameter(local_tensor(tensor), tensor.requires_grad)
-        else:
-            shards._buffers[name] = tensor
-    if not any(shard.requires_grad and shard.numel() for shard in shards.parameters()):
-        _add_placeholder(shards, module)
-    return shards
-
-
-def _add_placeholder(empty: nn.Module, model: nn.Module) -> None:
-    """Adds a one-element parameter on the device of `model`, because a replica needs one."""
-    device = next((parameter.device for parameter in model.parameters()), None)
-    empty.register_parameter("placeholder", nn.Parameter(torch.zeros(1, device=device)))

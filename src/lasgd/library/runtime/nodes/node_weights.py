@@ -102,8 +102,9 @@ class NodeWeights:
                 continue
             if source is not None and source is not target:
                 target.copy_(source)
-            replicated.append(target)
-        wait_broadcast(replicated, self._process_group)
+            replicated.append(target.detach())
+        if replicated:
+            dist._broadcast_coalesced(self._process_group, replicated, BUFFER_BYTES, 0)
 
 
 def _wait_scattered(target: Any, source: Tensor | None) -> None:
@@ -113,16 +114,6 @@ def _wait_scattered(target: Any, source: Tensor | None) -> None:
         source = shard.new_empty(target.shape)
     scattered = sharded_like(target, source.to(target.dtype))
     shard.copy_(local_tensor(scattered))
-
-
-def wait_broadcast(tensors: Iterable[Tensor], process_group: dist.ProcessGroup) -> None:
-    """Overwrites `tensors` with those of the node's first rank.
-
-    Collective, with the timeout of `process_group`.
-    """
-    detached = [tensor.detach() for tensor in tensors]
-    if detached:
-        dist._broadcast_coalesced(process_group, detached, BUFFER_BYTES, 0)
 
 
 def unsharded(value: Any) -> Any:

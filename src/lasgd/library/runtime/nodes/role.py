@@ -10,8 +10,6 @@ from torch import Tensor, nn
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.runtime.data.shared_data import BatchSplit
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.nodes.loop_sync import LoopSync
@@ -27,11 +25,8 @@ class Role:
     """Whether this rank takes part in rounds."""
     is_alone = True
     """Whether the rank may change its model, its layout and its gradients without other ranks."""
-    has_whole_model = True
-    """Whether a member holds all of the model, and so can save it and follow a sample schedule."""
     averages_a_copy = False
     """Whether `averaged` is a copy that is updated from the trained model only when needed."""
-    local_rank = 0
     batch_split: BatchSplit | None = None
     """How the ranks of a node divide the batches that they draw as one member."""
 
@@ -65,10 +60,6 @@ class Role:
         """Returns the JSON-serializable `value` of local rank 0."""
         return value
 
-    def max_fragments(self, layout: FlatLayout) -> int:
-        """Returns into how many fragments the model can be cut, counting up to MIN_FRAGMENTS."""
-        return len(layout.cut(MIN_FRAGMENTS))
-
     def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the object that synchronizes the training loop with the results of rounds."""
         return LoopSync(context, reset_optimizers)
@@ -84,12 +75,6 @@ class Role:
         index = members.index(group.rank) if group.rank in members else 0
         return index, len(members)
 
-    def lower_ranks(self, group: RankGroup, members: Sequence[int]) -> Sequence[int]:
-        """Returns the live ranks that precede this one as the leader of the run."""
-        if group.is_joining and not group.rendezvous.has_model:
-            return range(group.rank)  # it does not know the members yet, so assumes all are alive
-        return [rank for rank in members if rank < group.rank]
-
     def trained_tensor(self, averaged: Tensor) -> Tensor:
         """Returns the tensor of `module` for which a tensor of `averaged` stands."""
         return averaged
@@ -100,7 +85,3 @@ class Role:
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects from the other ranks of the node, whose errors quote `reason`."""
-
-
-class LoneRank(Role):
-    """A rank that trains and averages its own model."""

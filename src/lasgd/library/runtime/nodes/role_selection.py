@@ -9,14 +9,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.library.common.errors import ConfigurationError, format_ranks
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.torchrun import is_single_host
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.flat_layout import local_tensor
-from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode, Nodes, wait_nodes
-from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, ShardRank
+from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
+from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader
 from lasgd.library.runtime.nodes.node_weights import NodeWeights
-from lasgd.library.runtime.nodes.role import LoneRank, Role
+from lasgd.library.runtime.nodes.role import Role
 
 
 class _Wrapping(NamedTuple):
@@ -32,17 +32,10 @@ def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
     """Returns this rank's role. Collective if `model` spans a node. Raises ConfigurationError."""
     wrapping = _find_wrapping(model)
     if wrapping is None or not _is_node(wrapping, config):
-        return LoneRank(model)
+        return Role(model)
     module, process_group, is_sharded, _ = wrapping
-    timeout_s = config.start_timeout_s
-    nodes = wait_nodes(process_group, timeout_s)
-
-    if is_sharded and not config.lighthouse:
-        _check_equal_sizes(nodes)
-        return ShardRank(model, MultiGpuNode(module, process_group, nodes, timeout_s), config)
-
+    node = MultiGpuNode(module, process_group, config.start_timeout_s)
     weights = NodeWeights(module, process_group, is_sharded, config.broadcast_buffers)
-    node = MultiGpuNode(module, process_group, nodes, timeout_s)
     if node.local_rank == 0:
         return NodeLeader(model, node, config, weights)
     return NodeFollower(model, node, config, weights)
@@ -102,15 +95,3 @@ def _mesh_of(model: nn.Module) -> Any:
             "'ranks'))['ranks']"
         )
     return mesh
-
-
-def _check_equal_sizes(nodes: Nodes) -> None:
-    by_size = {len(ranks): ranks for ranks in nodes}
-    if len(by_size) > 1:
-        smallest = by_size[min(by_size)]
-        largest = by_size[max(by_size)]
-        raise ConfigurationError(
-            f"nodes have different numbers of ranks: {format_ranks(smallest)} are {len(smallest)}, "
-            f"{format_ranks(largest)} are {len(largest)}. With fully_shard, start the same number "
-            "on every node, or make the run elastic"
-        )
