@@ -197,10 +197,9 @@ def bars(runs: Runs) -> Iterator[Bar]:
         unit=" M/s",
     )
     real = [run for run in runs.values() if "step_ratio" in run]
-    averaged = [run for run in real if not run.get("keeps_replicas")]
     yield Bar(
         "after a final average, all ranks have the same bits",
-        all(run["is_identical"] for run in averaged) if averaged else None,
+        all(run["is_identical"] for run in real) if real else None,
     )
     slowest = max((run["step_ratio"] for run in real), default=None)
     yield Bar(

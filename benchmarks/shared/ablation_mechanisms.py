@@ -189,9 +189,4 @@ MECHANISMS = {
         ["words | 4 ranks, D = 1,600", "transformer | 2 ranks, D = 400"],
         ["lasgd.library.algorithms.common._sparse_cycles"],
     ),
-    "stopping to average on a link that is too slow": Mechanism(
-        {f"{CORE}averaging_benefit.MIN_TRANSFER_S": math.inf},
-        [f"transformer | {UNEQUAL}, D = 10,000", f"words | {UNEQUAL}, D = 1,600"],
-        [f"{CORE}averaging_benefit"],
-    ),
 }

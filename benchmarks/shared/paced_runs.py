@@ -153,7 +153,6 @@ def train_lasgd(rank: PacedRank) -> None:
         "wire": stats.wire,
         "fragments": stats.fragments,
         "rounds": stats.rounds,
-        "keeps_replicas": run.runtime.run_state.keeps_replicas,
     }
     rank.record["round_log"] = rounds[1:]  # (rounds, local steps, time.monotonic(), bytes sent)
 

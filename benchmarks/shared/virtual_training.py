@@ -86,4 +86,4 @@ def train_simulated(
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
         return None
-    return loops[run_states[0].leader].model
+    return loops[run_states[0].members[0]].model

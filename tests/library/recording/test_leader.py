@@ -139,7 +139,7 @@ def test_each_folder_is_written_by_the_lowest_rank_that_shares_it(tmp_path):
 
 def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
     calls = []
-    state: Any = SimpleNamespace(members=(), best_rank=None)
+    state: Any = SimpleNamespace(members=())
     group: Any = SimpleNamespace(rank=1, is_joining=False)
     leadership = Leadership(group, state)
     tracker: Any = SimpleNamespace(

@@ -38,7 +38,7 @@ def is_leader(
     rendezvous = SimpleNamespace(is_member=lambda _: state["has_lease"], **state)
     group: Any = SimpleNamespace(rank=rank, is_open=True, is_connected=True, is_joining=is_joining)
     group.rendezvous, group.is_elastic = rendezvous, True
-    run_state: Any = SimpleNamespace(members=members, best_rank=None)
+    run_state: Any = SimpleNamespace(members=members)
     return Leadership(group, run_state, is_member).is_leader()
 
 

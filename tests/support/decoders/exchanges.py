@@ -253,8 +253,6 @@ SCALARS = {
     "agreed_samples": 40,
     "elapsed_s": 1.5,
     "round": 4,
-    "has_stopped_averaging": False,
-    "model_steps": 3,
 }
 SCALARS |= {"checkpoint": 1, "evaluation": 0, "epochs_done": 0, "is_within_epoch": True}
 POSITION = {"size": 100, "order": 7, "summaries": [[0.5]], "trained": [[0, 20]]}

@@ -79,7 +79,6 @@ def run_round(run_state: SharedRunState, table: np.ndarray) -> None:
     """Applies a status table, and reads what a rank derives from the result."""
     run_state.agree(AllReduceResult(None, torch.from_numpy(table)))
     assert run_state.pause_s >= 0 and 0 in run_state.periods and run_state.fragments >= 1
-    assert run_state.benefit.speedup is None or run_state.benefit.speedup >= 0
     if run_state.sample_schedule is not None:
         run_state.sample_schedule.extended(0, 8)
 

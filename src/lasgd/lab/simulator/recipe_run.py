@@ -272,8 +272,7 @@ class SimulatedRun:
         if self._trainers and not was_interrupted:
             consensus = self._consensus()
             digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
-            if not self.run_states[0].keeps_replicas:
-                identical = len(digests) == 1
+            identical = len(digests) == 1
         status = "interrupted" if was_interrupted else "finished"
         record = build_record(
             self._reports(),
@@ -290,7 +289,7 @@ class SimulatedRun:
         )
         models = []
         if self._trainers:
-            models.append(self._trainers[self.run_states[0].leader].model)
+            models.append(self._trainers[self.run_states[0].members[0]].model)
         data = self.workload.data
         averaged_s = result.virtual_s + self.cluster.average_s
         writer = ResultWriter(

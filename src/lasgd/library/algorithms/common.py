@@ -57,14 +57,11 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
     If the link is too slow for that, ranks instead send the largest part of their remaining
     progress in a few more sparse rounds. The driver then answers with the latest mean, once it has
-    verified that all ranks have the same. If even that mean would be worse than a replica, each
-    rank keeps its own.
+    verified that all ranks have the same.
     """
     if not run_state.has_final_average:
         return
     replica.freeze()
-    if run_state.keeps_replicas:
-        return
 
     # Pending external writes are averaged first. A few sparse rounds would send only a part of a
     # write, and an exact average would dilute it with the ranks that were not there to make it.

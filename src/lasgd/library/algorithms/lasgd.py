@@ -121,12 +121,9 @@ def communicate(
         if isinstance(response, StopResponse):
             return
 
-        # The first three cases are rare. An external write is a change of x_i that no optimizer
+        # The first two cases are rare. An external write is a change of x_i that no optimizer
         # has made, such as loading weights, and must not be amplified (external_writes.py).
-        if run_state.benefit.has_stopped:
-            # The link is too slow for averaging to help (core/averaging_benefit.py).
-            yield from _round_without_updates(replica, run_state)
-        elif run_state.surveys.is_due:
+        if run_state.surveys.is_due:
             # A survey is a round in which the ranks agree on the tensors that need special
             # handling: those that were written, and those that must be rescaled for compression.
             yield from survey(replica, run_state)
@@ -186,15 +183,6 @@ def average_fragment(
         treatment=treatment,
         updating_share=run_state.round_format.updating_share,
     )
-
-
-def _round_without_updates(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Runs a round that changes no healthy replica, but lets ranks join, leave and recover."""
-    fragment = replica.next_fragment(run_state.fragments)
-    sent = replica.snapshot_of_mean(fragment)
-    outcome = yield AllReduceMean(sent)
-    run_state.agree(outcome)
-    replica.correct(fragment, sent, outcome)
 
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:

@@ -248,7 +248,7 @@ class CheckpointSaver:
                 averaging["rank"] = 0
                 averaging["world_size"] = 1
                 averaging["samples"] = averaging["agreed_samples"]
-            if is_final and not runtime.run_state.keeps_replicas:
+            if is_final:
                 # The model is the newest mean. Its distance from an older one would count as an
                 # update.
                 averaging.pop("latest_mean", None)

@@ -186,25 +186,6 @@ class Replica:
             return self._create_input(entry.views, momentum, treatment, has_update)
 
     @torch.no_grad()
-    def snapshot_of_mean(self, fragment: ModelFragment) -> AllReduceInput:
-        """Like `snapshot_of_copy`, but always without an update, so that x gets no correction."""
-        entry = self.store.states[fragment.index]
-        self._copy_schedule.count_round()
-        with self.fences.side_stream():
-            with self.store.lock:
-                self.fences.before_communicator_access()
-                has_copy = entry.is_readable and not self.is_recovering
-                if has_copy:
-                    entry.read_copy()
-                    self.fences.after_communicator_access()
-            # The distance from the mean grows on purpose, so only NaN and Inf start a recovery.
-            is_invalid = has_copy and not self.store.is_finite(entry.views.sent)
-            if is_invalid and not self._may_roll_back(entry):
-                self.recovery.start(Health.NOT_FINITE)
-            entry.read_mean(self.store.latest_mean_of(fragment), self.counters.local_steps)
-            return self._create_input(entry.views, 0.0, UNIFORM, has_update=self.is_recovering)
-
-    @torch.no_grad()
     def snapshot(
         self, fragment: ModelFragment, momentum: float = 0.0, treatment: TensorTreatment = UNIFORM
     ) -> AllReduceInput:

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.library.core.averaging_benefit import LinkEstimate
 from lasgd.library.core.codec_implementations import SparseCodec
 from lasgd.library.core.codecs import Codec, find_codec
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS, CommunicationController
@@ -139,14 +138,11 @@ class RoundFormat:
         cycle_steps = max(self.controller.fragments * steps_per_round, self.cycle_s(codec, 1.0))
         return min(cycle_steps / UNSENT_LIFETIME_STEPS, MAX_DECAY_PER_TURN / codec.sparsity)
 
-    def link_estimate(self, interval_s: float, step_s: float) -> LinkEstimate | None:
-        """Describes the link between the hosts, or returns None if there is no measurement."""
-        controller = self.controller
-        if self._is_local or not step_s or not controller.has_measured_transfer:
-            return None
-        transfer_s = max(1.0, controller.times.transfer) * step_s
-        payload_s = transfer_s * controller.times.load if controller.is_load_steady else 0.0
-        return LinkEstimate(interval_s, transfer_s, payload_s)
+    def transfer_s(self, step_s: float) -> float:
+        """Returns the seconds in which the link between hosts carries the model, or else 0."""
+        if self._is_local or not self.controller.has_measured_transfer:
+            return 0.0
+        return self.controller.times.transfer * step_s
 
     # After a round
 

@@ -17,7 +17,6 @@ progress, and leaves each decision to one of its parts:
     backlog        whether a round was held up for many steps          backlog.py
     pace           when the next round is due                          round_pace.py
     round_format   its codec, and how much each rank sends             round_format.py
-    benefit        whether the link is worth averaging over            averaging_benefit.py
     surveys        whether it agrees on external writes instead        survey_plan.py
     milestones     when to save a checkpoint or evaluate               milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
@@ -43,7 +42,6 @@ from torch import Tensor
 
 from lasgd.library.core import status_table
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.library.core.averaging_benefit import AveragingBenefit
 from lasgd.library.core.backlog import Backlog
 from lasgd.library.core.codecs import Codec
 from lasgd.library.core.communication_controller import CommunicationController
@@ -79,7 +77,6 @@ PARTS = (
     "membership",
     "speeds",
     "backlog",
-    "benefit",
     "surveys",
     "end_plan",
 )
@@ -139,7 +136,7 @@ class SharedRunState:
             is_local: Whether all ranks share a host, in which case the link is not probed.
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
-                their `local_scaling`, which also lets them stop averaging.
+                their `local_scaling`.
             has_outer_momentum: Whether the mean has momentum, on which those weights depend.
             speeds: Another rule for the ranks' weights in the mean.
         """
@@ -166,7 +163,6 @@ class SharedRunState:
             may_compress=wire != "fp32",
             is_local=is_local or world_size == 1,
         )
-        self.benefit = AveragingBenefit(may_keep_replicas=wire == "auto", may_stop=weights_by_speed)
         self.surveys = SurveyPlan()
         self.milestones = Milestones(self.budget, checkpoints, evaluations, checkpoint_every_s)
         self.end_plan = EndPlan()
@@ -216,7 +212,6 @@ class SharedRunState:
         # These two describe the round that has just ended. The steps below change them.
         finished_codec = self.codec
         some_lacked_mean = self.membership.some_lack_mean
-        previous_elapsed_s = self.elapsed_s
 
         # First, record what the table says about the ranks and the link.
         self.backlog.update(self.members, table, self._cycle_share(table), is_first=self.round == 0)
@@ -232,7 +227,6 @@ class SharedRunState:
 
         # Then decide what follows from that.
         self.milestones.update(self.samples, self.elapsed_s)
-        self._update_benefit(table, self.elapsed_s - previous_elapsed_s)
         self._plan_survey(table)
         self._plan_end(table)
         self.membership.plan_changes(
@@ -302,22 +296,10 @@ class SharedRunState:
         may_pause = not (is_measuring or is_urgent)
         self.pace.update(step_s, round_s, milestone_s, may_pause, cpu_s)
 
-    def _update_benefit(self, table: np.ndarray, interval_s: float) -> None:
-        if self.end is not None:  # the kind of end and its leader are final
-            return
-        self.benefit.update_ranks(self.members, table, self.effective_ranks)
-        link = self.round_format.link_estimate(interval_s, self.pace.step_s)
-        if link is None:
-            self.benefit.doubt_link()
-        else:
-            progress = None if self.budget.is_unlimited else self.progress
-            self.benefit.update_link(link, self.elapsed_s, progress)
-
     def _plan_survey(self, table: np.ndarray) -> None:
-        # Ranks that are recovering or lack the latest mean need ordinary rounds first. Those that
-        # have stopped averaging keep their writes to themselves.
+        # Ranks that are recovering or lack the latest mean need ordinary rounds first.
         membership = self.membership
-        if membership.unhealthy or membership.some_lack_mean or self.benefit.has_stopped:
+        if membership.unhealthy or membership.some_lack_mean:
             self.surveys.resume_ordinary_rounds()
         else:
             is_compressed = self.round_format.controller.codec is not None
@@ -435,36 +417,6 @@ class SharedRunState:
         """Whether the run has ended in a way after which all ranks compute the final average."""
         return self.end_plan.has_final_average
 
-    @property
-    def keeps_replicas(self) -> bool:
-        """Whether the run has finished on a link that is too slow for any final average."""
-        return self.has_final_average and self.benefit.keeps_replicas
-
-    @property
-    def speedup(self) -> float | None:
-        """The `expected_speedup` of a run that has finished with an average over several machines.
-
-        It is None for any other run.
-        """
-        if self.world_size == 1 or not self.has_final_average or self.keeps_replicas:
-            return None
-        return self.benefit.speedup
-
-    @property
-    def best_rank(self) -> int | None:
-        """The member with the best model if the ranks train or end with their own, else None."""
-        have_own_models = self.benefit.has_stopped or self.keeps_replicas
-        best_rank = self.benefit.best_rank
-        if have_own_models and best_rank in self.members:
-            return best_rank
-        return None
-
-    @property
-    def leader(self) -> int:
-        """The `best_rank` if there is one, and otherwise the lowest member."""
-        best_rank = self.best_rank
-        return self.members[0] if best_rank is None else best_rank
-
     def update_locally(self, counters: RankCounters) -> None:
         """Replaces `agree` in a run whose ranks never communicate."""
         if self.end is not None:
@@ -499,8 +451,6 @@ class SharedRunState:
     def local_scaling(self, counters: RankCounters) -> LocalScaling:
         """Returns what the hyperparameters of a rank's local steps depend on. Thread-safe."""
         rank = counters.rank
-        if self.benefit.has_stopped:
-            return LocalScaling(1, is_averaged=False)
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(rank)
             if lr_scale is not None:

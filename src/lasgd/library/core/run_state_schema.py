@@ -7,7 +7,6 @@ from typing import Annotated, TypedDict
 from msgspec import Meta
 
 from lasgd.library.common.protocol import Amount, Count, Rank, Seconds, require
-from lasgd.library.core.averaging_benefit import BenefitState
 from lasgd.library.core.communication_controller import ControllerState, find_controller_defect
 from lasgd.library.core.end_plan import EndReason
 from lasgd.library.core.sample_schedule import SampleSchedule, ScheduleState
@@ -49,7 +48,6 @@ class RunStateDict(TypedDict):
     recent_steps: list[tuple[Rank, Amount, Amount]]
     speeds: list[tuple[Rank, Annotated[float, Meta(ge=1e-9, le=1)]]]
     backlog: tuple[Annotated[float, Meta(ge=1, le=1e9)], Annotated[float, Meta(ge=0, le=1)]]
-    benefit: BenefitState
     unhealthy: list[Rank]
     leaving: list[Rank]
     treatment: TreatmentState

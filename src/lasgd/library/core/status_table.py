@@ -88,6 +88,16 @@ def samples_per_s(table: np.ndarray) -> float:
     return float(samples_per_s_by_rank(table)[is_training].sum())
 
 
+def combined_speed(table: np.ndarray) -> float:
+    """Returns the sum of the ranks' speeds during their steps, in units of the fastest.
+
+    A rank that has not measured its speed counts as fast.
+    """
+    speeds = samples_per_s_by_rank(table).tolist()
+    highest = max(speeds)
+    return sum(speed / highest if speed > 0 else 1.0 for speed in speeds)
+
+
 def upload_times_s(table: np.ndarray, members: Sequence[int]) -> dict[int, float]:
     """Returns each rank's `UPLOAD_COLUMN`, or nothing unless all ranks know theirs."""
     # The table of simulated ranks ends before this column.

@@ -213,7 +213,7 @@ class Recorder(RuntimeComponent):
             dtypes = sorted({str(slot.dtype) for slot in layout.slots})
             digest = " ".join([*dtypes, layout.content_digest()]).encode()
             digests = self._group.wait_exchange("final digest", digest, timeout_s)
-            if not was_stopped and not runtime.run_state.keeps_replicas:  # they need not be equal
+            if not was_stopped:  # otherwise they need not be equal
                 are_identical = _are_identical(digests)
 
         with self._warn_on_error("could not gather the reports of all ranks: "):
@@ -235,8 +235,7 @@ class Recorder(RuntimeComponent):
         ranks have exited.
         """
         lower_ranks = [rank for rank in self._group.members if rank < self._runtime.rank]
-        preceding = self._runtime.leadership.with_best_first(lower_ranks)
-        return self.can_lead() and self._registration.wait_turn(preceding)
+        return self.can_lead() and self._registration.wait_turn(lower_ranks)
 
     def release(self) -> None:
         """Releases this rank's locks on the run folder. Calling it twice is harmless."""

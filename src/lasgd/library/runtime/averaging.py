@@ -66,8 +66,7 @@ class Averaging:
 
         The leader is the lowest live rank, on whichever machine that runs. In an elastic run it can
         change at any step, so read this property each time. No rank is the leader during the
-        seconds that it takes to detect its loss. If the link was too slow for a final average, the
-        leader at the end is the rank that has taken the most steps.
+        seconds that it takes to detect its loss.
 
         The leader no longer changes once the run has finished, not even after `close`. If all ranks
         leave or close before the end, the last one to do so is the leader. Reading the property

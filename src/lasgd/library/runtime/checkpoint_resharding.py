@@ -174,14 +174,6 @@ def reshard(
             # There is nothing to average.
             progress = _reshard_counters(counters, rank, world_size)
             return {**shard, "averaging": {**averaging, **progress}}
-        if template is not None and averaging.get("has_stopped_averaging"):
-            # The mean of separately trained models is worse than any of them, so the best counts.
-            alone = _ShardAverage(model, layout)
-            has_more_steps = _model_steps(averaging) > _model_steps(template["averaging"])
-            if has_more_steps and alone.add_if_healthy(shard):
-                average = alone
-                template = shard
-            continue
         if not average.add_if_healthy(shard):
             continue
         if template is None or number == rank % saved_world_size:
@@ -235,8 +227,7 @@ class _ShardAverage:
         replica.add_(averaging.get("residual", torch.zeros(())).cpu())
         if not is_healthy(shard, self._layout.names(self._model)):
             return False
-        follows_mean = not averaging.get("has_stopped_averaging")
-        if follows_mean and is_outlier(replica, saved_mean, self._layout):
+        if is_outlier(replica, saved_mean, self._layout):
             return False
 
         # Unlike a sum divided at the end, a running mean is exact if all replicas are equal.
@@ -273,11 +264,6 @@ def _check_complete(states: Sequence[Mapping[str, Any]]) -> None:
         )
 
 
-def _model_steps(averaging: Mapping[str, Any]) -> int:
-    """Returns the steps in a saved model. Earlier versions saved only the rank's step count."""
-    return averaging.get("model_steps", averaging["local_steps"])
-
-
 def _reshard_counters(
     saved: Sequence[Mapping[str, Any]], rank: int, world_size: int
 ) -> dict[str, Any]:
@@ -285,8 +271,6 @@ def _reshard_counters(
     counters: dict[str, Any] = {}
     for name in RUN_COUNTERS:
         counters[name] = max(state[name] for state in saved)
-    # All new ranks get the same model, whatever step count they inherit.
-    counters["model_steps"] = max(map(_model_steps, saved))
     # Each saved rank is inherited by exactly one new rank.
     inherited = saved[rank::world_size]
     for name in ("samples", "local_steps"):

@@ -75,7 +75,7 @@ class FallbackSaver(RuntimeComponent):
         if not self._context.is_member or self._leadership.has_other_saver:
             return
         members = self._context.run_state.members
-        leader = self._context.run_state.leader
+        leader = members[0]
         if self._context.group.rendezvous.has_other_leader:
             # This rank cannot wait for the script of that leader.
             self._save(
@@ -115,8 +115,6 @@ class FallbackSaver(RuntimeComponent):
             "the run has finished without rank 0, so code under `if averaging.rank == 0:` has not "
             "run"
         )
-        if self._context.run_state.keeps_replicas:
-            problem = "this rank has the best model, but the script may save only that of rank 0"
         if not self._leadership.was_asked_at_end:
             self._save(f"{problem}. Test `averaging.is_leader` after the training loop instead")
 

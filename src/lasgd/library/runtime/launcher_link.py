@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from pathlib import Path
 
 from lasgd.library.common.rank_state_file import announce_process
-from lasgd.library.core.averaging_benefit import describe_speedup
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.rank_runtime import RankRuntime
@@ -34,12 +32,7 @@ class LauncherLink(RuntimeComponent):
 
     def wait_finalized(self) -> None:
         """Reports the leader and the end of training, after which no rank is replaced."""
-        run_state = self._runtime.run_state
-        self._report("finished", leader=run_state.leader)
-        speedup = run_state.speedup
-        if speedup is not None and self._runtime.rank == run_state.leader:
-            message = describe_speedup(run_state.world_size, speedup)
-            logging.getLogger("lasgd.speedup").warning(f"lasgd: {message}")
+        self._report("finished", leader=self._runtime.run_state.members[0])
 
     def close(self) -> None:
         """Reports that the rank has left the run on purpose, if it has."""

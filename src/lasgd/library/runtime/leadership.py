@@ -15,8 +15,7 @@ class Leadership:
     """The leader is the lowest member of the run. Any thread may call the methods.
 
     All members have the same list of members, so no election is needed. Only a rank that has lost
-    contact or has left can have an outdated list, and the lighthouse decides for it. If the ranks
-    stop averaging or end with different models, the one with the best model becomes the leader.
+    contact or has left can have an outdated list, and the lighthouse decides for it.
     """
 
     def __init__(
@@ -67,13 +66,4 @@ class Leadership:
             return [group.rank]
         if group.is_joining and not group.rendezvous.has_model:
             return range(group.rank)  # it does not know the members yet, so assumes all are alive
-        return self.with_best_first([rank for rank in self._run_state.members if rank < group.rank])
-
-    def with_best_first(self, lower_ranks: Sequence[int]) -> Sequence[int]:
-        """Returns the ranks that precede this one, given those with a lower number."""
-        best_rank = self._run_state.best_rank
-        if best_rank is None or best_rank in lower_ranks or not self._is_member:
-            return lower_ranks
-        if best_rank == self._group.rank:
-            return []
-        return [best_rank, *lower_ranks]
+        return [rank for rank in self._run_state.members if rank < group.rank]

@@ -125,8 +125,6 @@ class MeanModelProvider:
         # Before the first step all replicas are equal, and a follower gets its leader's mean.
         if not communicator.has_begun or not context.is_member:
             return None
-        if context.run_state.benefit.has_stopped:  # the mean no longer follows the replicas
-            return None
         if algorithm.uses_p2p or not algorithm.shares_run_state:
             raise ConfigurationError(
                 f"{algorithm.name} has no mean of all replicas during training; evaluate this "

@@ -458,7 +458,7 @@ class RankRuntime:
     def wait_end(self) -> None:
         """Waits until all ranks have finished and applies the final average, without closing.
 
-        All replicas are then identical, unless the run was stopped early or `keeps_replicas`.
+        All replicas are then identical, unless the run was stopped early.
         Raises PeerError if a round times out, and warns if all loops ended before the budget was
         used.
         """

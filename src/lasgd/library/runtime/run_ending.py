@@ -146,21 +146,11 @@ class RunEnding:
         if self._run_state.has_final_average:
             replica.apply_final_average()
             self._warn_of_late_parameters()
-            if not self._run_state.keeps_replicas:  # otherwise each needs its own statistics
-                self._wait_equal_buffers()
-            self._warn_of_different_replicas()
+            self._wait_equal_buffers()
         elif self._plan.role.is_alone and replica.is_released and replica.is_healthy:
             # Without a final average, these are the rank's own weights with their last corrections.
             replica.apply_final_average()
         self._workers.sync.wait_ended()
-
-    def _warn_of_different_replicas(self) -> None:
-        state = self._run_state
-        if state.keeps_replicas and state.world_size > 1:
-            self._workers.warn(
-                "the link was too slow for a final average, so every rank ends with its own model. "
-                f"Use that of rank {state.leader}, which has trained the most and is the leader"
-            )
 
     def _warn_of_late_parameters(self) -> None:
         if names := list(self._workers.trained_parameters.find(is_last=True)):

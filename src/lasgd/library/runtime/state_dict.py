@@ -42,8 +42,6 @@ class _Scalars(TypedDict, total=False):
     evaluation: Count
     epochs_done: Count
     is_within_epoch: bool
-    has_stopped_averaging: bool
-    model_steps: Count
 
 
 class _Position(TypedDict, total=False):
@@ -84,8 +82,6 @@ class AveragingState(TypedDict):
     added: dict[str, bool]
     is_recovering: bool
     written: list[str]
-    has_stopped_averaging: NotRequired[bool]
-    model_steps: NotRequired[Count]
     residual: NotRequired[Tensor]
     latest_mean: NotRequired[Tensor]
 
@@ -156,8 +152,6 @@ class AveragingStateSaver:
             "added": self._replica.layout.added,
             "loader_ranks": len(members),
             "is_recovering": not self._replica.is_healthy,
-            "has_stopped_averaging": run_state.benefit.has_stopped,
-            "model_steps": run_state.benefit.model_steps(rank, counters.local_steps),
         }
 
     def _copy_buffers(self, copies: HostCopies) -> dict[str, Any]:
@@ -182,8 +176,6 @@ class AveragingStateSaver:
 
     def wait_loaded(self, state: dict[str, Any]) -> None:
         """Restores this rank's state, and agrees on the run's progress. Collective."""
-        # Earlier versions did not save these entries.
-        state = {"has_stopped_averaging": False, "model_steps": state.get("local_steps"), **state}
         all_scalars, position = self._wait_gather_scalars(state)
         # Shards differ because a slow rank saves a few rounds later, so all ranks take the maximum.
         agreed = {}
@@ -206,8 +198,6 @@ class AveragingStateSaver:
         self._run_state.resume(
             agreed["round"], samples, checkpoint, agreed["evaluation"], elapsed_s
         )
-        members = self._context.group.members
-        self._run_state.benefit.resume(dict(zip(members, all_scalars, strict=True)))
 
     def _wait_common_mean(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns `state` with the first rank's latest mean, if the run keeps one. Collective.
@@ -231,7 +221,7 @@ class AveragingStateSaver:
             latest_mean = replica.parameters()
         self._wait_broadcast(latest_mean)
         state = state | {"latest_mean": latest_mean}
-        can_compare = is_complete and has_mean and not state["has_stopped_averaging"]
+        can_compare = is_complete and has_mean
         if can_compare and is_outlier(replica.parameters(), latest_mean, replica.layout):
             state["is_recovering"] = True  # the rank adopts the mean of the others
         return state

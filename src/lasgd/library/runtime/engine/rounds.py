@@ -90,7 +90,7 @@ class RoundExecutor:
         mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
 
         check_header(header.numpy(), context.run_state.members)
-        self._warnings.check()
+        self._warnings.check(header.numpy())
         context.peer_stats.update(header)
         context.scalars.update(context.run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent

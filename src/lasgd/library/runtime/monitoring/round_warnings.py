@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import logging
 
+import numpy as np
+
 from lasgd.library.common.errors import format_count
+from lasgd.library.core.averaging_benefit import expected_speedup
 from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.status_table import combined_speed
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 
-_ADVICE = "Train for longer, train fewer parameters (as with LoRA), or use one machine"
+MIN_SPEEDUP = 0.9
+MIN_TRANSFER_S = 30.0
+"""A link is too slow if the expected speedup is below MIN_SPEEDUP, and the model takes at least
+MIN_TRANSFER_S to travel."""
+
+CONFIRMING_ROUNDS = 128
+CONFIRMING_PROGRESS = 0.1
+"""Jitter can look like a slow link until the sparsity has changed. So the link must look too slow
+for this many rounds in a row, or for this fraction of the budget, or at the end of the run."""
 
 
 class RoundWarnings:
@@ -19,15 +31,14 @@ class RoundWarnings:
         self._run_state = run_state
         self._lifecycle = lifecycle
         self._has_reported_link = False
-        self._has_reported_stop = False
+        # The round and the progress at which the link has last looked fast enough.
+        self._last_sufficient = (0, 0.0)
         self._reported_writes: set[str] = set()
 
-    def check(self) -> None:
-        """Checks the run state after a round."""
-        if self._run_state.benefit.has_stopped:
-            self._report_stop()
-        else:
-            self._warn_if_link_too_slow()
+    def check(self, table: np.ndarray) -> None:
+        """Checks the run state after a round, whose status is `table`."""
+        if not self._has_reported_link:
+            self._warn_if_link_too_slow(table)
         self._warn_of_partial_writes()
 
     def _warn_of_partial_writes(self) -> None:
@@ -46,27 +57,38 @@ class RoundWarnings:
             "the end of an epoch"
         )
 
-    def _report_stop(self) -> None:
-        if self._has_reported_stop:
+    def _warn_if_link_too_slow(self, table: np.ndarray) -> None:
+        state = self._run_state
+        transfers = self._insufficient_transfers(table)
+        if transfers is None:
+            self._last_sufficient = state.round, state.progress
             return
-        self._has_reported_stop = True
-        # Every rank logs this, because it concerns the model on every machine.
-        logging.getLogger("lasgd").warning(
-            f"{self._lifecycle.where}: the ranks have stopped averaging, because the link is so "
-            "slow that the fastest one learns more alone. Each rank now trains its own model with "
-            f"the script's hyperparameters, also after resuming. {_ADVICE}. To keep averaging, "
-            'start a new run with wire="sparse"'
+        since_round, since_progress = self._last_sufficient
+        is_confirmed = (
+            state.round - since_round >= CONFIRMING_ROUNDS
+            or state.progress - since_progress >= CONFIRMING_PROGRESS
+            or state.has_final_average
         )
+        if is_confirmed:
+            self._has_reported_link = True
+            self._warn_on_lowest_rank(
+                f"the link is too slow for this run: it can carry only {transfers:.0%} of the "
+                "model's bytes in that time, so the final model is likely to be worse than that of "
+                "the fastest machine alone. Use that machine alone, leave out the one with the "
+                "slowest link, train for longer, or train fewer parameters (as with LoRA)"
+            )
 
-    def _warn_if_link_too_slow(self) -> None:
-        benefit = self._run_state.benefit
-        if self._has_reported_link or not benefit.is_useless:
-            return
-        self._has_reported_link = True
-        self._warn_on_lowest_rank(
-            f"the links can carry only {benefit.transfers:.0%} of the model's bytes during this "
-            f"run, so the final model may be worse than that of one machine alone. {_ADVICE}"
-        )
+    def _insufficient_transfers(self, table: np.ndarray) -> float | None:
+        """Returns how often the link can carry the model in this run, if that is too seldom."""
+        state = self._run_state
+        transfer_s = state.round_format.transfer_s(state.pace.step_s)
+        progress = 1.0 if state.has_final_average else state.progress
+        if transfer_s < MIN_TRANSFER_S or not progress:
+            return None
+        transfers = state.elapsed_s / progress / transfer_s
+        if expected_speedup(combined_speed(table), transfers) >= MIN_SPEEDUP:
+            return None
+        return transfers
 
     def _warn_on_lowest_rank(self, message: str) -> None:
         # All ranks derive the same warning from the shared run state.
