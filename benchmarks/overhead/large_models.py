@@ -34,6 +34,7 @@ from shared.reporting import Bar, Report, load_note, make_parser, result_path, r
 SHAPE = (1000, 4000)
 RANKS = 2
 STEPS_PER_PASS = 8
+STEPS_PER_ROUND = 3
 TIMEOUT_S = 600.0
 
 
@@ -104,6 +105,7 @@ def train(job: Job, seed: int, spill: Path | None, path: Path) -> None:
     training_bytes = memory.peak_bytes
     initial_checksum = checksum(model)
     config = lasgd.AveragingConfig(
+        steps_per_round=STEPS_PER_ROUND,
         fragments=job.fragments,
         transport=job.transport,
         start_timeout_s=TIMEOUT_S,

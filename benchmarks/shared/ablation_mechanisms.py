@@ -132,9 +132,9 @@ MECHANISMS = {
         ["transformer | 2 ranks, with a pause", "words | 2 ranks, D = 400, with a pause"],
     ),
     "the others carry the momentum of a rank without an update": Mechanism(
-        {f"{FORMAT}.RoundFormat._update_senders": _nothing},
+        {f"{FORMAT}.RoundFormat.update_senders": _nothing},
         [f"transformer | {VERY_UNEQUAL}", f"transformer | {UNEQUAL}, D = 400"],
-        [f"{FORMAT}.RoundFormat._update_senders"],
+        [f"{FORMAT}.RoundFormat.update_senders"],
     ),
     "backlog": Mechanism(
         {f"{CORE}backlog.MIN_STEPS": math.inf},

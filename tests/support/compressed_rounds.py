@@ -10,7 +10,6 @@ from torch import Tensor
 from lasgd.library.core.algorithm_requests import AllReduceInput
 from lasgd.library.core.codecs import Codec, find_codec
 from lasgd.library.core.compressed_all_reduce import CompressedAllReduce
-from lasgd.library.core.upload_shares import RoundShares
 
 
 def codec_named(name: str) -> Codec:
@@ -42,7 +41,7 @@ class Ranks:
         self,
         models: Tensor,
         weights: Sequence[float] | None = None,
-        shares: RoundShares | None = None,
+        owners: Sequence[bool] | None = None,
         *,
         begin: int = 0,
         segments: int = 1,
@@ -51,11 +50,12 @@ class Ranks:
         """Runs a round on `models` (ranks, elements), and corrects in place each row that has a
         weight.
         """
-        weights, shares = weights or [1.0] * len(models), shares or RoundShares([0] * len(models))
+        weights = weights or [1.0] * len(models)
+        owners = owners or [True] * len(models)
         has_weight = torch.tensor(weights).sign()[:, None]
         values = models * has_weight
         rounds = [
-            each.encode(self.codec, AllReduceInput(row, weight, begin, momenta=momenta), shares)
+            each.encode(self.codec, AllReduceInput(row, weight, begin, momenta=momenta), owners)
             for each, row, weight in zip(self.all_reduces, values, weights, strict=True)
         ]
         blocks = rounds[0].blocks

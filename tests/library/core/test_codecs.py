@@ -226,3 +226,14 @@ def test_an_invalid_payload_is_rejected_with_its_senders_name_and_changes_nothin
     with pytest.raises(PeerError, match=f"rank {10 + sender} has sent {defect}"):
         ranks.average(models)
     assert not ranks.latest.any()
+
+
+@pytest.mark.parametrize("size", [1, 3 * 256 + 7, 40 * 256 + 1])
+@pytest.mark.parametrize("owners", [(True, True, True, False), (False, True, False, False)])
+def test_the_progress_of_a_rank_without_a_chunk_reaches_all_ranks_once(size, owners):
+    ranks = Ranks("int8", 4, size)
+    models = torch.randn(4, size, generator=torch.Generator().manual_seed(0))
+    expected = models.mean(0)
+    for _ in range(4):  # each repetition leaves 1/127 of the quantization error
+        ranks.average(models, owners=owners)
+    torch.testing.assert_close(models, expected.expand(4, -1), atol=1e-4, rtol=0)

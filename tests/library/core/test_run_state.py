@@ -16,12 +16,11 @@ from lasgd.library.core.communication_controller import MAX_FRAGMENTS, Communica
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags, StalenessStats
 from lasgd.library.core.round_pace import (
     INITIAL_ROUND_INTERVAL_S,
-    MAX_CPU_SHARE,
     MAX_ROUND_INTERVAL_S,
 )
 from lasgd.library.core.run_membership import HealthIncident
 from lasgd.library.core.run_state import EndReason, SharedRunState
-from lasgd.library.core.status_header import CPU_COLUMN, HEADER_COLUMNS, RankStatusField
+from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import MAX_FIRST_STEP_S
 
 
@@ -54,28 +53,6 @@ def agree(
 
 def run_states(n: int, samples: int = 100, **options) -> list[SharedRunState]:
     return [SharedRunState(n, samples, **options) for _ in range(n)]
-
-
-@pytest.mark.parametrize(
-    ("cpu_s", "seconds", "unhealthy", "expected_s"),
-    [
-        pytest.param([0.1, 0.1, 0.1], 1000, 0, 2.0, id="cheap rounds follow the steps"),
-        pytest.param([1.0, 1.5, 2.0], 1000, 0, 1.5 / MAX_CPU_SHARE, id="costly ones are spaced"),
-        pytest.param([0.0, 0.0, 1e9], 1000, 0, 2.0, id="one rank does not decide"),
-        pytest.param([1e9, 1e9, 1e9], 1000, 0, MAX_ROUND_INTERVAL_S, id="they never stop"),
-        pytest.param([1.5, 1.5, 1.5], 4, 0, 4.0, id="the end is not delayed"),
-        pytest.param([1.5, 1.5, 1.5], 1000, 1, 2.0, id="a recovery is not delayed"),
-    ],
-)
-def test_the_interval_between_rounds_limits_their_cpu_time(cpu_s, seconds, unhealthy, expected_s):
-    run_state = SharedRunState(3, samples=None, seconds=seconds)
-    table = torch.zeros(3, HEADER_COLUMNS, dtype=torch.float64)
-    table[:, RankStatusField.WEIGHT] = 1
-    table[:, RankStatusField.STEP_S] = 2.0
-    table[0, RankStatusField.UNHEALTHY] = unhealthy
-    table[:, CPU_COLUMN] = torch.tensor(cpu_s)
-    run_state.agree(AllReduceResult(None, table))
-    assert run_state.pause_s == pytest.approx(expected_s)
 
 
 def test_the_next_round_is_due_after_the_median_ranks_step_not_after_the_stragglers():

@@ -32,7 +32,6 @@ from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
     SAMPLER_COLUMN,
-    UPLOAD_COLUMN,
     RankStatusField,
     check_header,
 )
@@ -68,17 +67,17 @@ def honest_row(number: int, has_schedule: bool) -> list[float]:
     row[RankStatusField.SAMPLES], row[RankStatusField.LOCAL_STEPS] = 4 * number, number
     row[RankStatusField.STEP_S], row[RankStatusField.ROUND_S] = 0.1, 0.25
     row[RankStatusField.FRAGMENTS], row[RankStatusField.WEIGHT] = 4, 1
-    row[RankStatusField.ELAPSED_S], row[UPLOAD_COLUMN] = number / 8, 0.5
+    row[RankStatusField.ELAPSED_S] = number / 8
     if has_schedule:
         report = SamplerReport(trained=4, reserved=12, batch_size=4, step_s=0.1)
-        row[SAMPLER_COLUMN:UPLOAD_COLUMN] = *DATASET, *report
+        row[SAMPLER_COLUMN:] = *DATASET, *report
     return row
 
 
 def run_round(run_state: SharedRunState, table: np.ndarray) -> None:
     """Applies a status table, and reads what a rank derives from the result."""
     run_state.agree(AllReduceResult(None, torch.from_numpy(table)))
-    assert run_state.pause_s >= 0 and 0 in run_state.periods and run_state.fragments >= 1
+    assert run_state.pause_s >= 0 and any(run_state.owners) and run_state.fragments >= 1
     if run_state.sample_schedule is not None:
         run_state.sample_schedule.extended(0, 8)
 

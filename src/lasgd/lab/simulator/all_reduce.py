@@ -19,7 +19,6 @@ from lasgd.library.core.algorithm_requests import (
 from lasgd.library.core.codecs import Codec
 from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, chunk_blocks
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.upload_shares import RoundShares
 
 
 class InMemoryAllReduce:
@@ -117,13 +116,12 @@ class InMemoryAllReduce:
         inputs: Sequence[AllReduceInput],
     ) -> None:
         """Runs the reduce-scatter and the all-gather, with copies in place of messages."""
-        periods = self._run_state.periods
-        if len(periods) != len(all_reduces):
-            periods = [0] * len(all_reduces)
-        shares = RoundShares(periods)
+        owners = self._run_state.owners
+        if len(owners) != len(all_reduces):
+            owners = [True] * len(all_reduces)
         rounds = []
         for all_reduce, sent in zip(all_reduces, inputs, strict=True):
-            rounds.append(all_reduce.encode(codec, sent, shares))
+            rounds.append(all_reduce.encode(codec, sent, owners))
         rows = [each.rows(each.blocks) for each in rounds]
 
         # Reduce-scatter: member k receives chunk k from every member, and averages these chunks.

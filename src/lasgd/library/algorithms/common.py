@@ -52,8 +52,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
     All ranks start it after the same round, and local steps that finish meanwhile are discarded. It
     is skipped after an early stop or divergence, and a failure leaves the model as it is. A rank
-    that holds NaN or Inf receives the other ranks' mean; if all do, the run ends as diverged. The
-    driver omits ranks that have a thin uplink.
+    that holds NaN or Inf receives the other ranks' mean; if all do, the run ends as diverged.
 
     If the link is too slow for that, ranks instead send the largest part of their remaining
     progress in a few more sparse rounds. The driver then answers with the latest mean, once it has

@@ -173,7 +173,7 @@ def average_fragment(
     run_state.agree(outcome)
 
     # r_i <- r_i + (m - s_i) + beta / p (m - m'), where p is `updating_share`: the fraction of the
-    # contributing ranks that sent a whole update. Only they add that term, so its mean has beta.
+    # contributing ranks that sent an update. Only they add that term, so its mean has beta.
     replica.correct(
         fragment,
         sent,

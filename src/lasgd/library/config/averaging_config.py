@@ -38,7 +38,7 @@ class AveragingConfig:
     to suit the link."""
     steps_per_round: float = 1.0
     """The minimum number of local steps of the fastest ranks between two rounds. Rounds are at most
-    30 s apart. For a large model on a CPU, their CPU time is limited too."""
+    30 s apart. Raise it if rounds take too much CPU time from a large model on a CPU."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
     """Where a GPU model's averaging buffers are, about three copies of the parameters: "device" or
     "host". The default is LASGD_AVERAGES_ON, or else "auto": on the GPU if it has ample room."""

@@ -18,7 +18,7 @@ The other modules serve those, and can be read by topic:
     the mean             latest_mean, outer_momentum, boost_preconditioner, mean_collector
     unequal ranks        recent_steps, speed_weighting, shard_weighting
     compression          codecs, codec_implementations, compressed_all_reduce,
-                         communication_controller, upload_shares, update_scales
+                         communication_controller, update_scales
     faults               replica_health, replica_recovery, membership_transition
     data                 ranges, sample_schedule, sample_cursor
     external writes      write_detector, write_reporter, write_rounds, tensor_survey,

@@ -132,8 +132,6 @@ class AllReduceResult:
     shared: dict[str, Any] | None = None
     """A cache for results that every rank would compute identically, set if simulated ranks share
     this object. `values` is then read-only; otherwise the rank may modify it."""
-    is_partial: bool = False
-    """True if this rank has sent only a part of its values, because its uplink is thin."""
     is_sparse: bool = False
     """True if the round was sparse. Its update of the mean then includes the effect of outer
     momentum already."""

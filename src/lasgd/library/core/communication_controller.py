@@ -131,7 +131,6 @@ class ControllerState(TypedDict):
     wire: WireFormat
     index_bits: IndexBits
     fragments: FragmentCount
-    needs_codec: bool
     is_probing: bool
     burst_bytes: Amount
     _trial_interval: Annotated[int, Meta(ge=1, le=MAX_TRIAL_INTERVAL)]
@@ -293,9 +292,6 @@ class CommunicationController:
         self.wire = "fp32" if wire == "auto" else wire
         self.index_bits = MIN_INDEX_BITS
         self.fragments = self._min_fragments if fragments == "auto" else fragments
-        self.needs_codec = False
-        """If True, "auto" uses int8 in place of fp32, because only compressed rounds have unequal
-        shares."""
         self.is_probing = False
         """True while the load is still growing from that of the first round, so that the link's
         rate is unknown."""
@@ -311,8 +307,6 @@ class CommunicationController:
     @property
     def codec(self) -> Codec | None:
         """The chosen codec, or None for fp32."""
-        if self.needs_codec and self.wire == "fp32" and self._requested_wire == "auto":
-            return find_codec("int8")
         return find_codec(self.wire, self.index_bits)
 
     @property
@@ -324,10 +318,6 @@ class CommunicationController:
     def forbid_sparse(self) -> None:
         """Makes "auto" choose only between the dense formats. Call it before the first round."""
         self._allows_sparse = False
-
-    def require_codec(self, is_required: bool) -> None:
-        """Sets whether rounds must be compressed, because some ranks have a thin uplink."""
-        self.needs_codec = is_required
 
     def probe(self) -> None:
         """Forgets the link, and begins with small rounds if the sparse format is allowed."""

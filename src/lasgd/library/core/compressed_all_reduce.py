@@ -28,15 +28,8 @@ on it.
 With a `decay` d, the sparse codec counts the share d of what it leaves out as sent. That share is
 lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`).
 
-A rank with a thin uplink owns no chunk, and its q_j is zero outside the part that it sends. The
-rest stays on the rank like a compression error, and grows until its turn. Counting such a rank as
-standing still would slow down the mean and cancel outer momentum. So the other ranks, whose weights
-sum to V, are averaged among themselves:
-
-    a   = (1/V) sum_others q_j + (1/W) sum_thin q_j
-
-Each local step of a thin rank thus enters the mean once, with its usual weight. It must not apply
-outer momentum.
+A rank that would lose the error of the mean or hold it back owns no chunk, and the vector is then
+split among the others (`RoundFormat.owners`).
 
 Parameters whose updates are far smaller or larger than those of their neighbours are multiplied by
 a power of two before Q, and divided by it afterwards (update_scales.py).
@@ -48,6 +41,7 @@ its device may divide, fuse and sum as it likes.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -59,7 +53,6 @@ from lasgd.library.core.algorithm_requests import AllReduceInput
 from lasgd.library.core.codec_implementations import SparseCodec, ceil_div, tile_size
 from lasgd.library.core.codecs import Codec
 from lasgd.library.core.stream_fences import StreamFences
-from lasgd.library.core.upload_shares import RoundShares
 
 Scales = Sequence[tuple[int, int, float]]
 """The first offset, the end offset and the factor of each range that is rescaled."""
@@ -141,10 +134,11 @@ class CompressedAllReduce:
         self._codes = self._host_codes = torch.empty(0, dtype=torch.uint8)
 
     def encode(
-        self, codec: Codec, sent: AllReduceInput, shares: RoundShares, capacity: int = 0
+        self, codec: Codec, sent: AllReduceInput, owners: Sequence[bool], capacity: int = 0
     ) -> CompressedRound:
         """Begins a round by compressing `sent.values`, which it overwrites.
 
+        `owners` says for each member whether it reduces a chunk, and must be equal on all of them.
         The values must not be empty, and the result is valid until the next call. Buffers are
         reserved for fragments of `capacity` elements, because growing them step by step fragments
         the heap.
@@ -159,15 +153,15 @@ class CompressedAllReduce:
 
         # There is one row of codes for each chunk that this rank sends, and one for each member
         # from which it receives.
-        owners = shares.periods.count(0)
-        rows = owners + len(self.members)
-        blocks = chunk_blocks(codec, values.numel(), owners)
-        max_blocks = max(blocks, chunk_blocks(codec, capacity, owners))
+        chunks = sum(owners)
+        rows = chunks + len(self.members)
+        blocks = chunk_blocks(codec, values.numel(), chunks)
+        max_blocks = max(blocks, chunk_blocks(codec, capacity, chunks))
         self._reserve(rows * max_blocks * codec.block_bytes)
         used_bytes = rows * blocks * codec.block_bytes
         codes = self._codes[:used_bytes].view(rows, blocks, -1)
         host_codes = self._host_codes[:used_bytes].view(rows, blocks, -1)
-        return CompressedRound(self, codec, sent, shares, codes, host_codes)
+        return CompressedRound(self, codec, sent, owners, codes, host_codes)
 
     def _reserve(self, n_bytes: int) -> None:
         if self._codes.numel() >= n_bytes:
@@ -220,13 +214,13 @@ class CompressedRound:
         all_reduce: CompressedAllReduce,
         codec: Codec,
         sent: AllReduceInput,
-        shares: RoundShares,
+        owners: Sequence[bool],
         codes: Tensor,
         host_codes: Tensor,
     ):
         """Encodes the outgoing rows.
 
-        `codes` has the shape (owners + members, blocks per chunk, bytes per block). `host_codes`
+        `codes` has the shape (chunks + members, blocks per chunk, bytes per block). `host_codes`
         is the same memory, unless that is on a GPU.
         """
         self.blocks = range(codes.shape[1])
@@ -236,57 +230,38 @@ class CompressedRound:
         self._codec = codec
         self._sent = sent
         self._values = sent.values
-        self._shares = shares
         self._position = all_reduce.members.index(all_reduce.rank)
 
         # The index of each member's chunk, or None if it owns none.
-        self._chunks: list[int | None] = []
-        owners = 0
-        for period in shares.periods:
-            if period:
-                self._chunks.append(None)
-            else:
-                self._chunks.append(owners)
-                owners += 1
+        indices = itertools.count()
+        self._chunks = [next(indices) if is_owner else None for is_owner in owners]
 
-        self._encoded = codes[:owners]
-        self._received = codes[owners:]
-        self._host_encoded = host_codes[:owners]
-        self._host_received = host_codes[owners:]
+        chunks = sum(owners)
+        self._encoded = codes[:chunks]
+        self._received = codes[chunks:]
+        self._host_encoded = host_codes[:chunks]
+        self._host_received = host_codes[chunks:]
         # The incoming rows are no longer needed after `reduce`, so the gathered ones reuse their
         # memory.
-        self._update = self._received[:owners].view(1, -1, codec.block_bytes)
-        self.gathered = self._host_received[:owners].view(1, -1, codec.block_bytes)
+        self._update = self._received[:chunks].view(1, -1, codec.block_bytes)
+        self.gathered = self._host_received[:chunks].view(1, -1, codec.block_bytes)
         """The gathered rows as one tensor on the host."""
 
-        if shares.periods[self._position] > 1:
-            self._zero_unsent_parts()
         self._encode_other_chunks()
         self._wait_on_host(self._encoded, self._host_encoded)
 
     def rows(self, blocks: range) -> MessageRows:
         """Returns the rows of a range of `blocks`. Those of disjoint ranges share no memory."""
         rows = MessageRows([], [], [])
-        own = self._position
+        own_part = self._part(self._position, blocks)
         for member, chunk in enumerate(self._chunks):
-            # The parts of a member without a chunk are empty, so any row serves for it.
+            # The part of a member without a chunk is empty, so any row serves for it.
             row = chunk or 0
-            outgoing = self._host_encoded[row, self._part(own, member, blocks)]
-            incoming = self._host_received[member, self._part(member, own, blocks)]
-            gathered = self._host_received[row, self._part(member, member, blocks)]
-            rows.outgoing.append(outgoing.view(-1))
-            rows.incoming.append(incoming.view(-1))
-            rows.gathered.append(gathered.view(-1))
+            part = self._part(member, blocks)
+            rows.outgoing.append(self._host_encoded[row, part].view(-1))
+            rows.incoming.append(self._host_received[member, own_part].view(-1))
+            rows.gathered.append(self._host_received[row, part].view(-1))
         return rows
-
-    def _zero_unsent_parts(self) -> None:
-        """Zeroes the values that a thin rank leaves out of this round, including all buffers."""
-        self._values[self._shares.parameters :].zero_()
-        for owner in range(len(self._chunks)):
-            chunk = self._chunk(owner, self.blocks)
-            part = self._part(self._position, owner, self.blocks)
-            chunk[: part.start * self._codec.block].zero_()
-            chunk[part.stop * self._codec.block :].zero_()
 
     def _encode_other_chunks(self) -> None:
         """Encodes all chunks except this rank's own, which it adds to the sum in full precision."""
@@ -326,14 +301,16 @@ class CompressedRound:
             return
         part = slice(blocks.start, blocks.stop)
         total = self._chunk(self._position, blocks)
-        weight, factors = self._reduction_weights(weights)
+        # A round without any weight has only zeros, which must not be divided by zero.
+        weight = sum(weights) or 1.0
 
-        self._zero_unreceived_parts(blocks)
         host_received = self._host_received[:, part]
+        # This rank's own contribution is in the accumulator. Zero bytes decode to zeros.
+        host_received[self._position] = 0
         if self._codec.find_defect(host_received, total.numel()):
             self._raise_defect([(row, total.numel()) for row in host_received])
         received = self._to_device(host_received, self._received[:, part])
-        self._codec.add_decoded(received, total, factors)
+        self._codec.add_decoded(received, total, [1.0] * len(weights))
         total.div_(weight)
 
         # This leaves Q(g a) / g in `total`.
@@ -349,34 +326,10 @@ class CompressedRound:
         # The owner's effective contribution is what remains of the compressed sum without those of
         # the others. Decoding the incoming rows a second time saves a buffer.
         total.mul_(weight)
-        self._codec.add_decoded(received, total, [-factor for factor in factors])
+        self._codec.add_decoded(received, total, [-1.0] * len(weights))
         host_received[own_chunk].copy_(encoded, non_blocking=True)
         if not self._fences.is_on_host:
             self._fences.wait_side_stream()
-
-    def _reduction_weights(self, weights: Sequence[float]) -> tuple[float, list[float]]:
-        """Returns the divisor V of the sum, and the factor of each member's row in it."""
-        periods = self._shares.periods
-        # A round without any weight has only zeros, which must not be divided by zero.
-        total_weight = sum(weights) or 1.0
-        divisor = sum(w for w, period in zip(weights, periods, strict=True) if period <= 1)
-        if not divisor:
-            divisor = total_weight
-        factors = [1.0] * len(periods)
-        for member, period in enumerate(periods):
-            if period > 1:
-                factors[member] = divisor / total_weight  # 1 / W after the division
-        return divisor, factors
-
-    def _zero_unreceived_parts(self, blocks: range) -> None:
-        """Clears the stale bytes where no member has sent any. Zero bytes decode to zeros."""
-        # This rank's own contribution is in the accumulator.
-        self._host_received[self._position, blocks.start : blocks.stop] = 0
-        for member, period in enumerate(self._shares.periods):
-            if period > 1:
-                part = self._part(member, self._position, blocks)
-                self._host_received[member, blocks.start : part.start] = 0
-                self._host_received[member, part.stop : blocks.stop] = 0
 
     def check_gathered(self) -> None:
         """Raises PeerError if a gathered row is invalid."""
@@ -452,14 +405,8 @@ class CompressedRound:
         first = index * len(self.blocks) + blocks.start
         return self._values[first * self._codec.block : (first + len(blocks)) * self._codec.block]
 
-    def _part(self, source: int, owner: int, blocks: range) -> slice:
-        """Returns which of the `blocks` of the chunk of `owner` the member `source` sends."""
+    def _part(self, owner: int, blocks: range) -> slice:
+        """Returns the `blocks` as a slice, which is empty if the member `owner` has no chunk."""
         if self._chunks[owner] is None:
-            return slice(blocks.start, blocks.start)
-        period = max(1, self._shares.periods[source])
-        turn = self._shares.turn % period
-        first = len(self.blocks) * turn // period
-        end = len(self.blocks) * (turn + 1) // period
-        first = min(max(first, blocks.start), blocks.stop)
-        end = min(max(end, blocks.start), blocks.stop)
-        return slice(first, end)
+            return slice(0)
+        return slice(blocks.start, blocks.stop)

@@ -277,7 +277,7 @@ class Replica:
                 (boost_preconditioner.py). It must be equal on all ranks.
             treatment: The exceptions for single tensors on which the ranks have agreed. It names
                 those that get no outer momentum and no boost.
-            updating_share: The fraction of the contributing ranks that sent a whole update. Only
+            updating_share: The fraction of the contributing ranks that sent an update. Only
                 they add outer momentum, with beta / updating_share, so that the mean gets beta.
         """
         if isinstance(outcome, FailedResponse):
@@ -373,8 +373,8 @@ class Replica:
         """Returns the outer momentum that this rank adds in this round, which may be none."""
         if sent.weight == 0 and self.recovery.reason.is_joining:
             return []  # this rank's previous mean is outdated
-        if not sent.has_update or outcome.is_partial:
-            return []  # the ranks that have sent a whole update add this rank's share
+        if not sent.has_update:
+            return []  # the ranks that have sent an update add this rank's share
         if outcome.is_sparse:
             return []  # the gain has taken the place of outer momentum
         return [(end, beta / updating_share) for end, beta in momenta]

@@ -1,12 +1,12 @@
-"""Decides what the next round sends: its codec, each rank's share, and whether it has the buffers.
+"""Decides what the next round sends: its codec, who reduces it, and whether it has the buffers.
 
-It is a part of `SharedRunState`. communication_controller.py chooses the codec that suits the link,
-and upload_shares.py finds the ranks with a thin uplink. This module adds the exceptions for ranks
-that join, leave or recover.
+It is a part of `SharedRunState`. communication_controller.py chooses the codec that suits the link.
+This module adds the exceptions for ranks that join, leave or recover.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -14,12 +14,10 @@ import numpy as np
 
 from lasgd.library.core.codec_implementations import SparseCodec
 from lasgd.library.core.codecs import Codec, find_codec
-from lasgd.library.core.communication_controller import QUANTIZE_STEPS, CommunicationController
+from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.run_membership import RunMembership
 from lasgd.library.core.status_header import RankStatusField, flags_by_rank
-from lasgd.library.core.status_table import is_requested, upload_times_s
-from lasgd.library.core.upload_shares import UploadShares
 
 MAX_DEPARTURE_S = 20.0
 """The time in which a rank that leaves a run with sparse rounds sends the rest of its progress.
@@ -36,10 +34,6 @@ UNSENT_LIFETIME_STEPS = 250.0
 MAX_DECAY_PER_TURN = 1.5
 """Progress that sparse rounds have not sent decays by 1 / e in this many local steps, but no faster
 than this while an average element waits for its turn (docs/design/0056-thin-links.md)."""
-
-# The two periods with a special meaning; see `RoundFormat.periods`.
-OWNS_CHUNK = 0
-SENDS_EVERYTHING = 1
 
 
 class RoundFormat:
@@ -58,10 +52,6 @@ class RoundFormat:
         # duration says nothing about the current group.
         self._size_ratio = 0.0
 
-        self.shares = UploadShares()
-        """The ranks with a thin uplink."""
-        self.allows_parts = True
-        """Whether they may send only parts of their update, which would bias weighting by shard."""
         self.updating_share = 1.0
         """The fraction of the ranks that sent new weights in the latest round."""
         self._without_update: frozenset[int] = frozenset()  # they sent the latest mean instead
@@ -86,39 +76,15 @@ class RoundFormat:
             return find_codec("int8")
         return self.controller.codec
 
-    def periods(self, membership: RunMembership, is_sparse: bool) -> list[int]:
-        """Returns each member's role in a compressed round, as `RoundShares.periods`.
-
-        A fragment is divided into chunks, each of which one member reduces. A member's period is
-
-            OWNS_CHUNK (0)         if it reduces a chunk, and sends all of the other chunks
-            SENDS_EVERYTHING (1)   if it reduces none, and sends all of every chunk
-            P > 1                  if it reduces none, and sends one of P parts of every chunk
-
-        For example, [0, 0, 4] describes three ranks of which the last has a quarter of the uplink.
-        """
-        members = membership.members
-        periods = [self.shares.periods.get(rank, OWNS_CHUNK) for rank in members]
-
+    def owners(self, membership: RunMembership, is_sparse: bool) -> list[bool]:
+        """Returns for each member whether it reduces a chunk of a compressed round."""
         # The compression error of a chunk's mean stays with the chunk's owner. These ranks would
-        # lose it or hold it back, so they own no chunk.
-        without_chunk = set(membership.leaving)
+        # lose it or hold it back.
+        excluded = set(membership.leaving)
         if is_sparse:
-            without_chunk |= membership.unhealthy | self._without_update
-        if without_chunk:
-            adjusted = list(periods)
-            for row, rank in enumerate(members):
-                if rank in membership.leaving:
-                    adjusted[row] = SENDS_EVERYTHING  # even over a thin uplink
-                elif rank in without_chunk:
-                    adjusted[row] = max(SENDS_EVERYTHING, periods[row])
-            # At least one member has to reduce.
-            if OWNS_CHUNK in adjusted:
-                periods = adjusted
-
-        if not self.allows_parts:
-            return [min(SENDS_EVERYTHING, period) for period in periods]
-        return periods
+            excluded |= membership.unhealthy | self._without_update
+        owners = [rank not in excluded for rank in membership.members]
+        return owners if any(owners) else [True] * len(owners)
 
     @property
     def is_measuring_link(self) -> bool:
@@ -175,34 +141,13 @@ class RoundFormat:
         steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
         self.controller.record(size_ratio, fragments, steps, max(1.0, steps_per_round))
 
-    def update_shares(
-        self, table: np.ndarray, members: Sequence[int], round_interval_s: float, elapsed_s: float
-    ) -> None:
-        """Finds the ranks with a thin uplink, and those that had no new weights."""
-        uploads_s = upload_times_s(table, members)
-        if uploads_s:
-            self.allows_parts = not is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
-            # An upload that is too short to be worth quantizing does not make a rank thin either.
-            harmless_s = QUANTIZE_STEPS * round_interval_s
-            self.shares.update(uploads_s, harmless_s, elapsed_s)
-            self.controller.require_codec(bool(self.shares.periods))
-        self._update_senders(table, members)
-
-    def _update_senders(self, table: np.ndarray, members: Sequence[int]) -> None:
+    def update_senders(self, table: np.ndarray, members: Sequence[int]) -> None:
         """Finds the ranks that had no new weights. The others carry their outer momentum."""
         lacks_update = flags_by_rank(table, RankRequestFlags.NO_UPDATE)
-        rows = lacks_update.nonzero()[0].tolist()
-        self._without_update = frozenset(members[row] for row in rows)
-        self.updating_share = 1.0
-        if not self._without_update:
-            return
-
-        # Ranks that send only parts never carry outer momentum, so they do not count.
-        sends_parts = [self.allows_parts and rank in self.shares.periods for rank in members]
-        weights = table[:, RankStatusField.WEIGHT] * ~np.array(sends_parts)
+        self._without_update = frozenset(itertools.compress(members, lacks_update))
+        weights = table[:, RankStatusField.WEIGHT]
         updating_weight = float(weights[~lacks_update].sum())
-        if updating_weight:
-            self.updating_share = updating_weight / float(weights.sum())
+        self.updating_share = updating_weight / float(weights.sum()) if updating_weight else 1.0
 
     def plan_departure(self, step_s: float) -> None:
         """Decides whether the link allows dense rounds while ranks leave."""
@@ -225,7 +170,7 @@ class RoundFormat:
 
     # Membership changes
 
-    def set_members(self, members: Sequence[int], is_local: bool) -> None:
+    def set_members(self, is_local: bool) -> None:
         """Forgets the measurements that describe only the previous group."""
         # Rounds within one host have not measured the link that the run uses from now on.
         if self._is_local and not is_local:
@@ -233,7 +178,6 @@ class RoundFormat:
         self._is_local = is_local
         self._size_ratio = 0.0
         self._without_update = frozenset()
-        self.shares.set_members(members)
 
     def plan_mean_transfer(self, has_senders: bool, has_ended: bool) -> None:
         """Decides whether the ranks that lack the latest mean receive it outside the rounds.
@@ -248,24 +192,20 @@ class RoundFormat:
         """Returns this part's entries of a `RunStateDict`."""
         # What is left out is set by the membership change that follows, or by the next round.
         return {
-            "allows_parts": self.allows_parts,
             "buffer_debt_bytes": self._buffer_debt_bytes,
             "sends_buffers": self.sends_buffers,
             "_is_local": self._is_local,
             "_has_time_for_dense_cycle": self._has_time_for_dense_cycle,
             "controller": self.controller.state_dict(),
-            "shares": self.shares.state_dict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads this part's entries of a `RunStateDict`."""
-        self.allows_parts = state["allows_parts"]
         self._buffer_debt_bytes = state["buffer_debt_bytes"]
         self.sends_buffers = state["sends_buffers"]
         self._is_local = state["_is_local"]
         self._has_time_for_dense_cycle = state["_has_time_for_dense_cycle"]
         self.controller.load_state_dict(state["controller"])
-        self.shares = UploadShares(state["shares"])
 
 
 def wire_name(codec: Codec | None) -> str:

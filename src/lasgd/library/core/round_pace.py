@@ -12,9 +12,6 @@ MAX_ROUND_INTERVAL_S = 30.0
 """The maximum seconds between rounds, unless one local step takes longer. Lost ranks, stop requests
 and the end of the run are only detected in rounds."""
 
-MAX_CPU_SHARE = 0.2
-"""Rounds are so far apart that their CPU time is at most this share of one core."""
-
 
 class RoundPace:
     """Converts the local steps between two rounds to seconds.
@@ -31,16 +28,7 @@ class RoundPace:
         self.pause_s = 0.0
         """The minimum pause in seconds between the end of the latest round and the next round."""
 
-    def affordable_steps(self, step_s: float, cpu_s: float) -> float:
-        """Returns `steps_per_round`, or more if rounds of `cpu_s` would take too much CPU time."""
-        if not step_s:
-            return self.steps_per_round
-        interval_s = min(MAX_ROUND_INTERVAL_S, cpu_s / MAX_CPU_SHARE)
-        return max(self.steps_per_round, interval_s / step_s)
-
-    def update(
-        self, step_s: float, round_s: float, milestone_s: float, may_pause: bool, cpu_s: float = 0.0
-    ) -> None:
+    def update(self, step_s: float, round_s: float, milestone_s: float, may_pause: bool) -> None:
         """Sets the interval and the pause after a round.
 
         Args:
@@ -48,13 +36,12 @@ class RoundPace:
             round_s: The seconds that a round takes, which count towards the interval.
             milestone_s: The seconds until the next checkpoint or evaluation, or the end.
             may_pause: If False, the next round starts at once.
-            cpu_s: The CPU seconds that a round takes from training.
         """
         if step_s:
             self.step_s = step_s
             # Milestones are only noticed in a round, so one is due by then.
             longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, milestone_s))
-            self.round_interval_s = min(self.affordable_steps(step_s, cpu_s) * step_s, longest_s)
+            self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
             pause_s = max(0.0, self.round_interval_s - round_s)
         else:
             self.round_interval_s = INITIAL_ROUND_INTERVAL_S

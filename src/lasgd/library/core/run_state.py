@@ -16,7 +16,7 @@ progress, and leaves each decision to one of its parts:
     speeds         how much each rank counts                           speed_weighting.py
     backlog        whether a round was held up for many steps          backlog.py
     pace           when the next round is due                          round_pace.py
-    round_format   its codec, and how much each rank sends             round_format.py
+    round_format   its codec, and which ranks reduce it                round_format.py
     surveys        whether it agrees on external writes instead        survey_plan.py
     milestones     when to save a checkpoint or evaluate               milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
@@ -219,8 +219,7 @@ class SharedRunState:
         self.speeds.update(self.members, table, is_suspended=is_by_shard)
         self._update_progress(table)  # after the step counts, on which `own_progress` relies
         self._update_pace(table, finished_codec, some_lacked_mean)
-        interval_s = self.pace.round_interval_s
-        self.round_format.update_shares(table, self.members, interval_s, self.elapsed_s)
+        self.round_format.update_senders(table, self.members)
         if self.shard_weighting is not None:
             self.shard_weighting.update(self.members, table)
         self.membership.update_health(table, self.round)
@@ -274,12 +273,8 @@ class SharedRunState:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = self.speeds.step_s(self.members, table)
         round_s = status_table.previous_round_s(table)
-        # A rank that is catching up trains in vain, which costs more than its rounds do.
-        is_catching_up = table[:, RankStatusField.UNHEALTHY].any()
-        cpu_s = 0.0 if is_catching_up else status_table.round_cpu_s(table)
-        steps_per_round = self.pace.affordable_steps(step_s, cpu_s)
         self.round_format.adapt_to_link(
-            table, finished_codec, some_lacked_mean, round_s, step_s, steps_per_round
+            table, finished_codec, some_lacked_mean, round_s, step_s, self.pace.steps_per_round
         )
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a
@@ -294,7 +289,7 @@ class SharedRunState:
         samples_per_s = status_table.samples_per_s(table)
         milestone_s = self.milestones.seconds_to_next(self.samples, self.elapsed_s, samples_per_s)
         may_pause = not (is_measuring or is_urgent)
-        self.pace.update(step_s, round_s, milestone_s, may_pause, cpu_s)
+        self.pace.update(step_s, round_s, milestone_s, may_pause)
 
     def _plan_survey(self, table: np.ndarray) -> None:
         # Ranks that are recovering or lack the latest mean need ordinary rounds first.
@@ -366,9 +361,9 @@ class SharedRunState:
         return wire_name(self.codec)
 
     @property
-    def periods(self) -> list[int]:
-        """Over how many cycles each member spreads its upload. See `RoundFormat.periods`."""
-        return self.round_format.periods(self.membership, is_sparse=self.wire == "sparse")
+    def owners(self) -> list[bool]:
+        """Whether each member reduces a chunk of the next round, if that is compressed."""
+        return self.round_format.owners(self.membership, is_sparse=self.wire == "sparse")
 
     # Progress and the end
 
@@ -480,7 +475,7 @@ class SharedRunState:
         All of them must call it after the same round. `some_lack_mean` means that some of them must
         first receive the whole model, because they have missed rounds or added parameters.
         """
-        self.round_format.set_members(members, is_local=is_local or len(members) == 1)
+        self.round_format.set_members(is_local=is_local or len(members) == 1)
         self.membership.set_members(members, some_lack_mean, self.round)
         self._header = None  # it has one row per member
         self.surveys.resume_ordinary_rounds()

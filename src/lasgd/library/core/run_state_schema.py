@@ -11,7 +11,6 @@ from lasgd.library.core.communication_controller import ControllerState, find_co
 from lasgd.library.core.end_plan import EndReason
 from lasgd.library.core.sample_schedule import SampleSchedule, ScheduleState
 from lasgd.library.core.tensor_survey import TreatmentState
-from lasgd.library.core.upload_shares import MAX_PERIOD
 
 # It may be negative, like the SAMPLES column of the status header.
 _SampleCount = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -33,7 +32,6 @@ class RunStateDict(TypedDict):
     evaluation: Count
     samples: _SampleCount
     is_aborted: bool
-    allows_parts: bool
     _passed_checkpoints: Count
     _checkpoint_due_s: Annotated[float, Meta(ge=0)]  # infinite without time-based checkpoints
     buffer_debt_bytes: Amount
@@ -44,7 +42,6 @@ class RunStateDict(TypedDict):
     counted: list[tuple[Rank, _SampleCount]]
     changes: list[tuple[Count, list[Rank], list[Rank]]]
     controller: ControllerState
-    shares: list[tuple[Rank, Annotated[int, Meta(ge=1, le=MAX_PERIOD)], Seconds]]
     recent_steps: list[tuple[Rank, Amount, Amount]]
     speeds: list[tuple[Rank, Annotated[float, Meta(ge=1e-9, le=1)]]]
     backlog: tuple[Annotated[float, Meta(ge=1, le=1e9)], Annotated[float, Meta(ge=0, le=1)]]

@@ -59,14 +59,7 @@ SAMPLER_COLUMN = max(RankMetricField) + 1
 
 NO_SAMPLER = (0, 0, *SamplerReport())
 
-UPLOAD_COLUMN = SAMPLER_COLUMN + len(NO_SAMPLER)
-"""The seconds in which a real rank could send an equal share of the quantized model, or 0 if that
-is unknown."""
-
-CPU_COLUMN = UPLOAD_COLUMN + 1
-"""The CPU seconds that a real rank's previous round has taken from its training, or 0."""
-
-HEADER_COLUMNS = CPU_COLUMN + 1
+HEADER_COLUMNS = SAMPLER_COLUMN + len(NO_SAMPLER)
 """The number of header columns that real ranks send, including the monitoring columns."""
 
 
@@ -107,8 +100,6 @@ _RANGES = {
     "batch_size": _COUNT,
     "step_s": _STEP_SECONDS,
     "paused_s": _Range(0, MAX_SECONDS),
-    "UPLOAD_S": _Range(0, 1e40),
-    "CPU_S": _Range(0, MAX_SECONDS),
 }
 """The valid values of each column, in their order."""
 _LOWEST, _HIGHEST, _SMALLEST = np.array(list(_RANGES.values()), dtype=np.float64).T
@@ -163,8 +154,6 @@ class RoundReport(NamedTuple):
     checksum: int = 0
     scalar: tuple[int, float] = (0, 0.0)  # the key and the value
     sampler: tuple[float, ...] = ()  # empty without a sample schedule
-    upload_s: float = 0.0
-    cpu_s: float = 0.0
 
 
 NO_REPORT = RoundReport()
@@ -178,7 +167,7 @@ def full_row(
     num_fragments: int,
     report: RoundReport = NO_REPORT,
 ) -> tuple[float, ...]:
-    """Returns a real rank's row: `header_row`, then the monitoring, sampler and cost columns."""
+    """Returns a real rank's row: `header_row`, then the monitoring and sampler columns."""
     sampler = report.sampler or NO_SAMPLER
     statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
     return (
@@ -188,6 +177,4 @@ def full_row(
         report.checksum,
         *report.scalar,
         *sampler,
-        report.upload_s,
-        report.cpu_s,
     )

@@ -14,12 +14,7 @@ import numpy as np
 from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.sample_schedule import SamplerReport
-from lasgd.library.core.status_header import (
-    CPU_COLUMN,
-    SAMPLER_COLUMN,
-    UPLOAD_COLUMN,
-    RankStatusField,
-)
+from lasgd.library.core.status_header import SAMPLER_COLUMN, RankStatusField
 
 MAX_FIRST_STEP_S = 2.0
 """The cap on the measured duration of a rank's first step, which may include model compilation."""
@@ -98,22 +93,6 @@ def combined_speed(table: np.ndarray) -> float:
     return sum(speed / highest if speed > 0 else 1.0 for speed in speeds)
 
 
-def upload_times_s(table: np.ndarray, members: Sequence[int]) -> dict[int, float]:
-    """Returns each rank's `UPLOAD_COLUMN`, or nothing unless all ranks know theirs."""
-    # The table of simulated ranks ends before this column.
-    if table.shape[1] <= UPLOAD_COLUMN or not table[:, UPLOAD_COLUMN].all():
-        return {}
-    return dict(zip(members, table[:, UPLOAD_COLUMN].tolist(), strict=True))
-
-
-def round_cpu_s(table: np.ndarray) -> float:
-    """Returns the CPU seconds that a round takes from the training of a typical rank."""
-    if table.shape[1] <= CPU_COLUMN:  # the table of simulated ranks
-        return 0.0
-    # The lower median, so that a weak machine does not slow down the rounds of the others.
-    return statistics.median_low(table[:, CPU_COLUMN].tolist())
-
-
 def shared_datasets(table: np.ndarray, members: Sequence[int]) -> dict[str, tuple[int, int]]:
     """Returns the argument of `check_datasets`, or nothing if no rank shares its dataset."""
     columns = table[:, SAMPLER_COLUMN:_REPORT_COLUMN]
@@ -128,7 +107,7 @@ def shared_datasets(table: np.ndarray, members: Sequence[int]) -> dict[str, tupl
 def sampler_reports(table: np.ndarray, members: Sequence[int]) -> dict[int, SamplerReport]:
     """Returns each rank's input to the sample schedule."""
     reports = {}
-    for rank, row in zip(members, table[:, _REPORT_COLUMN:UPLOAD_COLUMN].tolist(), strict=True):
+    for rank, row in zip(members, table[:, _REPORT_COLUMN:].tolist(), strict=True):
         trained, reserved, size, step_s, paused_s = row
         reports[rank] = SamplerReport(int(trained), int(reserved), int(size), step_s, paused_s)
     return reports

@@ -14,10 +14,9 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import PeerError
-from lasgd.library.core import end_plan, run_state
+from lasgd.library.core import end_plan
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedRound
-from lasgd.library.runtime.engine.averager import CompressingAverager
 from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport
 from simulated_device import current_device
@@ -38,18 +37,13 @@ def no_time_for_an_exact_end(monkeypatch):
 def dense(monkeypatch) -> list[int]:
     """The elements of every uncompressed tensor that is all-reduced or broadcast."""
     sizes = [0]
-    collectives = [
-        (ScriptedTransport, "wait_all_reduce", 1),
-        # The final average uses this one if some rank has had no update for the last rounds.
-        (CompressingAverager, "_wait_sum_without_thin_ranks", 1),
-    ]
-    for owner, name, index in collectives:
+    wait_all_reduce = ScriptedTransport.wait_all_reduce
 
-        def recorded(self, *arguments, index=index, collective=getattr(owner, name)):  # noqa: B008
-            sizes.append(arguments[index].numel())
-            return collective(self, *arguments)
+    def recorded(self, *arguments):
+        sizes.append(arguments[1].numel())
+        return wait_all_reduce(self, *arguments)
 
-        monkeypatch.setattr(owner, name, recorded)
+    monkeypatch.setattr(ScriptedTransport, "wait_all_reduce", recorded)
 
     def forwarded(group, chain, chunk_sizes, *arguments):
         sizes.extend(chunk_sizes)
@@ -143,9 +137,7 @@ def test_without_any_update_the_model_keeps_its_bits():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("periods", [[0, 0, 0], [0, 1, 0]], ids=["all reduce", "one only sends"])
-def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense, periods):
-    monkeypatch.setattr(run_state.SharedRunState, "periods", periods)
+def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense):
     monkeypatch.setattr(end_plan, "MIN_END_S", math.inf)
     raise_any(train(models := [create_model() for _ in range(RANKS)]))
     assert_identical(models)
@@ -167,17 +159,17 @@ def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
 @also_on_devices()
 @pytest.mark.slow
 def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
-    models, periods = [create_model() for _ in range(RANKS)], set()
+    models, owns_chunk = [create_model() for _ in range(RANKS)], set()
 
     def poison(rank: int, averaging: lasgd.Averaging) -> None:
         if 1 in averaging.runtime.run_state.membership.unhealthy:
-            periods.add(averaging.runtime.run_state.periods[1])
+            owns_chunk.add(averaging.runtime.run_state.owners[1])
         if rank == 1 and averaging.runtime.counters.local_steps == 10:
             models[1][0].weight.data[0, 0] = math.nan
 
     raise_any(train(models, poison))
     assert_identical(models)
-    assert 1 in periods
+    assert False in owns_chunk
     assert loss_of(models[1], 9999) < loss_of(create_model(), 9999)
 
 

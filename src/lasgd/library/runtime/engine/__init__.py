@@ -5,8 +5,7 @@ the simulator does in virtual time. Read it in this order:
 
 1. `communicator` runs the `communicate` coroutine on a background thread.
 2. `step_driver` runs the `compute` coroutine on the training thread.
-3. `rounds` runs one round: the status header, the timeout and the bookkeeping. `round_cost`
-   measures its CPU time.
+3. `rounds` runs one round: the status header, the timeout and the bookkeeping.
 4. `averager` computes the round's mean, in full precision or compressed.
 
 `rank_context` holds what these share, and `write_monitor` separates optimizer steps from other

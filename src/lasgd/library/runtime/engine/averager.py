@@ -8,7 +8,6 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-import statistics
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -34,7 +33,6 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField, check_header
 from lasgd.library.core.stream_fences import StagingBuffer
-from lasgd.library.core.upload_shares import RoundShares
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 from lasgd.library.runtime.monitoring.checksum import checksum_if_cheap
 
@@ -45,9 +43,6 @@ PIPELINED_SEGMENT_BYTES = 2**14
 SEQUENTIAL_SEGMENT_BYTES = 2**20
 """A compressed round is split into segments of at least this many bytes per peer. Between sites,
 that keeps the link busy. With Gloo, it limits the temporary memory."""
-
-MIN_MEASURED_BYTES = 2**12
-"""Smaller sparse messages say too little about the rate of an uplink."""
 
 CHECKSUM_ELEMENTS = 2**22
 """The elements that are copied from a GPU at a time to compute their checksum."""
@@ -69,8 +64,6 @@ class Averager:
         """Sends the latest mean to joining ranks. Only compressed rounds need that."""
         self.checksum = 0
         """The checksum of the latest average that this rank received, or 0 if there is none."""
-        self.upload_s = 0.0
-        """The value of the status header's `UPLOAD_COLUMN`."""
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -98,20 +91,10 @@ class Averager:
             vector = torch.empty(0, dtype=self._replica.layout.dtype)
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
-        weight, arrived_s = self._wait_sum(header, vector, request.exact, timeout_s)
+        _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         self._check(header)
         self.checksum = checksum_if_cheap([vector], header)
-        return vector, weight, arrived_s
-
-    def _wait_sum(
-        self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float
-    ) -> tuple[float, float]:
-        """Sums the header and the vector in place.
-
-        Returns the total weight in that sum, and its arrival time.
-        """
-        _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
-        return math.fsum(_weights(header)), arrived_s
+        return vector, math.fsum(_weights(header)), arrived_s
 
     def _check(self, header: Tensor) -> None:
         """Raises MalformedMessageError. Call it before the round changes the latest mean."""
@@ -169,11 +152,8 @@ class CompressingAverager(Averager):
 
         is_ordinary = sent.purpose is RoundPurpose.ORDINARY and not request.exact
         if codec is not None and is_ordinary and sent.values.numel():
-            result = self._wait_compressed(codec, sent, header, timeout_s)
-        else:
-            result = self._wait_uncompressed(request, header, timeout_s)
-        self.upload_s = self._estimate_upload_s()
-        return result
+            return self._wait_compressed(codec, sent, header, timeout_s)
+        return self._wait_uncompressed(request, header, timeout_s)
 
     # Rounds in full precision
 
@@ -192,52 +172,6 @@ class CompressingAverager(Averager):
         values = self._transfer.wait_updated(store, sent.begin, sent.values.nbytes, timeout_s)
         return AllReduceResult(values, header), arrived_s
 
-    def _wait_sum(
-        self, header: Tensor, vector: Tensor, is_final: bool, timeout_s: float
-    ) -> tuple[float, float]:
-        periods = self._run_state.periods
-        if is_final and any(periods):
-            return self._wait_sum_without_thin_ranks(header, vector, periods, timeout_s)
-        return super()._wait_sum(header, vector, is_final, timeout_s)
-
-    def _wait_sum_without_thin_ranks(
-        self, header: Tensor, vector: Tensor, periods: list[int], timeout_s: float
-    ) -> tuple[float, float]:
-        """Sums a fragment of the final average, which ranks with a thin uplink only receive.
-
-        Their upload in fp32 would take too long (docs/design/0033-sparse-averaging.md). A rank with
-        period 0 reduces a chunk, and one with a period above 1 usually sends only parts.
-        """
-        group = self._group
-        own_index = group.members.index(group.rank)
-        empty = vector[:0]
-
-        # The header travels first, because its weights decide who sends anything.
-        group.wait_all_reduce(header, empty, timeout_s)
-        weights = _weights(header)
-        for index, period in enumerate(periods):
-            if period > 1:
-                weights[index] = 0.0
-        if not any(weights):  # only thin ranks have anything to contribute
-            weights = _weights(header)
-
-        # Reduce-scatter. The chunks are views, so the all-gather below fills `vector`.
-        parts = iter(vector.tensor_split(periods.count(0)))
-        chunks = []
-        for period in periods:
-            chunks.append(empty if period else next(parts))
-        own_chunk = chunks[own_index]
-        outgoing = chunks if weights[own_index] else [empty] * len(chunks)
-        received = [empty] * len(chunks)
-        for index, weight in enumerate(weights):
-            if weight:
-                received[index] = torch.empty_like(own_chunk)
-        group.wait_all_to_all(_placeholder_header(header), outgoing, received, timeout_s)
-
-        total = sum((row for row in received if len(row)), torch.zeros_like(own_chunk))
-        arrived_s = group.wait_all_gather(total, chunks, timeout_s)
-        return math.fsum(weights), arrived_s
-
     # Compressed rounds
 
     def _wait_compressed(
@@ -250,10 +184,8 @@ class CompressingAverager(Averager):
         is_sparse = codec.name == "sparse"
         end = sent.begin + sent.values.numel()
         parameters = sent.values.numel() - sent.buffers
-        cycle = run_state.round // len(self._replica.fragments)
-        shares = RoundShares(run_state.periods, cycle, parameters)
 
-        encoded = self._encode(codec, sent, shares)
+        encoded = self._encode(codec, sent)
         if encoded is None:
             _, arrived_s = group.wait_all_reduce(header, torch.empty(0), timeout_s)
             gathered = torch.empty(0, dtype=torch.uint8)
@@ -288,18 +220,11 @@ class CompressingAverager(Averager):
             return mean
 
         mean = self._transfer.wait_updated(update, sent.begin, gathered.nbytes, timeout_s)
-        result = AllReduceResult(
-            mean,
-            header,
-            is_partial=shares.periods[group.members.index(group.rank)] > 1,
-            is_sparse=is_sparse,
-            has_buffers=not is_sparse or buffers is not None,
-        )
+        has_buffers = not is_sparse or buffers is not None
+        result = AllReduceResult(mean, header, is_sparse=is_sparse, has_buffers=has_buffers)
         return result, arrived_s
 
-    def _encode(
-        self, codec: Codec, sent: AllReduceInput, shares: RoundShares
-    ) -> CompressedRound | None:
+    def _encode(self, codec: Codec, sent: AllReduceInput) -> CompressedRound | None:
         """Returns None for a sparse round of a fragment that consists of buffers only."""
         if codec.name == "sparse":
             # This codec leaves out the model's buffers, because it could make a variance negative.
@@ -307,7 +232,8 @@ class CompressingAverager(Averager):
             sent = replace(sent, values=sent.values[:parameters])
         if not sent.values.numel():
             return None
-        return self._all_reduce.encode(codec, sent, shares, self._replica.store.max_fragment_size)
+        capacity = self._replica.store.max_fragment_size
+        return self._all_reduce.encode(codec, sent, self._run_state.owners, capacity)
 
     def _row_bytes(self, codec: Codec) -> int:
         """Returns the encoded size of one rank's share of the largest fragment."""
@@ -419,26 +345,6 @@ class CompressingAverager(Averager):
             buffers.write(latest[-sent.buffers :])
             arrived_s = buffers.arrived_s
         return AllReduceResult(latest, header), arrived_s
-
-    def _estimate_upload_s(self) -> float:
-        """Returns the upload time from which the ranks detect a thin uplink, or 0 if unknown."""
-        codec = self._run_state.codec
-        links = self._group.links()
-        if not links:
-            return 0.0
-        if codec and codec.name == "sparse" and self._row_bytes(codec) < MIN_MEASURED_BYTES:
-            return 0.0
-
-        # Thin ranks reduce nothing, so the links to the other ranks carry most of the data.
-        thin_ranks = self._run_state.round_format.shares.periods
-        peers = [rank for rank in links if rank not in thin_ranks]
-        if not peers:
-            peers = list(links)
-        bytes_per_s = statistics.median(links[rank].bytes_per_s for rank in peers)
-        if not bytes_per_s:
-            return 0.0
-        # Each peer gets an equal share twice, in the scatter and in the gather.
-        return 2 * self._replica.layout.size / (self._group.world_size * bytes_per_s)
 
     # Changes of the layout or the members
 

@@ -23,7 +23,6 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import RoundReport, check_header
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
-from lasgd.library.runtime.engine.round_cost import RoundCost
 from lasgd.library.runtime.membership.manager import MembershipManager
 from lasgd.library.runtime.monitoring.round_warnings import RoundWarnings
 
@@ -42,7 +41,6 @@ class RoundExecutor:
         # link. A fragment count of 0 means that the duration does not describe it.
         self._round_s = 0.0
         self._round_fragments = 0
-        self._cost = RoundCost(context.group)
         self._warnings = RoundWarnings(context.group.rank, context.run_state, context.lifecycle)
 
     def schedule(self, delay_s: float) -> float:
@@ -117,8 +115,6 @@ class RoundExecutor:
             checksum=self._averager.checksum,
             scalar=context.scalars.next_entry(),
             sampler=sampler_report,
-            upload_s=self._averager.upload_s,
-            cpu_s=self._cost.measure_s(context.replica.layout),
         )
         return context.run_state.header(
             context.group.rank,

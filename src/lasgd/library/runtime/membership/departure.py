@@ -72,7 +72,7 @@ class Departure:
             return self._replica.health is not Health.RETURNING
         if self._run_state.world_size == 1:  # no other rank could receive the rest
             return True
-        return not (mean.is_sparse or mean.is_partial)
+        return not mean.is_sparse
 
     def restart(self) -> None:
         """Forgets what has been sent, because the run has another flat vector or another mean."""
