@@ -7,7 +7,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from shared import converged_tables, development_tables, same_command_tables, slow_link_tables
+from shared import (
+    ablation_tables,
+    converged_tables,
+    development_tables,
+    same_command_tables,
+    slow_link_tables,
+)
 from shared.reporting import Result
 
 COSTS = {
@@ -124,6 +130,8 @@ def device_costs(results: Mapping[str, Result]) -> str:
 
 
 TABLES = {
+    "ablation_table": _study_table(ablation_tables.ablation_rows, "ablation"),
+    "ablation_removed_table": _study_table(ablation_tables.ablation_rows, "ablation_removed"),
     "device_cost_table": device_costs,
     "headline": converged_tables.headline,
     "full_accuracy_times": _study_table(converged_tables.time_rows, "full_accuracy"),
