@@ -146,7 +146,7 @@ def _create_layout(arguments: AttachArguments, role: Role) -> FlatLayout:
     optimized = None
     if arguments.algorithm.supports_fragments and role.is_alone:
         optimized = optimizer_parameters(arguments.optimizers)
-    return FlatLayout(role.averaged, optimized, arguments.config.broadcast_buffers)
+    return FlatLayout(role.averaged, optimized)
 
 
 def _param_groups(arguments: AttachArguments) -> list[dict[str, Any]]:

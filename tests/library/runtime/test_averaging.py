@@ -735,9 +735,8 @@ def test_attach_sees_to_the_least_number_of_fragments_that_momentum_of_the_mean_
 # Means
 
 
-@pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize("fragments", [1, 3])
-def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep, fragments):
+def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(fragments):
     network = ScriptedNetwork(2, deliver_at_once=True)
     models = [Point([0.0] * 6) for _ in range(2)]
     attached = raise_any(
@@ -747,7 +746,6 @@ def test_mean_weights_during_the_run_are_the_mean_and_after_it_the_replica(keep,
                     models[r],
                     network.group(r),
                     lr=0.0,
-                    keep_mean=keep,
                     fragments=fragments,
                     steps_per_round=1e-9,
                 )

@@ -219,8 +219,7 @@ def test_of_several_models_a_fixed_teacher_is_not_averaged_and_a_moving_average_
     assert not torch.equal(values(parts[0][2]), initial)
 
 
-@pytest.mark.parametrize("broadcast_buffers", [True, False])
-def test_what_ddp_would_leave_alone_stays_local(broadcast_buffers):
+def test_what_ddp_would_leave_alone_stays_local():
     models = [small_model(seed) for seed in range(2)]
     for rank, model in enumerate(models):
         model.register_buffer("queue", torch.full((2 + rank,), float(rank)))
@@ -232,9 +231,9 @@ def test_what_ddp_would_leave_alone_stays_local(broadcast_buffers):
     def loop(rank, model, optimizer, averaging):
         train_until(averaging, 10, model, optimizer)
 
-    run_two(models, adamw, loop, broadcast_buffers=broadcast_buffers)
+    run_two(models, adamw, loop)
     assert models[1].queue.tolist() == [1, 1, 1]
-    assert models[1].statistic == (0 if broadcast_buffers else 1)
+    assert models[1].statistic == 0
     assert not torch.equal(models[0][2].bias, models[1][2].bias)
     assert torch.equal(models[0][2].weight, models[1][2].weight)
 

@@ -1,19 +1,15 @@
-"""Reports the progress of a long transfer, as a bar on a terminal or else as log lines."""
+"""Reports the progress of a long transfer in the log."""
 
 from __future__ import annotations
 
 import logging
-import sys
 import time
 
 # A transfer of less than QUIET_BYTES is reported only once it has taken QUIET_S.
 QUIET_BYTES = 10**6
 QUIET_S = 2.0
 
-LOG_INTERVAL_S = 15.0
-BAR_INTERVAL_S = 0.1
-BAR_WIDTH = 20
-_ERASE_REST_OF_LINE = "\x1b[K"
+LOG_INTERVAL_S = 10.0
 
 
 class TransferProgress:
@@ -28,7 +24,6 @@ class TransferProgress:
         self._due_s = self._begin_s
         if total_bytes < QUIET_BYTES:
             self._due_s += QUIET_S
-        self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self.advance(0)
 
     def advance(self, n_bytes: int) -> None:
@@ -43,18 +38,8 @@ class TransferProgress:
         self._is_shown = not is_complete
 
         text = self._describe(now_s - self._begin_s, is_complete)
-        if self._is_terminal:
-            self._due_s = now_s + BAR_INTERVAL_S
-            self._draw_bar(text, is_complete)
-        else:
-            self._due_s = now_s + LOG_INTERVAL_S
-            logging.getLogger("lasgd").warning(f"{self._label}: {text}")
-
-    def close(self) -> None:
-        """Ends the line of an unfinished bar."""
-        if self._is_terminal and self._is_shown:
-            print(file=sys.stderr)
-        self._is_shown = False
+        self._due_s = now_s + LOG_INTERVAL_S
+        logging.getLogger("lasgd").warning(f"{self._label}: {text}")
 
     def _describe(self, elapsed_s: float, is_complete: bool) -> str:
         amount = f"{self._done_bytes / 1e6:,.1f} of {self._total_bytes / 1e6:,.1f} MB"
@@ -64,9 +49,3 @@ class TransferProgress:
             return f"{amount} in {elapsed_s:,.1f} s"
         remaining_s = elapsed_s * (self._total_bytes / self._done_bytes - 1)
         return f"{amount}, {remaining_s:,.0f} s left"
-
-    def _draw_bar(self, text: str, is_complete: bool) -> None:
-        bar = "#" * (BAR_WIDTH * self._done_bytes // self._total_bytes)
-        line = f"\r{self._label} [{bar:{BAR_WIDTH}}] {text}{_ERASE_REST_OF_LINE}"
-        end = "\n" if is_complete else ""
-        print(line, end=end, file=sys.stderr, flush=True)

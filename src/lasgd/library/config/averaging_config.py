@@ -45,11 +45,6 @@ class AveragingConfig:
     ddp: bool = False
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""
-    broadcast_buffers: bool = True
-    """If False, every rank keeps its own buffers, as with DistributedDataParallel."""
-    keep_mean: bool = False
-    """Whether a baseline keeps the latest mean from the start, as "lasgd" does, so that
-    `mean_weights()` finds one."""
 
     evaluations: int = 0
     """Divides the budget into this many intervals, after which `lasgd train` evaluates."""
@@ -92,8 +87,7 @@ class AveragingConfig:
         expected = "'auto', 'gloo', 'zeromq' or a function that creates a transport"
         self._check("transport", is_known, expected)
 
-        for name in ("ddp", "broadcast_buffers", "keep_mean"):
-            self._check(name, isinstance(getattr(self, name), bool), "True or False")
+        self._check("ddp", isinstance(self.ddp, bool), "True or False")
         for name in ("algorithm_settings", "must_match"):
             value = getattr(self, name) or {}
             is_named = isinstance(value, Mapping) and all(isinstance(key, str) for key in value)

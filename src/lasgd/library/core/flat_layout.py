@@ -225,14 +225,13 @@ class FlatLayout:
         self,
         model: nn.Module,
         optimized: Iterable[Tensor] | None = None,
-        broadcast_buffers: bool = True,
         includes_frozen: bool = False,
     ):
         """Places the buffers and the trainable parameters, or only those that are `optimized`.
 
         With `includes_frozen`, it places all parameters.
         """
-        self.local = local_names(model, broadcast_buffers)
+        self.local = local_names(model)
         """The names of the tensors of which every rank keeps its own values."""
         self._parameters, self._buffers = _model_tensors(model, self.local)
         parameters = self._parameters
@@ -457,11 +456,9 @@ class FlatLayout:
         return sha.hexdigest()
 
 
-def local_names(model: nn.Module, broadcast_buffers: bool = True) -> set[str]:
+def local_names(model: nn.Module) -> set[str]:
     """Returns the names of the tensors that DistributedDataParallel would never synchronize."""
     names = set()
-    if not broadcast_buffers:
-        names.update(name for name, _ in model.named_buffers(remove_duplicate=False))
     for prefix, module in model.named_modules():
         for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ()):
             names.add(f"{prefix}.{name}".lstrip("."))

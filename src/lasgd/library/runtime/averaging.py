@@ -188,8 +188,8 @@ class Averaging:
     def mean_weights(self) -> dict[str, Tensor]:
         """Returns a state dict with a copy of the latest mean of all replicas.
 
-        Tensors that are not averaged are this rank's. Unless `keep_mean` is set, the first call
-        waits until the whole model has been averaged.
+        Tensors that are not averaged are this rank's. The first call may wait until
+        the whole model has been averaged.
         """
         return self.runtime.mean.weights()
 

@@ -155,7 +155,7 @@ class MeanModelProvider:
     def _missing_mean_error(self) -> Exception:
         context = self._context
         where = context.lifecycle.where
-        advice = "Pass AveragingConfig(keep_mean=True) to attach"
+        advice = "Evaluate this rank's model instead"
         if self._workers.communicator.ended.is_set():
             return ConfigurationError(
                 f"{where}: the run has ended early, and no mean was kept. {advice}"
@@ -163,7 +163,7 @@ class MeanModelProvider:
         if context.algorithm.communicate is None:
             return ConfigurationError(
                 f"{where}: {context.algorithm.name} averages only inside optimizer.step(), so no "
-                f"mean is available yet. {advice}, and request the mean after the first round"
+                f"mean is available yet. {advice}, or loop over averaging.epochs"
             )
         return PeerError(
             f"{where}: no fragment of a mean has arrived for {context.timeout_s:g} s. Rounds begin "

@@ -214,7 +214,6 @@ class RankWorkers:
 
     def _create_monitors(self) -> None:
         context = self.context
-        config = context.config
         self.metrics_logger = MetricsLogger(
             context.replica.counters,
             self.stats,
@@ -222,8 +221,6 @@ class RankWorkers:
             warn=self._plan.warn,
         )
         self.components += [self.metrics_logger, context.scalars]
-        if config.keep_mean:
-            context.means.keep()
 
     def _create_override(self) -> None:
         plan = self._plan

@@ -7,8 +7,6 @@ import os
 import platform
 import socket
 import sys
-import threading
-import weakref
 from pathlib import Path
 from typing import Literal
 
@@ -108,35 +106,6 @@ def raise_open_file_limit() -> int | None:
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-
-
-class CpuWaitMeter:
-    """Measures how long the Python threads of this process wait for a CPU. Not thread-safe."""
-
-    def __init__(self) -> None:
-        self._schedstats: dict[int, int] = {}  # file descriptors, by thread id
-        self._wait_ns: dict[int, int] = {}  # cumulative, by thread id
-
-    def total_s(self) -> float:
-        """Returns the total time so far. It is 0 except on Linux."""
-        if not IS_LINUX:
-            return 0.0
-        # After a fork, `native_id` still refers to the parent's thread, so query the current
-        # thread's id.
-        thread_ids = {threading.get_native_id()}
-        thread_ids.update(thread.native_id or 0 for thread in threading.enumerate())
-        for thread_id in thread_ids:
-            with contextlib.suppress(OSError, IndexError, ValueError):  # the thread has exited
-                fields = os.pread(self._schedstat(thread_id), 100, 0).split()
-                self._wait_ns[thread_id] = int(fields[1])  # the time spent on a run queue
-        return sum(self._wait_ns.values()) / 1e9
-
-    def _schedstat(self, thread: int) -> int:
-        """Returns a descriptor of the file in which Linux reports a thread's scheduling times."""
-        if thread not in self._schedstats:
-            self._schedstats[thread] = os.open(f"/proc/self/task/{thread}/schedstat", os.O_RDONLY)
-            weakref.finalize(self, os.close, self._schedstats[thread])
-        return self._schedstats[thread]
 
 
 def host_name() -> str:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import io
 import math
-import sys
 from collections import Counter
 
 import pytest
@@ -196,12 +194,11 @@ def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_r
         assert received[1] < 50_000
 
 
-def test_progress_is_a_bar_on_a_terminal_and_log_lines_otherwise(monkeypatch, caplog):
+def test_the_progress_of_a_large_transfer_is_logged(caplog):
     def transfer(total_bytes: int) -> None:
         progress = TransferProgress("rank 1 receives weights", total_bytes)
         for _ in range(100):
             progress.advance(total_bytes // 100)
-        progress.close()
 
     transfer(1000)
     transfer(5 * 10**6)
@@ -209,8 +206,3 @@ def test_progress_is_a_bar_on_a_terminal_and_log_lines_otherwise(monkeypatch, ca
         "rank 1 receives weights: 0.0 of 5.0 MB",
         "rank 1 receives weights: 5.0 of 5.0 MB",
     ]
-    monkeypatch.setattr(sys, "stderr", terminal := io.StringIO())
-    terminal.isatty = lambda: True
-    transfer(5 * 10**6)
-    assert f"\rrank 1 receives weights [{'#' * 20}] 5.0 of 5.0 MB" in terminal.getvalue()
-    assert terminal.getvalue().count("\n") == 1 and len(caplog.messages) == 2

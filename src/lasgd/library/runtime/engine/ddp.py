@@ -2,23 +2,20 @@
 
 1. The communication hook starts a bucket's all-reduce and returns a future. Hooks run in the same
    order on all ranks.
-2. A separate thread waits for the all-reduces in that order and completes the futures. The
-   communicator cannot do this, because its own collectives may queue behind a bucket.
-3. DDP ends the backward pass when all futures are complete, so the training thread then sees that
-   thread's writes.
+2. A thread for each bucket waits for the previous one and for its all-reduce, and completes the
+   future. The communicator cannot do this, because its collectives may queue behind a bucket.
+3. DDP ends the backward pass when all futures are complete, so the training thread then sees their
+   writes.
 4. If an all-reduce fails, the failure is recorded and the future is completed anyway. The
    optimizer's hook raises the failure before the invalid gradients are used.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
-import queue
 import threading
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -36,12 +33,10 @@ from lasgd.library.core.algorithm_requests import (
     FailedResponse,
 )
 from lasgd.library.core.flat_layout import Section, real_view
-from lasgd.library.core.rank_counters import IntervalCallback
 from lasgd.library.core.replica import Replica
 from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
-from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.membership.broadcast import wait_broadcast
 from lasgd.library.runtime.optimizer.optimizer_hooks import CopySafeHook
 
@@ -78,90 +73,6 @@ def _is_finite(tensors: list[Tensor]) -> bool:
     return bool(torch.stack(extremes).isfinite().all())
 
 
-@dataclass
-class PendingBucket:
-    """A DDP gradient bucket whose all-reduce is in flight."""
-
-    tensor: Tensor  # DDP's flat buffer, which is reduced in place
-    future: torch.futures.Future[Tensor]
-    handle: Any  # the all-reduce's handle, or the PeerError that prevented its start
-    ready_s: float
-    on_complete: Callable[[PendingBucket], None] | None
-
-    def complete(self) -> None:
-        """Completes the bucket's future, so that the backward pass can continue."""
-        # The callback comes first, so that the training thread sees its writes when it continues.
-        if self.on_complete is not None:
-            self.on_complete(self)
-        self.future.set_result(self.tensor)
-
-
-class BucketWaiter(threading.Thread):
-    """The thread that waits for gradient all-reduces in order and completes their futures."""
-
-    def __init__(
-        self, gradient_group: DDPProcessGroup, lifecycle: RunLifecycle, record: IntervalCallback
-    ):
-        super().__init__(name="lasgd-reducer", daemon=True)
-        self._gradient_group = gradient_group
-        self._lifecycle = lifecycle
-        self._record = record
-        self._queue: queue.SimpleQueue[PendingBucket | None] = queue.SimpleQueue()
-        self._ended = threading.Event()
-
-    def submit(self, bucket: PendingBucket) -> None:
-        """Queues a bucket, starting the thread if necessary.
-
-        The bucket's future is completed even after an error.
-        """
-        self._queue.put(bucket)
-        if self.ident is None:
-            self.start()
-        if self._ended.is_set():  # the thread may have exited without seeing this bucket
-            self._complete_queued()
-
-    def finish(self) -> None:
-        """Stops the thread after the queued buckets. Idempotent."""
-        self._queue.put(None)
-
-    def run(self) -> None:
-        """Completes queued buckets until `finish` is called."""
-        while (bucket := self._queue.get()) is not None:
-            begin_s = time.perf_counter()
-            if self._lifecycle.failure is None:
-                with self._storing_errors():
-                    self._wait_reduced(bucket)
-            bucket.complete()  # even after a failure, or the backward pass would never return
-            with self._storing_errors():
-                self._record("round", begin_s, time.perf_counter())
-        self._ended.set()
-        self._complete_queued()
-
-    @contextlib.contextmanager
-    def _storing_errors(self) -> Iterator[None]:
-        """Stores any exception of the block as this rank's failure, instead of raising it."""
-        try:
-            yield
-        except PeerError as error:
-            self._lifecycle.fail_by_peer(error)
-        except BaseException as error:
-            self._lifecycle.fail(error, "the reducer")
-
-    def _wait_reduced(self, bucket: PendingBucket) -> None:
-        if isinstance(bucket.handle, PeerError):
-            raise bucket.handle
-        self._gradient_group.wait_all_reduce(bucket.handle)
-
-    def _complete_queued(self) -> None:
-        while True:
-            try:
-                bucket = self._queue.get_nowait()
-            except queue.Empty:
-                return
-            if bucket is not None:
-                bucket.complete()
-
-
 class DDPGradientSync(RuntimeComponent):
     """Wraps the model in DDP, measures its communication time and converts its errors."""
 
@@ -178,7 +89,7 @@ class DDPGradientSync(RuntimeComponent):
 
         gradient_group = context.group.transport.wait_gradient_group(self._timeout_s)
         self._gradient_group = gradient_group
-        self._waiter = BucketWaiter(gradient_group, context.lifecycle, context.record_interval)
+        self._waiter: threading.Thread | None = None  # that of the latest bucket
         # The training thread may be blocked inside DDP when this rank or another one fails. Both
         # callbacks close the process group, which makes its pending collectives fail.
         context.lifecycle.call_on_failure(gradient_group.leave)
@@ -191,9 +102,7 @@ class DDPGradientSync(RuntimeComponent):
         self._forward_begin_s: float | None = None  # set while DDP prepares the forward pass
         self._is_closed = False
 
-        self._ddp = _ReleasableDDP(
-            model, gradient_group, self._forward, context.config.broadcast_buffers
-        )
+        self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
         self.module = self._ddp
         """The wrapper that the training loop calls instead of the model."""
         # The method carries no annotations because DDP compares them with classes, and here they
@@ -260,16 +169,11 @@ class DDPGradientSync(RuntimeComponent):
         buffers = [buffer for name, buffer in self._model.named_buffers() if name not in local]
         wait_broadcast(self._context.group, buffers, self._context.timeout_s)
 
-    def finish(self) -> None:
-        """Stops the thread that waits for gradient all-reduces."""
-        self._waiter.finish()
-
     def close(self) -> None:
         """Releases the process group. Afterwards the wrapper calls the plain model."""
         if self._is_closed:
             return
         self._is_closed = True
-        self.finish()
         for handle in self._handles:
             handle.remove()
         # The connections close with the last reference to the process group, which notifies the
@@ -277,8 +181,8 @@ class DDPGradientSync(RuntimeComponent):
         release_process_group(self._ddp.pop_references())
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Joins the thread that waits for gradient all-reduces."""
-        if self._waiter.ident is not None:
+        """Joins the latest thread that waits for gradient all-reduces."""
+        if self._waiter is not None:
             self._waiter.join(timeout_s)
 
     def _forward(self, ddp_forward: Callable[..., Any], *inputs: Any, **kwargs: Any) -> Any:
@@ -319,19 +223,37 @@ class DDPGradientSync(RuntimeComponent):
         gpus = [tensor.device] if devices.has_streams(tensor.device) else []
         future = torch.futures.Future(devices=gpus)
         ready_s = time.perf_counter()
+        handle = None
         try:
             handle = self._gradient_group.start_all_reduce(tensor, self._timeout_s)
         except PeerError as error:
-            handle = error  # the waiter stores it, and lets the backward pass complete
-        is_last = bucket.is_last()
-        self._is_reduced = is_last
-        # Earlier buckets overlap with the backward pass, so only the last one counts as waiting.
-        on_complete = self._on_last_bucket if is_last else None
-        self._waiter.submit(PendingBucket(tensor, future, handle, ready_s, on_complete))
+            self._lifecycle.fail_by_peer(error)
+        self._is_reduced = is_last = bucket.is_last()
+        previous = self._waiter
+
+        def complete() -> None:
+            if previous is not None:
+                previous.join()
+            self._wait_reduced(handle)
+            if is_last:  # earlier buckets overlap with the backward pass
+                self._record_wait(ready_s, time.perf_counter())
+            future.set_result(tensor)  # even after a failure, or the backward pass would hang
+
+        self._waiter = threading.Thread(target=complete, name="lasgd-reducer", daemon=True)
+        self._waiter.start()
         return future
 
-    def _on_last_bucket(self, last: PendingBucket) -> None:
-        self._record_wait(last.ready_s, time.perf_counter())
+    def _wait_reduced(self, handle: Any) -> None:
+        """Waits for a bucket's all-reduce, and stores any error as this rank's failure."""
+        begin_s = time.perf_counter()
+        try:
+            if self._lifecycle.failure is None:
+                self._gradient_group.wait_all_reduce(handle)
+                self._context.record_interval("round", begin_s, time.perf_counter())
+        except PeerError as error:
+            self._lifecycle.fail_by_peer(error)
+        except BaseException as error:
+            self._lifecycle.fail(error, "the reducer")
 
     def _record_wait(self, begin_s: float, end_s: float) -> None:
         self._waits.append((begin_s, end_s))
@@ -346,12 +268,10 @@ class _ReleasableDDP(DistributedDataParallel):
         model: nn.Module,
         gradient_group: DDPProcessGroup,
         forward: Callable[..., Any],
-        broadcast_buffers: bool,
     ):
         # `attach` has broadcast the model already. PyTorch 2.6 does so again.
         options: dict[str, Any] = {"init_sync": False} if torch.__version__ >= "2.7" else {}
         super().__init__(model, process_group=gradient_group.process_group, **options)
-        self.broadcast_buffers = broadcast_buffers
         self._around_forward = forward
         self._backend = gradient_group.backend
 

@@ -248,7 +248,6 @@ def wait_copied(
             label = f"rank {group.rank} receives {what} from rank {source}"
             total_bytes = sizes[lacks].sum()
         progress = TransferProgress(label, int(total_bytes))
-        stack.callback(progress.close)
 
         origin = group.members.index(source)
         for receivers, chunks in _plan_chunks(table, sizes):

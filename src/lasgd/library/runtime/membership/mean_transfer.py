@@ -189,7 +189,6 @@ class MeanTransfer:
         if self._replica_mean is not None and not keeps_copy:
             self._all_reduce.replace_mean(self._replica_mean)
             self._replica_mean = None
-        self._progress.close()
         self._is_receiving = False
         self._awaits_replay = False
         self._exchanges = {}

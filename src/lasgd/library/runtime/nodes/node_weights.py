@@ -22,17 +22,11 @@ reference to the tensor itself could become stale."""
 class NodeWeights:
     """The model's tensors by name, and collectives on them over the node's process group."""
 
-    def __init__(
-        self,
-        module: nn.Module,
-        process_group: dist.ProcessGroup,
-        is_sharded: bool,
-        broadcast_buffers: bool,
-    ):
+    def __init__(self, module: nn.Module, process_group: dist.ProcessGroup, is_sharded: bool):
         self.is_sharded = is_sharded
         self._process_group = process_group
         self._is_leader = dist.get_rank(process_group) == 0
-        self._local = local_names(module, broadcast_buffers)
+        self._local = local_names(module)
         self._places = self._find(module)
         self.whole = module
         """The model that the leader averages. With fully_shard, it is an unsharded CPU copy."""

@@ -35,7 +35,7 @@ def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
         return Role(model)
     module, process_group, is_sharded, _ = wrapping
     node = MultiGpuNode(module, process_group, config.start_timeout_s)
-    weights = NodeWeights(module, process_group, is_sharded, config.broadcast_buffers)
+    weights = NodeWeights(module, process_group, is_sharded)
     if node.local_rank == 0:
         return NodeLeader(model, node, config, weights)
     return NodeFollower(model, node, config, weights)
