@@ -17,7 +17,7 @@ from shared.development_tables import speedup_data
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.reporting import Result, read_results
 from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs, credited_seconds
-from simulator import calibrate, clusters
+from simulator import calibrate
 
 # Accuracy against seconds, for the README and docs/results/converged.md
 
@@ -194,7 +194,6 @@ FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
         accuracy_data(results, "cifar10"), "algorithms", "ResNet-8 on CIFAR-10", min_top1=55
     ),
     "calibration": lambda results: calibrate.draw(results["calibrate"]),
-    "clusters": lambda results: clusters.draw(results["clusters"]),
     "language_model": draw_language_model,
     "many_ranks": lambda results: draw_many_ranks(many_ranks_data(results)),
     "speedup": lambda results: draw_speedup(speedup_data(results)),

@@ -30,8 +30,6 @@ def render(page: str, results: Mapping[str, Result]) -> str:
 def _block(name: str, results: Mapping[str, Result]) -> str:
     if name in TABLES:
         return TABLES[name](results)
-    if name == "crossover":
-        return _crossover(results["clusters"]["figures"]["crossover"])
     result = results.get(name)
     if result is None:
         return f"Not measured yet: there is no `benchmarks/results/{name}.json`.\n"
@@ -76,22 +74,6 @@ def _table(bars: Sequence[Mapping[str, Any]]) -> list[str]:
         verdict = {True: "holds", False: "**missed**", None: "not measured"}[bar["holds"]]
         lines.append(f"| {bar['what']} | {measured} | {bar['bar']} | {verdict} |")
     return lines
-
-
-def _crossover(points: Sequence[Mapping[str, Any]]) -> str:
-    """Tabulates the crossover by step time variation (rows) and world size (columns)."""
-    ranks = list(dict.fromkeys(point["ranks"] for point in points))
-    lines = [
-        "| sigma | " + " | ".join(f"{n:,} ranks" for n in ranks) + " |",
-        "|---" * (len(ranks) + 1) + "|",
-    ]
-    for sigma in dict.fromkeys(point["sigma"] for point in points):
-        longest = {
-            point["ranks"]: point["round_steps"] for point in points if point["sigma"] == sigma
-        }
-        cells = ["never" if longest[n] is None else f"{longest[n]:.2f}" for n in ranks]
-        lines.append(f"| {sigma:g} | " + " | ".join(cells) + " |")
-    return "\n".join([*lines, ""])
 
 
 def _notes(result: Result) -> list[str]:

@@ -38,10 +38,9 @@ from torch.nn import functional
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.emulation.cluster.compute_models import ConstantStepTime, StepTimesWithStragglers
+from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
 from lasgd.library.core.communication_controller import QUANTIZE_STEPS
 from lasgd.library.core.optimizer_rules import groups_with_rules
@@ -58,7 +57,7 @@ from shared.small_images import (
     normalize,
     small_network,
 )
-from shared.virtual_training import TrainingLoop, train_simulated
+from shared.virtual_training import TrainingLoop, train_timed
 
 TUNED_RANKS, MAX_RANKS = (16, 4), 64
 """The world sizes whose learning rates are tuned, and the largest world size."""
@@ -107,7 +106,7 @@ class Run:
         return SimulationConfig(
             registry.find(self.algorithm, options),
             self.ranks,
-            StepTimesWithStragglers(ConstantStepTime(STEP_S), {0: self.slowest}),
+            StepTimes(STEP_S, {0: self.slowest}),
             NetworkModel(self.ranks, all_reduced_bytes / (delay * STEP_S)),
             vector,
             self.ranks * self.steps * BATCH,
@@ -131,12 +130,10 @@ def train_and_evaluate(run: Run, lr: float, folder: Path) -> dict[str, float] | 
         optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9, weight_decay=5e-4)
         loops.append(TrainingLoop(model, [optimizer], partial(next_batch_loss, train, generator)))
     simulation = run.simulation(loops[0])
-    mean = train_simulated(simulation, loops)
+    mean, seconds = train_timed(simulation, loops)
     if mean is None:
         return None
-    return evaluate(mean.eval(), load_images("val", folder)) | {
-        "seconds": simulate(simulation).virtual_s
-    }
+    return evaluate(mean.eval(), load_images("val", folder)) | {"seconds": seconds}
 
 
 @torch.no_grad()

@@ -286,7 +286,7 @@ class PeerRun:
             [RankReport.model_validate_json(report) for report in reports],
             None,
             status="finished",
-            condition=self.settings.condition.canonical,
+            condition=str(self.settings.condition),
             settings=recorded_settings(self.settings, self.budget) | {"peer": dict(options)},
             link_emulation=self.link_emulation,
             wire="fp32",

@@ -110,12 +110,7 @@ def check_condition(settings: TrainSettings, ranks: int) -> None:
     """Raises ConfigurationError if the condition cannot be emulated for a peer."""
     condition = settings.condition
     condition.check(ranks)
-    if condition.round_s is not None:
-        raise ConfigurationError(
-            f"condition '{condition}': round= is emulated in lasgd's transport, which a peer does "
-            "not use. Use link=, which slows down every program's traffic."
-        )
-    if condition.bandwidth_bytes_per_s is not None and ranks > 1:
+    if condition.link is not None and ranks > 1:
         reason = network_namespaces.namespaces_unavailable_reason(condition.links(ranks))
         if reason is not None:
             raise ConfigurationError(

@@ -16,8 +16,7 @@ import torch
 from torch import nn
 
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.simulation import SimulationConfig
-from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
 from lasgd.library.core.optimizer_rules import groups_with_rules
 from lasgd.library.core.outer_momentum import default_outer_settings

@@ -68,6 +68,14 @@ def train_simulated(
 
     `loops` has one entry per rank.
     """
+    model, _ = train_timed(simulation, loops)
+    return model
+
+
+def train_timed(
+    simulation: SimulationConfig, loops: Sequence[TrainingLoop]
+) -> tuple[nn.Module | None, float]:
+    """Like `train_simulated`, but also returns the virtual seconds until the end of training."""
     replicas = []
     for rank, loop in enumerate(loops):
         counters = RankCounters(simulation.batch_size, rank)
@@ -85,5 +93,5 @@ def train_simulated(
             adapt_optimizers(loop.optimizers, replica, run_states[0], simulation.algorithm)
     cluster.run()
     if run_states[0].end is EndReason.DIVERGED:
-        return None
-    return loops[run_states[0].members[0]].model
+        return None, 0.0
+    return loops[0].model, cluster.ended_s or 0.0

@@ -45,8 +45,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
-from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.size_only_replica import ModelSize
 from lasgd.library.algorithms import registry
 from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.run_folder.records import RunRecord, read_metrics, read_run
@@ -230,47 +228,9 @@ def command_options(algorithm: str, condition: str, samples: int, seed: int) -> 
     }
 
 
-def predict_stats(
-    algorithm: str, condition: str, samples: int, seed: int, elements: int
-) -> RunStats:
-    """Simulates a run without gradients and returns its statistics."""
-    spec = parse_condition(condition)
-    compute, network = spec.compute_model(RANKS, seed), spec.network_model(RANKS)
-    simulation = SimulationConfig(
-        registry.find(algorithm),
-        ranks=RANKS,
-        compute=compute,
-        network=network,
-        vector=ModelSize(elements),
-        samples=samples,
-        batch_size=BATCH_SIZE,
-        steps_per_round=STEPS_PER_ROUND.get(algorithm, 1),
-    )
-    intervals: dict[int, list[tuple[str, float, float]]] = {rank: [] for rank in range(RANKS)}
-    run = simulate(
-        simulation,
-        lambda rank, kind, begin_s, end_s: intervals[rank].append((kind, begin_s, end_s)),
-    )
-    rank_counters = [rank.counters for rank in run.ranks]
-    return compute_stats(
-        algorithm,
-        intervals,
-        wall_s=run.virtual_s,
-        samples=run.samples,
-        rounds=run.rounds,
-        local_steps=[counters.local_steps for counters in rank_counters],
-        waited_s=[counters.waited_s for counters in rank_counters],
-        exchanges=[counters.exchanges for counters in rank_counters],
-        staleness_steps=[
-            (counters.staleness.mean_steps, counters.staleness.max_steps)
-            for counters in rank_counters
-        ],
-        fragments=run.fragments,
-    )
-
-
-def measure_stats(run: RunRecord, timeline: bytes) -> RunStats:
-    """Returns the statistics of a real run from its run.json and timeline.json.gz."""
+def measure_stats(run: RunRecord, out: Path) -> RunStats:
+    """Returns the statistics of the real or simulated run in the folder `out`."""
+    timeline = (out / "timeline.json.gz").read_bytes()
     intervals: dict[int, list[tuple[str, float, float]]] = {
         rank: [] for rank in range(run.world_size)
     }
@@ -281,7 +241,7 @@ def measure_stats(run: RunRecord, timeline: bytes) -> RunStats:
     return compute_stats(
         run.algorithm,
         intervals,
-        wall_s=run.wall_s,
+        wall_s=run.virtual_s or run.wall_s,
         samples=run.samples,
         rounds=run.ranks[0].rounds,
         local_steps=[rank.local_steps for rank in run.ranks],
@@ -355,17 +315,17 @@ def calibrate_network(report: Report, repeats: int) -> None:
     figures = report.figures["network"] = {}
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
-        assert condition.bandwidth_bytes_per_s is not None
+        assert condition.link is not None
         network = condition.network_model(RANKS)
         timings = {}
         if skip_reason is None:
             for pause_s in (0.0, PAUSE_S):
                 timings[pause_s] = all_reduces.measure(
-                    condition.bandwidth_bytes_per_s, RANKS, VECTOR_BYTES, repeats, pause_s
+                    condition.link.down_bytes_per_s, RANKS, VECTOR_BYTES, repeats, pause_s
                 )
         for n_bytes in VECTOR_BYTES:
             name = f"network: {link}, all-reduce of {n_bytes / 1e6:.3g} MB, back to back"
-            predicted_s = network.all_reduce_s(n_bytes + header_bytes, range(RANKS))
+            predicted_s = network.all_reduce_s(n_bytes + header_bytes)
             if skip_reason is not None:
                 report.add(_bar(name, None))
                 continue
@@ -400,9 +360,9 @@ def calibrate_messages(report: Report, repeats: int) -> None:
     figures = report.figures["messages"] = {}
     for link in LINKS:
         condition = parse_condition(f"link={link}+step=100ms")
-        assert condition.bandwidth_bytes_per_s is not None
+        assert condition.link is not None
         network = condition.network_model(world_size)
-        alone_s = network.message_s(1, 0, n_bytes)
+        alone_s = n_bytes / network.capacity(("down", 0))
         cases = {
             name: [fraction * alone_s for fraction in fractions]
             for name, fractions in SEND_OFFSETS.items()
@@ -410,7 +370,7 @@ def calibrate_messages(report: Report, repeats: int) -> None:
         timings = None
         if skip_reason is None:
             timings = messages.measure(
-                condition.bandwidth_bytes_per_s, n_bytes, list(cases.values()), alone_s, repeats
+                condition.link.down_bytes_per_s, n_bytes, list(cases.values()), alone_s, repeats
             )
         for k, (name, begins_s) in enumerate(cases.items()):
             what = f"messages: {link}, {name}, last arrival"
@@ -458,31 +418,29 @@ def calibrate_timing(
     folder: Path,
 ) -> None:
     """Compares throughput, round interval, staleness and wait time in runs of about `seconds`."""
-    data, elements = folder / "noise", vector_elements()
+    data = folder / "noise"
     if not data.exists():
         make_images(data)
     table = _Table("algorithm", "condition", "quantity")
     for algorithm in algorithms:
         for condition in conditions:
-            samples = samples_for(algorithm, condition, seconds, elements)
+            # fp32 makes the size of the rounds independent of timing.
+            extra_options = {"data": data, "lr": 0.01, "wire": "fp32"}
+            options = command_options(algorithm, condition, RANKS * BATCH_SIZE * 100, 0)
+            out = folder / f"pace-{algorithm}-{condition}"
+            run = run_cached("simulate", out, options | extra_options, report.card["commit"])
+            steps = math.ceil(measure_stats(run, out).steps_per_s * seconds)
+            samples = BATCH_SIZE * max(RANKS, steps)
             pairs, overrun = [], 0.0
             for seed in seeds:
-                options = command_options(algorithm, condition, samples, seed) | {
-                    "data": data,
-                    "lr": 0.01,
-                }
-                if algorithm == "lasgd":
-                    options["wire"] = "fp32"  # as in the prediction; by default it would compress
-                out = folder / f"time-{algorithm}-{condition}-{seed}"
-                run = run_cached("train", out, options, report.card["commit"])
-                timeline = (out / "timeline.json.gz").read_bytes()
-                pairs.append(
-                    (
-                        predict_stats(algorithm, condition, samples, seed, elements),
-                        measure_stats(run, timeline),
-                    )
-                )
-                overrun = max(overrun, run.padding_overrun)
+                options = command_options(algorithm, condition, samples, seed) | extra_options
+                pair = []
+                for command in ("simulate", "train"):
+                    out = folder / f"time-{command}-{algorithm}-{condition}-{seed}"
+                    run = run_cached(command, out, options, report.card["commit"])
+                    pair.append(measure_stats(run, out))
+                    overrun = max(overrun, run.padding_overrun)
+                pairs.append(tuple(pair))
             name = f"{algorithm}, {condition}"
             report.figures[name] = {
                 "predicted": [vars(prediction) for prediction, _ in pairs],
@@ -583,20 +541,6 @@ def time_bars(name: str, pairs: Pairs) -> list[Bar]:
     )
     bars.insert(1, _bar(f"{name}: local steps/s, worst rank", [deviation(*pair) for pair in worst]))
     return bars
-
-
-def samples_for(algorithm: str, condition: str, seconds: float, elements: int) -> int:
-    """Returns the sample budget that is predicted to take `seconds`."""
-    short = predict_stats(algorithm, condition, RANKS * BATCH_SIZE * 100, 0, elements)
-    return BATCH_SIZE * max(RANKS, math.ceil(short.steps_per_s * seconds))
-
-
-def vector_elements() -> int:
-    """Returns the number of averaged elements of cnn4 for RGB images and ten classes."""
-    from lasgd.library.core.flat_layout import FlatLayout
-    from lasgd.recipe.models import build_model
-
-    return FlatLayout(build_model(MODEL, num_classes=10, channels=3)).size
 
 
 def calibrate_accuracy(

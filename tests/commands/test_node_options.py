@@ -57,7 +57,6 @@ def test_with_a_gpu_for_every_rank_the_ranks_of_a_node_train_together_by_themsel
         ({"within_node": "sync", "nodes": 4}, "each node has only one rank"),
         ({"nodes": 2, "within_node": "async"}, "cannot be combined with --within-node async"),
         ({"nodes": 2, "algorithm": "sgp"}, "sgp does not support nodes"),
-        ({"nodes": 2, "condition": "round=1s"}, "round= in --condition cannot be emulated"),
     ],
 )
 def test_conflicting_options_are_refused(settings, said):
@@ -159,8 +158,6 @@ def test_a_simulation_takes_a_node_for_one_rank_with_all_its_samples():
     assert (settings.world_size, settings.batch_size, settings.nodes) == (8, 256, None)
     with pytest.raises(ConfigurationError, match="10 ranks cannot be divided"):
         collapse_nodes(SimulationSettings(ranks=10, nodes=4))
-    with pytest.raises(ConfigurationError, match="Remove either its nodes= or --nodes"):
-        collapse_nodes(SimulationSettings(ranks=64, nodes=8, network="nodes=8x8,between=10gbit"))
 
 
 def test_other_commands_say_what_to_do_instead():

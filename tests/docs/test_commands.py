@@ -15,10 +15,9 @@ from lasgd.commands.app import app
 from lasgd.commands.compare import ComparisonOptions, build_plan
 from lasgd.commands.run import build_parser
 from lasgd.commands.settings_validation import check_settings, check_simulation
-from lasgd.lab.simulator.recipe_setup import build_cluster_models
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.extras import EXTRAS
-from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
 
 COMMANDS = [
@@ -53,8 +52,6 @@ def check_lasgd(arguments: list[str]) -> None:
         return
     settings = bound.kwargs.get("settings") or TrainSettings()
     check_settings(settings)
-    if isinstance(settings, SimulationSettings):
-        build_cluster_models(settings, 0.1)
 
 
 def check_torchrun(arguments: list[str]) -> None:

@@ -15,12 +15,9 @@ FIGURE_DATA = {
     "accuracy": lambda: figures.accuracy_data(RESULTS, "full_accuracy"),
     "algorithms": lambda: figures.accuracy_data(RESULTS, "cifar10"),
     "calibration": lambda: calibrate.figure_data(RESULTS["calibrate"]),
-    "crossover": lambda: RESULTS["clusters"]["figures"]["curves"],
     "language_model": lambda: figures.language_model_data(RESULTS["language_model"]),
     "many_ranks": lambda: figures.many_ranks_data(RESULTS),
-    "ranks": lambda: RESULTS["clusters"]["figures"]["ranks"],
     "speedup": lambda: figures.speedup_data(RESULTS),
-    "stragglers": lambda: RESULTS["clusters"]["figures"]["stragglers"],
     "two_machines": lambda: RESULTS["recording"]["figures"]["transcripts"],
 }
 

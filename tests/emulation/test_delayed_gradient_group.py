@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.emulation.cluster.spec import ClusterSpec
+from lasgd.emulation.cluster.links import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.cost import ring_all_reduce_s
@@ -61,16 +61,12 @@ class FakeTransport:
         return self.gradient_group
 
 
-def open_gradient_group(**emulation):
+def link():
     clock = VirtualClock()
     inner = FakeTransport(clock)
-    link = EmulatedLink(ClusterSpec(**emulation), 4, 4000)
+    link = EmulatedLink(Link(1000.0, 1000.0, 0.01), 4)
     group = DelayedTransport(inner, link, clock, clock.sleep)  # pyright: ignore
     return group, group.wait_gradient_group(9.0), inner.gradient_group, clock
-
-
-def link():
-    return open_gradient_group(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
 
 
 def test_a_bucket_takes_the_rings_time_and_a_marker_that_counts_as_nothing_sent():
@@ -99,12 +95,6 @@ def test_a_bucket_that_the_last_member_joins_late_takes_its_time_from_then_on():
     assert clock() == pytest.approx(80.0 + RING_S)
 
 
-def test_a_bucket_takes_its_fraction_of_a_round():
-    _, gradient_group, _, clock = open_gradient_group(round_s=2.0)
-    gradient_group.wait_all_reduce(gradient_group.start_all_reduce(torch.zeros(250), 60.0))
-    assert clock() - 50.0 == pytest.approx(0.5)
-
-
 def test_a_bucket_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
     _, gradient_group, _, clock = link()
     with pytest.raises(
@@ -129,7 +119,7 @@ def test_a_broadcast_of_buffers_takes_the_links_time():
 
 
 def test_a_group_without_a_gradient_group_has_none_on_slow_links_either():
-    link = EmulatedLink(ClusterSpec(round_s=1.0), 1, 4000)
+    link = EmulatedLink(Link(1.0, 1.0), 1)
     group = DelayedTransport(ScriptedNetwork(1, deliver_at_once=True).group(0), link)
     with pytest.raises(ConfigurationError, match="needs a transport with a process group"):
         group.wait_gradient_group(1.0)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
+from lasgd.emulation.cluster.links import Link
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
-from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedP2PTransport, EmulatedLink
 from lasgd.library.communication.transport.base import P2PMessage
 
@@ -49,17 +49,9 @@ class FakeP2PTransport:
         pass
 
 
-def make_transports(world_size=3, latency_s=0.0, **link):
+def make_transports(world_size=3, latency_s=0.0):
     network = FakeNetwork()
-    emulated = EmulatedLink(
-        ClusterSpec(
-            round_s=link.get("round_s"),
-            bandwidth_bytes_per_s=link.get("rate", RATE),
-            latency_s=latency_s,
-        ),
-        world_size,
-        4 * SIZE,
-    )
+    emulated = EmulatedLink(Link(RATE, RATE, latency_s), world_size)
     return network, [
         DelayedP2PTransport(FakeP2PTransport(network, r), r, emulated, network.clock)
         for r in range(world_size)
@@ -112,10 +104,3 @@ def test_a_message_to_oneself_costs_nothing():
     network, (first, *_) = make_transports(latency_s=0.5)
     first.send(0, 0, torch.zeros(SIZE), 1.0, 0)
     assert arrival_s(network, first) == 0.0
-
-
-def test_where_only_the_round_is_known_a_message_takes_as_long_as_on_links_where_a_ring_would():
-    # A ring of 3 sends 2 * 2/3 vectors in a round of 2 s: one vector takes 1.5 s.
-    network, (first, second, _) = make_transports(round_s=2.0, rate=None)
-    first.send(1, 0, torch.zeros(SIZE), 1.0, 0)
-    assert arrival_s(network, second) == pytest.approx(1.5 * BYTES / (4 * SIZE))

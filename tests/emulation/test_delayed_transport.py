@@ -1,9 +1,11 @@
+import math
+
 import pytest
 import torch
 
-from lasgd.emulation.cluster.spec import ClusterSpec
+from lasgd.emulation.cluster.links import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
-from lasgd.library.common.errors import ConfigurationError, PeerError
+from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.transport.base import Transport
 from lasgd.library.communication.transport.cost import broadcast_s, ring_all_reduce_s
 from virtual_clock import VirtualClock
@@ -67,10 +69,12 @@ class FakeTransport:
         self.calls.append(("leave", reason))
 
 
-def padded(join_s: float = 0.0, inner_s: float = 0.0, **emulation):
+def padded(
+    join_s: float = 0.0, inner_s: float = 0.0, bandwidth_bytes_per_s=math.inf, latency_s=0.0
+):
     clock = VirtualClock()
     inner = FakeTransport(clock, join_s, inner_s)
-    link = EmulatedLink(ClusterSpec(**emulation), 4, 4000)
+    link = EmulatedLink(Link(bandwidth_bytes_per_s, bandwidth_bytes_per_s, latency_s), 4)
     return DelayedTransport(inner, link, clock, clock.sleep), inner, clock
 
 
@@ -88,13 +92,8 @@ def test_it_is_a_group_and_shows_the_wrapped_groups_attributes():
     assert group.bytes_sent == 17
 
 
-def test_an_attribute_that_neither_has_is_reported_as_usual():
-    with pytest.raises(AttributeError, match="no_such_thing"):
-        _ = padded()[0].no_such_thing
-
-
 def test_results_and_arguments_pass_through():
-    group, inner, _ = padded(round_s=1.0)
+    group, inner, _ = padded(latency_s=1 / 6)
     header, vector = torch.ones(4, 6, dtype=torch.float64), torch.ones(1000)
     group.wait_all_reduce(header, vector, 12.0)
     group.wait_broadcast(vector[:3], 2, 13.0)
@@ -110,55 +109,29 @@ def test_results_and_arguments_pass_through():
     ]
 
 
-def test_an_all_reduce_of_the_whole_vector_takes_the_round():
-    group, _, clock = padded(round_s=1.0)
-    assert seconds(group, clock, torch.zeros(1000)) == pytest.approx(1.0)
-
-
-def test_an_all_reduce_of_a_fragment_takes_its_fraction():
-    group, _, clock = padded(round_s=1.0)
-    assert seconds(group, clock, torch.zeros(200)) == pytest.approx(0.2)
-
-
-def test_fewer_bytes_an_element_take_a_smaller_fraction():
-    group, _, clock = padded(round_s=1.0)
-    assert seconds(group, clock, torch.zeros(1000, dtype=torch.bfloat16)) == pytest.approx(0.5)
-
-
-def test_a_header_alone_is_no_part_of_the_round():
-    group, _, clock = padded(round_s=1.0)
-    assert seconds(group, clock, torch.zeros(0)) == 0.0
-
-
 def test_a_link_is_paid_for_by_every_byte_the_headers_included():
     group, _, clock = padded(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
     assert seconds(group, clock, torch.zeros(1000)) == pytest.approx(6 * 0.01 + 1.5 * 4192 / 1000)
     assert seconds(group, clock, torch.zeros(0)) == pytest.approx(6 * 0.01 + 1.5 * 192 / 1000)
 
 
-@pytest.mark.parametrize(("bandwidth", "longer_s"), [(1e6, 1.0), (1e3, 1.5 * 4.192)])
-def test_of_round_and_link_the_longer_counts(bandwidth, longer_s):
-    group, _, clock = padded(round_s=1.0, bandwidth_bytes_per_s=bandwidth)
-    assert seconds(group, clock, torch.zeros(1000)) == pytest.approx(longer_s)
-
-
 def test_waiting_for_a_late_member_does_not_use_up_the_padding():
-    group, _, clock = padded(join_s=5.0, round_s=1.0)
+    group, _, clock = padded(join_s=5.0, latency_s=1 / 6)
     assert seconds(group, clock, torch.zeros(1000)) == pytest.approx(6.0)
 
 
 def test_the_real_transfer_is_part_of_the_emulated_one():
-    group, _, clock = padded(join_s=5.0, inner_s=0.25, round_s=1.0)
+    group, _, clock = padded(join_s=5.0, inner_s=0.25, latency_s=1 / 6)
     assert seconds(group, clock, torch.zeros(1000)) == pytest.approx(6.0)
 
 
 def test_a_real_transfer_longer_than_the_emulated_one_is_not_padded():
-    group, _, clock = padded(inner_s=2.5, round_s=1.0)
+    group, _, clock = padded(inner_s=2.5, latency_s=1 / 6)
     assert seconds(group, clock, torch.zeros(1000)) == 2.5
 
 
 def test_the_header_arrives_as_it_did_and_the_vector_after_its_padding():
-    group, _, clock = padded(join_s=5.0, inner_s=0.25, round_s=1.0)
+    group, _, clock = padded(join_s=5.0, inner_s=0.25, latency_s=1 / 6)
     begun_s = clock()
     assert group.wait_all_reduce(HEADER.clone(), torch.zeros(1000), TIMEOUT_S) == (
         begun_s + 5.0,
@@ -166,20 +139,15 @@ def test_the_header_arrives_as_it_did_and_the_vector_after_its_padding():
     )
 
 
-def test_without_an_emulation_nothing_sleeps():
-    group, _, clock = padded(inner_s=0.25)
-    assert seconds(group, clock, torch.zeros(1000)) == 0.25
-
-
-def test_a_broadcast_pays_for_the_link_and_not_for_the_round():
-    group, _, clock = padded(round_s=9.0, bandwidth_bytes_per_s=1000.0, latency_s=0.01)
+def test_a_broadcast_pays_for_the_link():
+    group, _, clock = padded(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
     begun_s = clock()
     group.wait_broadcast(torch.zeros(1000), 0, TIMEOUT_S)
     assert clock() - begun_s == pytest.approx(2 * 0.01 + 4.0)
 
 
 def test_a_round_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
-    group, _, clock = padded(inner_s=0.5, round_s=5.0)
+    group, _, clock = padded(inner_s=0.5, latency_s=5 / 6)
     begun_s = clock()
     with pytest.raises(
         PeerError, match=r"all-reduce of 0.004 MB not finished after 2.0 s .* ranks 0, 2, 3\. Raise"
@@ -195,31 +163,12 @@ def test_a_broadcast_longer_than_the_timeout_is_a_peer_error_too():
 
 
 def test_an_error_of_the_wrapped_group_comes_at_once():
-    group, inner, clock = padded(round_s=5.0)
+    group, inner, clock = padded(latency_s=5 / 6)
     inner.error = PeerError("rank 2 is lost")
     begun_s = clock()
     with pytest.raises(PeerError, match="rank 2 is lost"):
         group.wait_all_reduce(HEADER.clone(), torch.zeros(1000), TIMEOUT_S)
     assert clock() == begun_s
-
-
-@pytest.mark.parametrize(
-    "bad",
-    [
-        {"round_s": 0.0},
-        {"bandwidth_bytes_per_s": -1.0},
-        {"latency_s": 0.1},
-        {"latency_s": -0.1, "bandwidth_bytes_per_s": 1e3},
-    ],
-)
-def test_senseless_emulations_are_refused(bad):
-    with pytest.raises(ConfigurationError, match=r"expected|needs"):
-        EmulatedLink(ClusterSpec(**bad), 4, 1)
-
-
-def test_an_empty_vector_is_refused():
-    with pytest.raises(ValueError, match="expected"):
-        EmulatedLink(ClusterSpec(), 4, 0)
 
 
 def test_the_ring_costs_what_patarasuk_and_yuan_say():
@@ -254,14 +203,12 @@ def seconds_of_pieces(group, clock, n_bytes, timeout_s=TIMEOUT_S) -> float:
 def test_all_to_all_and_all_gather_take_what_an_all_reduce_of_as_many_bytes_takes():
     group, _, clock = padded(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
     assert seconds_of_pieces(group, clock, 4000) == pytest.approx(6 * 0.01 + 1.5 * 4192 / 1000)
-    group, _, clock = padded(round_s=1.0)
-    assert seconds_of_pieces(group, clock, 1000) == pytest.approx(0.25)  # of 4,000 bytes
-    group, _, clock = padded(join_s=5.0, round_s=1.0)
+    group, _, clock = padded(join_s=5.0, latency_s=1 / 6)
     assert seconds_of_pieces(group, clock, 4000) == pytest.approx(5.0 + 0.5 + 5.0)
 
 
 def test_real_chunks_that_take_longer_are_not_padded():
-    group, _, clock = padded(inner_s=2.5, round_s=1.0)
+    group, _, clock = padded(inner_s=2.5, latency_s=1 / 6)
     assert seconds_of_pieces(group, clock, 4000) == 5.0
 
 

@@ -1,6 +1,8 @@
+import math
+import statistics
+
 import pytest
 
-from lasgd.emulation.cluster.compute_models import is_stalled
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.library.common.errors import ConfigurationError, InternalError
@@ -8,7 +10,7 @@ from virtual_clock import VirtualClock
 
 
 def stall_s(spec, seed, rank, step):
-    return spec.stall_s * is_stalled(spec.stall_probability, seed, rank, step)
+    return spec.step_times(4, seed).stalled_s(rank, step)
 
 
 def durations(text, compute_s, *, rank=0, world_size=4, seed=0, local_step=0, late_s=0.0):
@@ -33,6 +35,25 @@ def durations(text, compute_s, *, rank=0, world_size=4, seed=0, local_step=0, la
         padding.wait_step_end()
         lengths.append(clock() - begun_s)
     return lengths, padding
+
+
+@pytest.mark.parametrize("rank", [0, 3])
+@pytest.mark.parametrize(
+    "text", ["straggler", "jitter", "step=100ms,sigma=0.2+straggler=last:2x+stall=1s@20%"]
+)
+def test_emulated_steps_last_as_long_as_simulated_ones(text, rank):
+    simulated = parse_condition(text).step_times(4, seed=5).durations(rank)
+    emulated, _ = durations(text, [0.02] * 200, rank=rank, seed=5)
+    assert emulated == pytest.approx([next(simulated) for _ in range(200)])
+
+
+def test_jitter_is_log_normal_around_the_step_time_and_differs_between_ranks():
+    times = parse_condition("step=100ms,sigma=0.2").step_times(2, seed=0)
+    logarithms = [math.log(times.slowdown(0, step)) for step in range(2000)]
+    # The standard errors are 0.0045 and 0.0032.
+    assert statistics.fmean(logarithms) == pytest.approx(0.0, abs=0.02)
+    assert statistics.stdev(logarithms) == pytest.approx(0.2, abs=0.015)
+    assert times.slowdown(0, 0) != times.slowdown(1, 0)
 
 
 def test_a_step_lasts_as_long_as_the_condition_says():
@@ -99,7 +120,7 @@ def test_a_rank_that_is_no_straggler_is_not_padded_without_step():
 
 
 def test_a_link_is_no_business_of_the_steps():
-    assert durations("link=20mbit+round=1s", [0.02])[0] == pytest.approx([0.02])
+    assert durations("link=20mbit", [0.02])[0] == pytest.approx([0.02])
 
 
 def test_a_stall_comes_on_top_of_the_padded_step():
@@ -172,7 +193,7 @@ def test_waiting_without_a_beginning_is_a_bug_that_is_named():
 
 
 def test_a_rank_that_does_not_exist_is_refused():
-    with pytest.raises(ConfigurationError, match="no rank 7"):
+    with pytest.raises(ConfigurationError, match="not among 4 ranks"):
         SlowStepEmulator(parse_condition("straggler=7:4x"), 0, 4, 0)
 
 

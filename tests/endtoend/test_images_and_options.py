@@ -107,8 +107,8 @@ def test_an_archive_is_unpacked_once_for_all_ranks(tmp_path):
     assert len(list((tmp_path / "cache" / "lasgd").glob("pictures-*"))) == 1
 
 
-def test_padded_steps_a_straggler_stalls_and_slow_rounds_show_in_the_record(tmp_path):
-    condition = "step=20ms+straggler=1:3x+stall=50ms@5%+round=100ms"
+def test_padded_steps_a_straggler_and_stalls_show_in_the_record(tmp_path):
+    condition = "step=20ms+straggler=1:3x+stall=50ms@5%"
     run(
         tmp_path,
         *DIGITS,
@@ -122,13 +122,11 @@ def test_padded_steps_a_straggler_stalls_and_slow_rounds_show_in_the_record(tmp_
         "fp32",
     )
     record = finished(tmp_path / "run")
-    assert record.condition == "straggler=1:3x+stall=50ms@5%+step=20ms+round=100ms"
+    assert record.condition == condition
     quick, slow = record.ranks
     assert quick.compute_s >= 0.020 * quick.local_steps
     assert slow.compute_s >= 0.060 * slow.local_steps
     assert record.fragments == 3
-    # a third of the vector, a third of the time
-    assert record.wall_s >= 0.1 / 3 * 0.99 * (quick.rounds - 1)
     assert 0 <= record.padding_overrun <= 1
 
 

@@ -187,7 +187,8 @@ def emulated_run(
     With `is_unprivileged`, all processes run as `nobody`, so the folders that they write must allow
     that. Raises ConfigurationError if this machine cannot emulate the links.
     """
-    links = parse_condition(condition).links(ranks, joining_ranks)
+    spec = parse_condition(condition)
+    links = spec.links(ranks) + [spec.link] * joining_ranks
     if (reason := namespaces_unavailable_reason(links)) is not None:
         raise ConfigurationError(f"{condition} cannot be emulated: {reason}")
     with (

@@ -8,6 +8,7 @@ Rank i descends 0.5 |x - target_i|^2; the optimum of the mean is the mean of the
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
@@ -77,6 +78,14 @@ def decaying(lr: float) -> Callable[[float], float]:
     return lambda progress: lr * (1 - progress)
 
 
+class _CutOff(Exception):
+    pass
+
+
+def _cut_off() -> None:
+    raise _CutOff
+
+
 class Run:
     """A cluster that has run, its replicas and its trace."""
 
@@ -143,16 +152,16 @@ class Run:
             self.ranks,
             self.run_states,
             CommunicationModel(
-                lambda n_bytes, share: round_s * share,
-                self.models[0].x.nbytes,
+                lambda n_bytes, _: round_s * (n_bytes / self.models[0].x.nbytes),
                 network or NetworkModel(n, math.inf),
             ),
             lambda *event: self.trace.append(event),
             means=means,
         )
         if stop_at_s is not None:
-            self.cluster.clock.at(stop_at_s, ScheduledCall(self.cluster.stop))
-        self.cluster.run()
+            self.cluster.clock.at(stop_at_s, ScheduledCall(_cut_off))
+        with contextlib.suppress(_CutOff):
+            self.cluster.run()
 
     def x(self, rank: int) -> Tensor:
         """The rank's parameters, (d,)."""

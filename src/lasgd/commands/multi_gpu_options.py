@@ -55,9 +55,7 @@ def _check_nodes_supported(
             f"--nodes: {settings.algorithm} does not support nodes. Use --algorithm lasgd, or "
             "--within-node async"
         )
-    if settings.condition.round_s is not None:
-        raise ConfigurationError("--nodes: round= in --condition cannot be emulated for nodes")
-    if settings.condition.bandwidth_bytes_per_s is not None and "RANK" in environment:
+    if settings.condition.link is not None and "RANK" in environment:
         raise ConfigurationError(
             "--nodes: under torchrun links cannot be emulated. Remove link= from --condition"
         )
@@ -67,11 +65,6 @@ def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:
     """Returns simulation settings in which each node is one rank with the node's total batch."""
     if settings.nodes is None:
         return settings
-    if "nodes=" in (settings.network or ""):
-        raise ConfigurationError(
-            "--nodes: one rank is simulated for each node, so --network describes the links "
-            "between nodes, as in --network 25gbit. Remove either its nodes= or --nodes"
-        )
     nodes = settings.nodes
     _check_divisible(settings, nodes)
     batch_size = settings.batch_size * (settings.world_size // nodes)

@@ -22,7 +22,7 @@ EMULATION = Group.create_ordered("Emulation")
 
 _FIELDS_BY_GROUP = (
     (COMMON, "data model pretrained algorithm ranks samples epochs seconds batch_size lr seed"),
-    (CLUSTER, "network compute all_reduce no_gradients model_bytes"),
+    (CLUSTER, "network compute"),
     (DATA, "image_size augmentation mirror workers norm"),
     (OPTIMIZER, "momentum weight_decay decay_biases label_smoothing warmup"),
     (OUTPUT, "ema evaluations checkpoints checkpoint_every_s"),

@@ -46,8 +46,6 @@ def _check_elastic_options(
         conflict = None
         if not supports_elastic:
             conflict = f"--algorithm {settings.algorithm}, which needs a fixed set of ranks"
-        elif settings.condition.round_s is not None:
-            conflict = "round= in --condition"
         elif launcher == "torchrun":
             conflict = "torchrun. For several hosts, use --machines and --join without it"
         if conflict is not None:
@@ -87,24 +85,12 @@ def check_data_and_model(settings: TrainSettings) -> str:
     return data.describe()
 
 
-def check_simulation(settings: SimulationSettings) -> str | None:
-    """Validates the options, dataset, model, cluster and memory requirements of a simulation.
+def check_simulation(settings: SimulationSettings) -> str:
+    """Validates the options, cluster, dataset and model of a simulation.
 
-    Returns the description of the data to print, if it trains on any. Raises LasgdError.
+    Returns the description of the data to print. Raises LasgdError.
     """
-    check_settings(settings)
-    from lasgd.lab.simulator import recipe_setup
-
-    # The models and the simulation are built here only for the errors that they raise.
-    recipe_setup.check_memory(settings.world_size)
-    if settings.model_bytes is None:
-        recipe_setup.build_cluster_models(settings, recipe_setup.DEFAULT_STEP_S)
-        description = check_data_and_model(settings)
-        return None if settings.no_gradients else description
-    if not settings.no_gradients:
-        raise ConfigurationError(
-            "--model-bytes works only with --no-gradients, because gradients need a model."
-        )
-    workload = recipe_setup.load_workload(settings)
-    recipe_setup.build_simulation(settings, workload)
-    return None
+    condition = settings.simulated_condition
+    check_settings(settings.model_copy(update={"condition": condition}))
+    condition.network_model(settings.world_size)  # refuses links that cannot be simulated
+    return check_data_and_model(settings)

@@ -9,19 +9,17 @@ from lasgd.commands.multi_gpu_options import collapse_nodes
 from lasgd.commands.option_groups import FLATTEN, CommonPath
 from lasgd.commands.settings_validation import check_simulation
 from lasgd.commands.unexpected_errors import report_unexpected_errors
-from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
+from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
 from lasgd.library.common.errors import format_count
-from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.recipe.settings import SimulationSettings, run_name
 
 HELP = (
-    "Simulate a training run on a cluster of any size, in one process on this machine.\n\n--ranks, "
-    "--network and --compute describe the cluster. The simulation trains the real model and "
-    "reports its accuracy and the time that the cluster would need. With --no-gradients it reports "
-    "only the speed. All ranks share the --workers; checkpoints, timeouts, --ema and --compile are "
-    "ignored."
+    "Simulate a training run on a cluster, in one process on this machine.\n\n--ranks, --network "
+    "and --compute describe the cluster. The simulation trains the real model, and reports its "
+    "accuracy and the time that the cluster would need. All ranks share the --workers; "
+    "checkpoints, timeouts, --ema and --compile are ignored."
 )
 
 
@@ -43,18 +41,13 @@ def simulate(
     with prepare_run_folder(out, None):
         print_line(
             f"simulating {resolved.algorithm} on "
-            f"{format_count(resolved.world_size, 'virtual rank')}; "
+            f"{format_count(resolved.world_size, 'virtual rank')}, "
+            f"condition {resolved.simulated_condition}; "
             f"results go to {out}"
         )
-        if data_description:
-            print_line(data_description)
+        print_line(data_description)
         with report_unexpected_errors(out), fail_safe_output():
             from lasgd.lab.simulator.recipe_run import run_simulation
 
             with raise_on_sigint():
-                code = run_simulation(resolved, out)
-    if code == INTERRUPTED:
-        print_error(
-            f"interrupted; {out} contains the results so far. A simulation cannot be resumed"
-        )
-    return code
+                return run_simulation(resolved, out)

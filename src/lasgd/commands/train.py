@@ -223,7 +223,7 @@ def _run_one_rank(
     """Runs this process as one of torchrun's ranks, and returns the exit code."""
     # Network namespaces would have to be created by the process that starts the ranks.
     emulation: LinkEmulation = "none"
-    if settings.condition.bandwidth_bytes_per_s is not None:
+    if settings.condition.link is not None:
         emulation = "user space"
     stored = settings.model_dump(mode="json")
     try:

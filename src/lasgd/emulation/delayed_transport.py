@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Callable
@@ -13,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.emulation.cluster.links import Link
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
-from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.library.common.errors import PeerError, format_ranks
 from lasgd.library.communication.transport import cost
 from lasgd.library.communication.transport.base import (
@@ -28,26 +27,18 @@ from lasgd.library.communication.transport.gloo_process_group import megabytes
 
 
 class EmulatedLink:
-    """Computes how long collectives and messages should take on the links of a `ClusterSpec`.
+    """Computes how long collectives and messages take if all `world_size` ranks have `link`."""
 
-    If that cluster description has both a bandwidth and a round time, the longer duration applies.
-    `vector_bytes` is the size of all parameters, to which the round time refers.
-    """
-
-    def __init__(self, spec: ClusterSpec, world_size: int, vector_bytes: int):
-        if vector_bytes <= 0:
-            raise ValueError(f"vector_bytes is {vector_bytes}; expected more than 0")
-        self.latency_s = spec.latency_s
-        self._bandwidth = spec.bandwidth_bytes_per_s or math.inf
+    def __init__(self, link: Link, world_size: int):
+        self.latency_s = link.latency_s
+        self._bandwidth = link.down_bytes_per_s
         self._world_size = world_size
-        self._round_s_per_byte = (spec.round_s or 0.0) / vector_bytes
 
     def all_reduce_s(self, n_bytes: int, header_bytes: int) -> float:
         """Returns the duration of a ring all-reduce of `n_bytes` and the status header."""
-        ring_s = cost.ring_all_reduce_s(
+        return cost.ring_all_reduce_s(
             header_bytes + n_bytes, self._world_size, self.latency_s, self._bandwidth
         )
-        return max(self._round_s_per_byte * n_bytes, ring_s)
 
     def all_to_all_s(self, n_bytes: int, header_bytes: int) -> float:
         """Returns the duration of an all-to-all or an all-gather."""
@@ -56,18 +47,13 @@ class EmulatedLink:
 
     def message_s(self, values: Tensor | None) -> float:
         """Returns how long a message with this tensor occupies the link, without the latency."""
-        n = self._world_size
         n_bytes = MESSAGE_HEADER_BYTES
         if values is not None:
             n_bytes += values.nbytes
-        # A round time implies the bandwidth at which a ring all-reduce would take that long.
-        implied_s = 0.0
-        if n > 1:
-            implied_s = self._round_s_per_byte * n_bytes * n / (2 * (n - 1))
-        return max(implied_s, n_bytes / self._bandwidth)
+        return n_bytes / self._bandwidth
 
     def broadcast_s(self, n_bytes: int) -> float:
-        """Returns the duration of a broadcast, which is 0 if the bandwidth is unlimited."""
+        """Returns the duration of a broadcast."""
         return cost.broadcast_s(n_bytes, self._world_size, self.latency_s, self._bandwidth)
 
 

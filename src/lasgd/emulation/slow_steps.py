@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from lasgd.emulation.cluster.compute_models import is_stalled
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.library.common.errors import InternalError
 
@@ -23,7 +22,7 @@ _RECENT_STEPS = 9
 class SlowStepEmulator:
     """Sleeps on the training thread, so that steps take as long as a `ClusterSpec` specifies.
 
-    With `step=`, the target duration is step_s times the rank's straggler factor. Without it, the
+    With `step=`, the target duration is step_s times the step's slowdown factor. Without it, the
     target is the compute time times that factor. Stalls are added at the start of the step. A step
     that computes for longer than its target counts as an overrun, and a run with many overruns does
     not represent the described cluster.
@@ -60,15 +59,14 @@ class SlowStepEmulator:
         sequence of stalls. `waited_s` returns the total time for which forward and backward passes
         have waited for the network.
         """
-        spec.check(world_size)
         self.steps = 0
         self.overruns = 0
         self._spec = spec
         self._rank = rank
-        self._seed = seed
         self._local_step = local_step
-        self._factor = spec.factor(rank, world_size)
-        self.is_idle = spec.step_s is None and self._factor == 1.0 and spec.stall_probability == 0.0
+        self._times = spec.step_times(world_size, seed)
+        self._factor = 1.0  # the slowdown of the current step
+        self.is_idle = not (spec.step_s or spec.stall_probability or rank in self._times.stragglers)
         """Whether the spec adds no delay to this rank's steps."""
         self._clock = clock
         self._sleep = sleep
@@ -89,9 +87,8 @@ class SlowStepEmulator:
         self._start_s = self._clock()
         self._waited_before_s = self._waited_s()
         self._slept_s = 0.0
-        self._stalled_s = 0.0
-        if is_stalled(self._spec.stall_probability, self._seed, self._rank, self._local_step):
-            self._stalled_s = self._spec.stall_s
+        self._factor = self._times.slowdown(self._rank, self._local_step)
+        self._stalled_s = self._times.stalled_s(self._rank, self._local_step)
 
     def wait_gradient_ready(self) -> None:
         """Sleeps until the emulated machine would have reached this point of the backward pass."""

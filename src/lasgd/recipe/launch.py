@@ -310,7 +310,7 @@ def _open_network(
 ) -> tuple[ShapedNetwork | None, LinkEmulation]:
     """Returns the network namespaces that the `--condition` needs, and the kind of emulation."""
     condition = settings.condition
-    if is_multi_host and condition.bandwidth_bytes_per_s is not None:
+    if is_multi_host and condition.link is not None:
         raise ConfigurationError(
             "--join: links to other hosts cannot be emulated. Leave link= out of --condition"
         )

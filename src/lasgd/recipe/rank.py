@@ -123,7 +123,7 @@ class RankTrainingRun:
         self.display.status("waiting for the other ranks")
         for topic in ("transport", "hyperparameters"):
             logging.getLogger(f"lasgd.{topic}").filters = [_print_choice]
-        transport = setup.transport_factory(settings, link_emulation, self.model)
+        transport = setup.transport_factory(settings, link_emulation)
         self.connection = wait_connection(settings, self.data, transport, resume is not None, stack)
         self.settings = self.connection.settings
         self._wait_attached(samples, trackers, stack)
@@ -330,7 +330,7 @@ class RankTrainingRun:
 
     def _write_results(self, record: RunRecord, timelines: list[Timeline]) -> None:
         runtime = self.averaging.runtime
-        record.condition = self.settings.condition.canonical
+        record.condition = str(self.settings.condition)
         record.link_emulation = self.link_emulation
         # Unlike the recorder's value, this includes opening the data and building the model.
         record.start_s = (runtime.counters.started_s or self.begin_s) - self.begin_s

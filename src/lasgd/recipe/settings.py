@@ -17,7 +17,7 @@ from pydantic import (
     model_validator,
 )
 
-from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition, split_terms
 from lasgd.library.core.codecs import WireOption
 from lasgd.library.core.outer_momentum import (
     split_sgd_momentum,
@@ -184,7 +184,7 @@ class TrainSettings(BaseModel):
 
     condition: ConditionField = ClusterSpec()
     """Slowdowns to emulate, joined with `+`: link=20mbit, step=100ms, straggler=last:4x,
-    stall=1s@1%, round=1s. A link takes more options, as in
+    stall=1s@1%. A link takes more options, as in
     link=20mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat+rank=3:up=200kbit."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10
@@ -282,21 +282,21 @@ class TrainSettings(BaseModel):
 class SimulationSettings(TrainSettings):
     """The settings of `lasgd simulate`: those of a training run, and the simulated cluster."""
 
-    ranks: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
-    """Number of virtual ranks. Default: 4."""
     network: str | None = None
-    """Links: `20mbit`, `100mbit,latency=20ms`, `nodes=8x4,inside=10gbit,between=1gbit`. Default: as
-    in --condition."""
+    """Links, such as `100mbit,latency=20ms`. The same as link= in --condition."""
     compute: str | None = None
-    """Step time: `50ms`, `lognormal=50ms,sigma=0.2`, `trace=FILE`, `measured`. Default: as in
-    --condition, or 100ms."""
-    all_reduce: Literal["ring", "halving_doubling", "tree", "hierarchical"] = "ring"
-    """All-reduce algorithm. `hierarchical` requires a --network with nodes."""
-    no_gradients: bool = False
-    """Compute no gradients and simulate only speed and staleness, which takes seconds for thousands
-    of ranks."""
-    model_bytes: str | None = None
-    """With --no-gradients: size of the model, such as 102MB, instead of --data and --model."""
+    """Step time, such as `50ms,sigma=0.2+straggler=last:4x`. The same as step= in --condition.
+    Default: 100ms."""
+
+    @property
+    def simulated_condition(self) -> ClusterSpec:
+        """The cluster that --condition, --network and --compute describe together."""
+        terms = split_terms(str(self.condition))
+        if self.network is not None:
+            terms.append(f"link={self.network}")
+        if self.compute is not None or self.condition.step_s is None:
+            terms.append(f"step={self.compute or '100ms'}")
+        return parse_condition("+".join(terms))
 
 
 _ALGORITHM_SPECIFIC = (
@@ -365,13 +365,11 @@ def resume_options(settings: TrainSettings, out: Path) -> str:
 def run_name(settings: TrainSettings) -> str:
     """Returns the default name of the run folder, without the timestamp: DATA-MODEL-ALGORITHM.
 
-    A simulation adds `-virtual`, and leaves out data and model if it has only --model-bytes.
+    A simulation adds `-virtual`.
     """
     data = Path(settings.data).name.split(".")[0]
     model = Path(settings.model.split(":")[-1]).name
     name = f"{data}-{model}-{settings.algorithm}"
     if not isinstance(settings, SimulationSettings):
         return name
-    if settings.model_bytes is not None:
-        return f"{settings.algorithm}-virtual"
     return f"{name}-virtual"

@@ -9,16 +9,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.api import attach
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.transport.base import TransportFactory
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.config.checks import check_budget
-from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.recording.recorder import Recorder
 from lasgd.library.run_folder.records import LinkEmulation
 from lasgd.library.runtime.averaging import Averaging
@@ -130,19 +127,16 @@ def open_dataset(settings: TrainSettings) -> ImageSplits:
 def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
     """Returns the samples of all ranks together for --samples or --epochs, or None for --seconds.
 
-    Raises ConfigurationError if that is less than one batch per rank, or if epochs are given
-    without `data`.
+    Raises ConfigurationError if that is less than one batch per rank. Only a budget in epochs
+    needs `data`.
     """
     if settings.seconds is not None:
         return None
     if settings.samples is not None:
         samples = settings.samples
         subject = f"--samples: {settings.samples:,}"
-    elif data is None:
-        raise ConfigurationError(
-            "--model-bytes: without data there are no epochs; give --samples or --seconds."
-        )
     else:
+        assert data is not None
         _, epochs = settings.budget
         samples = math.ceil(epochs * len(data.train))
         subject = f"--epochs: {epochs:g} times {len(data.train):,} images"
@@ -150,20 +144,12 @@ def budget(settings: TrainSettings, data: ImageSplits | None) -> int | None:
     return samples
 
 
-def transport_factory(
-    settings: TrainSettings, link_emulation: LinkEmulation, model: nn.Module
-) -> TransportFactory:
+def transport_factory(settings: TrainSettings, link_emulation: LinkEmulation) -> TransportFactory:
     """Returns the factory for transports, which adds delays if user space emulates slow links."""
-    condition = settings.condition
-    in_user_space = link_emulation == "user space"
     factory = AveragingConfig(ddp=make_algorithm(settings).averages_gradients).transport_factory
-    if condition.round_s is None and not in_user_space:
+    if settings.condition.link is None or link_emulation != "user space":
         return factory
-    layout = FlatLayout(model)
-    spec = condition
-    if not in_user_space:  # network namespaces shape the links, if there are any
-        spec = ClusterSpec(round_s=condition.round_s)
-    link = EmulatedLink(spec, settings.world_size, layout.size * layout.dtype.itemsize)
+    link = EmulatedLink(settings.condition.link, settings.world_size)
     return lambda *arguments: DelayedTransport(factory(*arguments), link)
 
 

@@ -11,7 +11,6 @@ import sys
 
 import pytest
 
-from lasgd.emulation.cluster import all_reduce_schedules
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 
@@ -100,9 +99,7 @@ PLANS = {
     "to and from a server": [
         (0.1 * k, *pair, 500_000) for k, pair in enumerate([(1, 0), (2, 0), (0, 3), (0, 1)])
     ],
-    "a step of the ring": [
-        (0.0, *pair, 392_500) for pair in all_reduce_schedules.ring(range(4))[0].pairs
-    ],
+    "a step of the ring": [(0.0, rank, (rank + 1) % 4, 392_500) for rank in range(4)],
     "everybody to everybody": [
         (0.05 * s, s, t, 100_000 * (1 + s + 2 * t)) for s in range(4) for t in range(4) if s != t
     ],

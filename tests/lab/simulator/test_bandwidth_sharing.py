@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.network_model import NetworkModel, NodeTopology
+from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import (
     MessageArrival,
     NetworkFlowSimulator,
     max_min_rates,
 )
-from lasgd.library.common.errors import ConfigurationError, InternalError
+from lasgd.library.common.errors import InternalError
 
 CAPACITY = st.floats(1e-3, 1e12)
 
@@ -122,7 +121,6 @@ def test_a_message_alone_takes_its_latency_once_and_its_bytes_at_the_slowest_lin
     assert flows.next_event() == (5.0, flow)
     assert flows.advance(4.9) == []
     assert flows.advance(6.0) == [MessageArrival(5.5, flow)]
-    assert network.message_s(0, 1, 40) == 2.5
     assert flows.next_event() is None
 
 
@@ -163,20 +161,6 @@ def test_the_two_directions_of_a_link_do_not_share():
     assert drained(flows) == [MessageArrival(1.0, 0), MessageArrival(1.0, 1)]
 
 
-def test_ranks_of_a_node_share_its_link_but_not_what_stays_inside():
-    network = NetworkModel(4, 1000.0, latency_s=0.5, nodes=NodeTopology(2, 100.0))
-    flows = NetworkFlowSimulator(network)
-    flows.start(0.0, 0, 2, 100)
-    flows.start(0.0, 1, 3, 100)
-    flows.start(0.0, 1, 0, 100)
-    # inside: 1000 bytes/s less the 50 that rank 1 sends out
-    assert drained(flows) == [
-        MessageArrival(pytest.approx(100 / 950), 2),
-        MessageArrival(2.5, 0),
-        MessageArrival(2.5, 1),
-    ]
-
-
 def test_messages_that_touch_no_common_link_do_not_change_each_other():
     flows = NetworkFlowSimulator(NetworkModel(4, 3.0))
     flows.start(0.0, 0, 1, 1)
@@ -186,12 +170,11 @@ def test_messages_that_touch_no_common_link_do_not_change_each_other():
     assert flows.next_event() == alone
 
 
-def test_empty_messages_and_those_to_oneself_end_at_once():
+def test_an_empty_message_ends_at_once():
     flows = NetworkFlowSimulator(NetworkModel(2, 100.0, latency_s=0.5))
     flows.start(1.0, 0, 1, 0)
-    flows.start(1.0, 0, 0, 100)
     assert flows.next_event() == (1.0, 0)
-    assert flows.advance(1.0) == [MessageArrival(1.5, 0), MessageArrival(1.0, 1)]
+    assert flows.advance(1.0) == [MessageArrival(1.5, 0)]
 
 
 def test_unlimited_links_cost_latency_only():
@@ -227,9 +210,7 @@ messages = st.tuples(st.floats(0, 2), st.integers(0, 3), st.integers(0, 3), st.i
 @given(st.lists(messages, max_size=12))
 @few
 def test_the_same_starts_give_the_same_arrivals_however_often_one_looks(starts):
-    network = NetworkModel(
-        4, [100.0, 50.0, 70.0, 10.0], latency_s=[0.0, 0.5, 0.0, 0.125], nodes=NodeTopology(2, 60.0)
-    )
+    network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], latency_s=[0.0, 0.5, 0.0, 0.125])
     traces = []
     for looks in (0, 3):
         flows = NetworkFlowSimulator(network)
@@ -244,7 +225,7 @@ def test_the_same_starts_give_the_same_arrivals_however_often_one_looks(starts):
 
 
 def test_the_same_starts_give_the_same_trace_bit_for_bit():
-    network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], latency_s=0.1, nodes=NodeTopology(2, 60.0))
+    network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], latency_s=0.1)
     traces = []
     for _ in range(2):
         flows = NetworkFlowSimulator(network)
@@ -257,7 +238,7 @@ def test_the_same_starts_give_the_same_trace_bit_for_bit():
 @given(st.lists(messages, max_size=12))
 @few
 def test_messages_end_neither_before_nor_after_their_bytes_can_have_left(starts):
-    network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0], nodes=NodeTopology(2, 60.0))
+    network = NetworkModel(4, [100.0, 50.0, 70.0, 10.0])
     flows = NetworkFlowSimulator(network)
     began = [(at_s, *message) for at_s, *message in sorted(starts)]
     for start in began:
@@ -265,7 +246,9 @@ def test_messages_end_neither_before_nor_after_their_bytes_can_have_left(starts)
     all_bytes = sum(n_bytes for *_, n_bytes in began)
     for at_s, flow in drained(flows):
         begin_s, source, target, n_bytes = began[flow]
-        assert at_s >= begin_s + network.message_s(source, target, n_bytes) * (1 - NEARLY)
+        assert at_s >= begin_s + n_bytes / min(
+            map(network.capacity, network.path(source, target))
+        ) * (1 - NEARLY)
         # even one after another over the slowest link
         assert at_s <= 2.0 + all_bytes / 10.0 * (1 + NEARLY)
 
@@ -309,7 +292,7 @@ def test_a_windows_growth_costs_a_message_that_is_alone_nothing():
     network = NetworkModel(2, 100.0, latency_s=0.5, initial_window_bytes=3.0)
     flows = NetworkFlowSimulator(network)
     flow = flows.start(0.0, 0, 1, 1000)
-    assert drained(flows) == [MessageArrival(pytest.approx(network.message_s(0, 1, 1000)), flow)]
+    assert drained(flows) == [MessageArrival(pytest.approx(10.5), flow)]
 
 
 def test_messages_that_begin_together_share_evenly_whatever_their_windows():
@@ -327,8 +310,11 @@ def test_messages_that_begin_together_share_evenly_whatever_their_windows():
 @few
 def test_windows_neither_lose_nor_add_bytes(starts, initial_window_bytes, full_window_s):
     plain = NetworkModel(4, [100.0, 50.0, 70.0, 10.0])
-    network = dataclasses.replace(
-        plain, initial_window_bytes=initial_window_bytes, full_window_s=full_window_s
+    network = NetworkModel(
+        4,
+        [100.0, 50.0, 70.0, 10.0],
+        initial_window_bytes=initial_window_bytes,
+        full_window_s=full_window_s,
     )
     server = 3
     began = [(at_s, source, n_bytes) for at_s, source, _, n_bytes in sorted(starts) if source != 3]
@@ -341,18 +327,6 @@ def test_windows_neither_lose_nor_add_bytes(starts, initial_window_bytes, full_w
         assert sorted(flow for _, flow in arrivals) == list(range(len(began)))
         for at_s, flow in arrivals:
             begin_s, source, n_bytes = began[flow]
-            assert at_s >= begin_s + network.message_s(source, server, n_bytes) * (1 - NEARLY)
+            assert at_s >= begin_s + n_bytes / 10.0 * (1 - NEARLY)
         last_s.append(max((at_s for at_s, _ in arrivals), default=0.0))
     assert last_s[0] == pytest.approx(last_s[1])  # the server's link, the slowest one, is as busy
-
-
-@pytest.mark.parametrize(
-    ("wrong", "output"),
-    [
-        ({"initial_window_bytes": 0.0}, "initial_window_bytes is 0.0"),
-        ({"full_window_s": math.inf}, "full_window_s is inf"),
-    ],
-)
-def test_a_window_that_holds_nothing_or_everything_is_refused(wrong, output):
-    with pytest.raises(ConfigurationError, match=output):
-        NetworkModel(2, 100.0, **wrong)

@@ -124,7 +124,7 @@ def test_each_fragment_drifts_until_its_turn_and_keeps_one_gradient_then(fragmen
 def test_rounds_of_d_steps_follow_the_recursion_with_their_delay(delay):
     # so that rounds begin a quarter into a step, and nothing is at the same moment
     begins = iter([delay + 0.25])
-    run, x = trajectories(lambda n_bytes, fraction: next(begins, float(delay)))
+    run, x = trajectories(lambda *_: next(begins, float(delay)))
     assert_mean_is_that_of_sgd(x)
     u = deviations(x)[:, :, 0]
     assert {rank.counters.staleness.max_steps for rank in run.ranks} == {delay + 1}

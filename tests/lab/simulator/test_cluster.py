@@ -8,13 +8,11 @@ from itertools import pairwise, repeat
 
 import pytest
 import torch
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
 
+from idle_ranks import Idle, idle_replica
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.errors import InternalError
@@ -69,19 +67,20 @@ class Run:
             SimulatedRank(
                 replica,
                 repeat(step_s[i] if isinstance(step_s, list) else step_s),
-                works[i] if works else None,
+                works[i] if works else Idle(),
             )
             for i, replica in enumerate(replicas)
         ]
-        seconds = round_s if callable(round_s) else lambda n_bytes, fraction: round_s * fraction
+        seconds = (
+            round_s if callable(round_s) else lambda n_bytes, _: round_s * (n_bytes / vector_bytes)
+        )
         self.cluster = SimulatedCluster(
             text,
             self.ranks,
             self.run_states,
             CommunicationModel(
                 seconds,
-                vector_bytes,
-                NetworkModel(n, 4 / 3 * vector_bytes / seconds(0, 1.0)) if text.uses_p2p else None,
+                NetworkModel(n, 4 / 3 * vector_bytes / round_s) if text.uses_p2p else None,
             ),
             lambda *e: self.trace.append(e),
         )
@@ -91,9 +90,8 @@ class Run:
         return [(round(b, 9), round(e, 9)) for r, k, b, e in self.trace if (r, k) == (rank, kind)]
 
 
-def timed(n: int, elements: int = 10, fragments: int = 1) -> list[SizeOnlyReplica]:
-    vector = ModelSize(elements)
-    return [SizeOnlyReplica(vector, RankCounters(1, rank), fragments) for rank in range(n)]
+def timed(n: int, elements: int = 10, fragments: int = 1) -> list[Replica]:
+    return [idle_replica(rank, elements, fragments) for rank in range(n)]
 
 
 def points(values, fragments: int = 1, dtype=torch.float64, **options) -> list[Replica]:
@@ -165,42 +163,6 @@ def test_auto_finds_the_fragments_that_the_network_asks_for():
     assert run.run_states[0].fragments == 6
 
 
-@settings(max_examples=30, deadline=None)
-@given(
-    st.lists(st.sampled_from([0.5, 1.0, 1.7, 6.0]), min_size=1, max_size=4),
-    st.sampled_from([0.01, 0.4, 3.3]),
-    st.sampled_from([1, 3, "auto"]),
-    st.sampled_from(registry.names()),
-)
-@example([1.0, 1.7], 3.3, 3, "lasgd")  # two fragments arrive within one step, the last one first
-@pytest.mark.slow
-def test_with_and_without_gradients_the_same_things_happen_at_the_same_times(
-    steps, round_s, fragments, algorithm
-):
-    parts = fragments if fragments == 3 and algorithm == "lasgd" else 1
-    asked = fragments if algorithm == "lasgd" else 1
-    n, size = len(steps), 10
-    bare = Run(algorithm, timed(n, size, parts), steps, round_s, samples=30, fragments=asked)
-    models = [Point(torch.zeros(size), torch.float32) for _ in range(n)]
-    works = [Descent(model, torch.full((size,), float(i)), 0.1) for i, model in enumerate(models)]
-    real = Run(
-        algorithm,
-        [Replica(m, RankCounters(1, rank), parts) for rank, m in enumerate(models)],
-        steps,
-        round_s,
-        works,
-        samples=30,
-        fragments=asked,
-    )
-    assert bare.trace == real.trace
-    for one, other in zip(bare.ranks, real.ranks, strict=True):
-        assert one.counters.staleness == other.counters.staleness
-        assert (one.counters.local_steps, one.bytes_sent) == (
-            other.counters.local_steps,
-            other.bytes_sent,
-        )
-
-
 def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
     def quits(replica, run_state):
         if replica is replicas[1]:
@@ -209,12 +171,12 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 
     replicas = timed(3)
     run_state = SharedRunState(3, 10**9)
-    ranks = [SimulatedRank(r, iter([1.0] * 5)) for r in replicas]
+    ranks = [SimulatedRank(r, iter([1.0] * 5), Idle()) for r in replicas]
     cluster = SimulatedCluster(
         Algorithm("quits", _five_steps, quits),
         ranks,
         [run_state],
-        CommunicationModel(lambda n_bytes, fraction: 1.0, 40),
+        CommunicationModel(lambda *_: 1.0),
     )
     with pytest.raises(InternalError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
         cluster.run()
@@ -223,13 +185,13 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
     text = registry.find(algorithm)
-    ranks = [SimulatedRank(replica, repeat(1.0)) for replica in timed(3)]
+    ranks = [SimulatedRank(replica, repeat(1.0), Idle()) for replica in timed(3)]
     run_states = [SharedRunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
     cluster = SimulatedCluster(
         text,
         ranks,
         run_states,
-        CommunicationModel(lambda n_bytes, fraction: 0.5, 40, NetworkModel(3, 100.0)),
+        CommunicationModel(lambda *_: 0.5, NetworkModel(3, 100.0)),
     )
     cluster.run()
     still_there = weakref.ref(cluster)

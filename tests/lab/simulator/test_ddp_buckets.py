@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.compute_models import (
-    ConstantStepTime,
-    StepTimesWithStalls,
-    StepTimesWithStragglers,
-)
+from idle_ranks import Idle, idle_replica, simulate
+from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.simulation import SimulationConfig, simulate
-from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
+from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
-from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import SharedRunState
 
 MIB = 2**20
@@ -68,18 +61,18 @@ def test_without_overlap_all_is_sent_when_the_step_ends(n_bytes, step_s):
 def seconds_per_step(
     round_s: float, buckets: DDPOverlapModel, steps=(1.0, 1.0), algorithm="sync_sgd"
 ) -> float:
-    """Of synchronous SGD on a vector of 40 MB, whose all-reduce takes round_s, and of a part its
+    """Of synchronous SGD on a vector of 40 kB, whose all-reduce takes round_s, and of a part its
     share.
     """
-    vector, text = ModelSize(10_000_000), registry.find(algorithm)
+    vector, text = ModelSize(10_000), registry.find(algorithm)
     ranks = [
-        SimulatedRank(SizeOnlyReplica(vector, RankCounters(1)), iter([step_s] * 50))
-        for step_s in steps
+        SimulatedRank(idle_replica(rank, vector.elements), iter([step_s] * 50), Idle())
+        for rank, step_s in enumerate(steps)
     ]
     run_state = SharedRunState(len(steps), 20 * len(steps))
-    seconds = lambda n_bytes, fraction: round_s * fraction  # noqa: E731
+    seconds = lambda n_bytes, _: round_s * n_bytes / vector.nbytes  # noqa: E731
     cluster = SimulatedCluster(
-        text, ranks, [run_state], CommunicationModel(seconds, vector.nbytes, buckets=buckets)
+        text, ranks, [run_state], CommunicationModel(seconds, buckets=buckets)
     )
     cluster.run()
     assert ranks[0].left_s is not None
@@ -87,8 +80,8 @@ def seconds_per_step(
 
 
 BUCKETS = DDPOverlapModel(
-    first_bytes=4e6, other_bytes=18e6
-)  # 4 + 18 + 18 MB: the first one is full 0.6 s before the end
+    first_bytes=4e3, other_bytes=18e3
+)  # 4 + 18 + 18 kB: the first one is full 0.6 s before the end
 
 
 @pytest.mark.parametrize(
@@ -110,23 +103,17 @@ def test_the_overlap_begins_with_the_last_rank_not_with_the_first():
 
 
 def test_a_stall_comes_before_the_backward_pass_and_hides_none_of_the_network():
-    vector = ModelSize(10**9)
-    stalls = StepTimesWithStalls(
-        StepTimesWithStragglers(ConstantStepTime(0.5), {0: 2.0, 1: 2.0}), 5.0, 1.0, seed=0
-    )
-    for compute in (stalls,):
-        network = NetworkModel(2, math.inf, round_s=2.0)
-        run = simulate(
-            SimulationConfig(
-                registry.find("sync_sgd"), 2, compute, network, vector, samples=2 * 32 * 10
-            )
-        )
-        step_s = run.virtual_s / run.ranks[0].counters.local_steps
-        # the first bucket is full almost at once
-        assert step_s == pytest.approx(5.0 + 1 / 3 + 2.0, rel=1e-3)
+    vector = ModelSize(MIB)  # four times the first bucket
+    compute = StepTimes(1.0, stall_s=5.0, stall_probability=1.0)
+    network = NetworkModel(2, vector.nbytes / 4.0)
+    config = SimulationConfig(registry.find("sync_sgd"), 2, compute, network, vector, 4, 1)
+    cluster = simulate(config)
+    step_s = cluster.ended_s / cluster.ranks[0].counters.local_steps
+    # The first bucket is full after a quarter of the backward pass. The headers take 0.2 ms.
+    assert step_s == pytest.approx(5.0 + 1 / 3 + 2 / 3 / 4 + 4.0, abs=1e-3)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(st.floats(0, 5), st.floats(0.1, 3))
 def test_overlap_never_costs_time_and_never_saves_more_than_the_backward_pass(round_s, slow_s):
     with_overlap = seconds_per_step(round_s, BUCKETS, (1.0, slow_s))

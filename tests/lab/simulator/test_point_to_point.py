@@ -13,11 +13,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from idle_ranks import Idle, idle_replica
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.point_to_point import SimulatedConnections, limit_to_round_time
+from lasgd.lab.simulator.point_to_point import SimulatedConnections
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica, SizeOnlyTensor
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.library.algorithms import common
 from lasgd.library.algorithms.registry import Algorithm
@@ -32,7 +32,6 @@ from lasgd.library.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import SharedRunState
 
 
@@ -118,21 +117,8 @@ def test_every_message_arrives_once_in_the_order_of_its_connection_and_in_time(
                 n for _, n in sent
             ]
     for when, source, target, number in arrived:
-        min_s = network.message_s(source, target, messages[number][3])
+        min_s = (source != target) * (latency_s + messages[number][3] / bytes_per_s)
         assert when >= messages[number][0] + min_s - 1e-9
-
-
-def test_where_only_an_all_reduces_time_is_known_messages_are_as_slow_as_on_its_links():
-    network = limit_to_round_time(
-        NetworkModel(4, 1000.0, latency_s=0.1, round_s=3.0), vector_bytes=300
-    )
-    # In a ring each of 4 ranks sends 2 x 3/4 of the vector: 450 bytes in 3 s.
-    assert network.message_s(0, 1, 300) == pytest.approx(0.1 + 300 / 150)
-    quick = NetworkModel(4, 1000.0)
-    assert limit_to_round_time(quick, 300) is quick
-    assert limit_to_round_time(
-        NetworkModel(2, [1.0, 99.0], [5.0, 7.0], round_s=1.0), 10
-    ).up_bytes_per_s == (1.0, 10.0)
 
 
 # Coroutines
@@ -146,18 +132,13 @@ def run(
     network=None,
     step_s=1.0,
 ) -> tuple[SimulatedCluster, list[tuple]]:
-    vector, trace = ModelSize(9), []
-    ranks = [
-        SimulatedRank(SizeOnlyReplica(vector, RankCounters(1, rank)), repeat(step_s))
-        for rank in range(n)
-    ]
+    trace = []
+    ranks = [SimulatedRank(idle_replica(rank, 9), repeat(step_s), Idle()) for rank in range(n)]
     cluster = SimulatedCluster(
         Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
         ranks,
         [SharedRunState(n, samples)],
-        CommunicationModel(
-            lambda n_bytes, fraction: 0.0, vector.nbytes, network or NetworkModel(n, 100.0)
-        ),
+        CommunicationModel(lambda *_: 0.0, network or NetworkModel(n, 100.0)),
         lambda *event: trace.append(event),
     )
     cluster.run()
@@ -243,7 +224,7 @@ def test_exchanges_are_due_from_one_due_time_to_the_next_and_end_with_the_run():
         while not isinstance((yield WaitNextGossip(2.5)), StopResponse):
             if replica.counters.rank == 0:
                 due.append(now())
-                yield Send(1, MessageChannel.EXCHANGE, SizeOnlyTensor(300, 300))
+                yield Send(1, MessageChannel.EXCHANGE, torch.zeros(75))
             else:
                 yield Receive(0, until_end=True)
 
@@ -277,37 +258,3 @@ def test_ranks_that_wait_for_messages_that_no_rank_sends_are_named():
         match=r"rank 0 waits for a message from rank 1\. rank 1 waits .* from any rank",
     ):
         run(compute, None, samples=2)
-
-
-def test_an_algorithm_that_was_given_no_network_for_messages_cannot_send_any():
-    def compute(replica, run_state):
-        yield Send(0, MessageChannel.COMPUTE)
-
-    replica = SizeOnlyReplica(ModelSize(1), RankCounters(1))
-    links = CommunicationModel(lambda n_bytes, fraction: 0.0, 4)
-    cluster = SimulatedCluster(
-        Algorithm("writes", compute, None),
-        [SimulatedRank(replica, repeat(1.0))],
-        [SharedRunState(1, 5)],
-        links,
-    )
-    with pytest.raises(InternalError, match="rank 0: the simulator cannot answer Send"):
-        cluster.run()
-
-
-def test_a_size_is_what_is_left_of_a_vector_and_meets_only_its_like():
-    size = SizeOnlyTensor(10, 40)
-    done = (
-        size.clone()
-        .zero_()
-        .mul_(2.0)
-        .div_(3.0)
-        .add_(size, alpha=0.5)
-        .sub_(size)
-        .lerp_(size, 0.1)
-        .copy_(size)
-    )
-    assert done == size
-    for change in (size.add_, size.sub_, size.copy_, lambda other: size.lerp_(other, 0.5)):
-        with pytest.raises(ValueError, match="10 elements and 3 elements"):
-            change(SizeOnlyTensor(3, 12))

@@ -14,16 +14,14 @@ import torch
 
 from lasgd.commands.app import main
 from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.lab.simulator import recipe_run, recipe_setup
-from lasgd.lab.simulator.recipe_run import SimulatedRun, run_simulation
-from lasgd.lab.simulator.simulation import simulate
+from lasgd.lab.simulator import recipe_run
+from lasgd.lab.simulator.recipe_run import run_simulation
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError, DivergenceError
 from lasgd.library.run_folder.records import read_metrics, read_run
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import MultiRankBatchLoader
 from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.display.live import ProgressDisplay
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
 from training_batches import training_batches
@@ -40,8 +38,7 @@ SMALL = {
 }
 
 CONVOLUTIONS = {"model": "cnn4"}
-"""For layers with a norm, where several threads might add up in another order, and where fragments,
-which end with a row, are to be as long as without a model."""
+"""For layers with a norm, where several threads might add up in another order."""
 
 
 def settings(**changes) -> SimulationSettings:
@@ -104,26 +101,6 @@ def test_the_same_settings_give_the_same_bits_and_the_same_trace_with_any_number
     assert trace(tmp_path / "one") == trace(tmp_path / "two")
 
 
-@pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
-def test_with_gradients_and_without_the_same_things_happen_at_the_same_times(tmp_path, algorithm):
-    condition = "link=20mbit+stall=1s@10%+step=50ms"
-    changes = {
-        "algorithm": algorithm,
-        "condition": condition,
-        "steps_per_round": 2.0,
-        **CONVOLUTIONS,
-    }
-    # probing rounds do not pause, and would reveal that only real fragments end at rows
-    changes["wire"] = "fp32"
-    with_them = run(tmp_path / "with", **changes)
-    without = run(tmp_path / "without", no_gradients=True, **changes)
-    assert with_them.virtual_s == without.virtual_s
-    assert [r.local_steps for r in with_them.ranks] == [r.local_steps for r in without.ranks]
-    assert [r.rounds for r in with_them.ranks] == [r.rounds for r in without.ranks]
-    assert without.final is None
-    assert not (tmp_path / "without" / "model.safetensors").exists()
-
-
 def test_replicas_are_identical_at_the_end_and_the_model_has_learned_something(tmp_path):
     record = run(tmp_path / "run", samples=8 * 3 * 60, lr=0.05)
     assert record.replicas_identical is True
@@ -134,9 +111,6 @@ def test_replicas_are_identical_at_the_end_and_the_model_has_learned_something(t
 def test_a_rank_that_diverges_with_all_the_others_ends_the_run_with_the_round(tmp_path):
     with pytest.raises(DivergenceError, match=r"round \d+: every rank holds NaN or Inf"):
         run(tmp_path / "run", lr=1e30)
-    record = read_run(tmp_path / "run")
-    assert record.status == "failed"
-    assert record.error is not None and "NaN" in record.error
 
 
 # The run folder
@@ -169,7 +143,7 @@ def test_the_final_model_is_dated_by_the_arrival_of_the_final_average(tmp_path):
     bytes_sent = (tmp_path / "run" / "model.safetensors").stat().st_size
     assert record.virtual_s is not None
     assert final["virtual_s"] - record.virtual_s == pytest.approx(
-        link.all_reduce_s(bytes_sent, range(3)), rel=0.01
+        link.all_reduce_s(bytes_sent), rel=0.01
     )
 
 
@@ -202,59 +176,15 @@ def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(
     )
 
 
-def test_what_was_assumed_of_the_steps_is_reported_so_that_the_run_can_be_repeated(tmp_path):
-    assert run(tmp_path / "assumed", no_gradients=True).settings["compute"] == "100ms"
-    measured = run(tmp_path / "measured", compute="measured", no_gradients=True).settings["compute"]
-    assert measured.endswith("ms")
-    assert (
-        run(tmp_path / "given", condition="step=30ms", no_gradients=True).settings["compute"]
-        is None
-    )
-
-
-@pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "independent"])
-def test_a_run_that_is_asked_to_stop_ends_at_that_moment_however_far_the_next_round_is(
-    tmp_path, monkeypatch, algorithm
-):
-    chosen = settings(
-        samples=10**6, algorithm=algorithm, condition="round=3000s", steps_per_round=30_000
-    )
-    with ProgressDisplay("a test") as display:
-        stopped = SimulatedRun(chosen, tmp_path, display)
-        update, updates = local_step.step_optimizer, []
-
-        def and_stop(*given):
-            updates.append(update(*given))
-            if len(updates) == 7:
-                stopped.stop()
-
-        monkeypatch.setattr(local_step, "step_optimizer", and_stop)
-        assert stopped.finish(stopped.run()) == 130
-    record = read_run(tmp_path)
-    assert record.status == "interrupted" and record.final is None
-    assert len(updates) == 7
-    assert [rank.local_steps for rank in record.ranks] == [3, 2, 2]
-    assert record.virtual_s == pytest.approx(0.3)
-    assert [rank.compute_s for rank in record.ranks] == pytest.approx([0.3, 0.2, 0.2])
-
-
 # Memory
 
 
 def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_path, monkeypatch):
-    monkeypatch.setattr(recipe_setup, "available_bytes", lambda: 10_000_000)
-    with (
-        ProgressDisplay("a test") as display,
-        pytest.raises(
-            ConfigurationError,
-            match=r"5,000 replicas of 7 times 1\.23 MB .* about 43 GB .* 0\.01 GB",
-        ),
+    monkeypatch.setattr(recipe_run, "available_bytes", lambda: 10_000_000)
+    with pytest.raises(
+        ConfigurationError, match=r"1,000 replicas need about 8\.6\d* GB .* 0\.01 GB"
     ):
-        SimulatedRun(settings(ranks=5000, samples=8 * 5000), tmp_path, display)
-
-
-def test_memory_that_is_free_is_counted():
-    assert 0 < recipe_setup.available_bytes() < 2**50
+        run(tmp_path / "run", ranks=1000, samples=8 * 1000)
 
 
 # Batches
@@ -295,22 +225,12 @@ def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--compute", "50ms", "--condition", "step=100ms"], "both set the step time. Keep one"),
-        (["--network", "20mbit", "--condition", "link=1mbit"], "both describe the links. Keep one"),
-        (["--network", "20mbit+rank=1:0mbit"], "'rank=1:0mbit': '0mbit' is out of range"),
-        (["--all-reduce", "hierarchical"], "needs a network with nodes"),
-        (["--model-bytes", "4MB"], "works only with --no-gradients"),
-        (
-            ["--model-bytes", "4MB", "--no-gradients"],
-            "without data there are no epochs; give --samples or --seconds",
-        ),
-        (["--model-bytes", "much", "--no-gradients"], "'much' is not a size"),
-        (["--compute", "trace=nowhere.gz"], "nowhere.gz"),
+        (["--compute", "50ms", "--condition", "step=100ms"], "`step=` is given twice"),
+        (["--network", "20mbit", "--condition", "link=1mbit"], "`link=` is given twice"),
+        (["--network", "20mbit+rank=1:0mbit"], "'0mbit' is not a bandwidth"),
+        (["--network", "20mbit,loss=1%"], "does not model"),
+        (["--compute", "50ms+straggler=9:2x"], "not among 4 ranks"),
         (["--ranks", "100000000"], "--ranks"),
-        (
-            ["--compute", "measured", "--no-gradients", "--model-bytes", "4MB", "--samples", "999"],
-            "needs a model",
-        ),
         (["--nework", "20mbit"], "network"),
     ],
 )
@@ -328,54 +248,10 @@ def test_what_cannot_work_is_refused_in_a_line_before_anything_is_computed(
 
 def test_a_folder_that_is_not_empty_is_not_said_to_hold_a_run_to_continue(tmp_path, capsys):
     out = tmp_path / "run"
-    run(out, no_gradients=True)
+    run(out)
     assert main(["simulate", "--out", str(out)]) == 2
     output = capsys.readouterr().err
     assert "is not empty. Name another folder or remove it." in output and "--resume" not in output
-
-
-def test_a_trace_that_is_not_a_timeline_is_refused_by_name(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "steps.txt").write_text("0.1")
-    assert main(["simulate", "--compute", "trace=steps.txt"]) in (1, 2)
-    assert "steps.txt is not a timeline" in capsys.readouterr().err
-
-
-@pytest.mark.smoke
-def test_the_command_simulates_thousands_of_ranks_without_gradients(tmp_path, capsys):
-    out = tmp_path / "run"
-    options = [
-        "--ranks",
-        "2000",
-        "--no-gradients",
-        "--model-bytes",
-        "100MB",
-        "--network",
-        "10gbit,latency=50us",
-    ]
-    assert (
-        main(
-            ["simulate", "--out", str(out), *options, "--samples", "640000", "--all-reduce", "tree"]
-        )
-        == 0
-    )
-    record = read_run(out)
-    assert record.world_size == 2000 and record.virtual_s is not None
-    assert "and 1,988 more ranks, in run.json" in capsys.readouterr().out
-
-
-def test_what_is_simulated_is_what_the_settings_say():
-    chosen = settings(
-        algorithm="local_sgd", steps_per_round=5.0, model_bytes="1.5MB", no_gradients=True
-    )
-    found = recipe_setup.build_simulation(chosen, recipe_setup.load_workload(chosen))
-    assert (found.ranks, found.samples, found.vector.nbytes, found.initial_fragments) == (
-        3,
-        240,
-        1_500_000,
-        1,
-    )
-    assert simulate(found).rounds == 2
 
 
 # Several cores

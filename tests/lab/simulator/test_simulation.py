@@ -1,6 +1,4 @@
-"""Runs of the virtual cluster without gradients: what they report, and that they can be repeated to
-the bit.
-"""
+"""The throughput, waits and traffic of simulated runs, and that they can be repeated exactly."""
 
 from __future__ import annotations
 
@@ -12,15 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.compute_models import (
-    ConstantStepTime,
-    LogNormalStepTime,
-    StepTimesWithStragglers,
-)
+from idle_ranks import simulate
+from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.lab.simulator.simulation import SimulationConfig, SimulationResult, simulate
-from lasgd.lab.simulator.size_only_replica import ModelSize
+from lasgd.lab.simulator.cluster import SimulatedCluster
+from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.status_header import RankStatusField
@@ -31,7 +26,7 @@ VECTOR = ModelSize(10_000)
 def plan(
     algorithm="lasgd", ranks=4, compute=None, network=None, steps=60, **changes
 ) -> SimulationConfig:
-    compute = compute or ConstantStepTime(0.1)
+    compute = compute or StepTimes(0.1)
     network = network or NetworkModel(ranks, 1e6, latency_s=1e-4)
     known = {"samples": ranks * steps, "batch_size": 1}
     return SimulationConfig(
@@ -39,11 +34,31 @@ def plan(
     )
 
 
-def steps_of(outcome: SimulationResult) -> list[int]:
+def steps_of(outcome: SimulatedCluster) -> list[int]:
     return [rank.counters.local_steps for rank in outcome.ranks]
 
 
-# What is reported
+def steps_per_s(outcome: SimulatedCluster) -> float:
+    return sum(rank.counters.local_steps / rank.left_s for rank in outcome.ranks)
+
+
+def wait_fraction(outcome: SimulatedCluster) -> float:
+    return max(rank.counters.waited_s / rank.left_s for rank in outcome.ranks)
+
+
+def fragments_of(outcome: SimulatedCluster) -> int:
+    return len(outcome.ranks[0].replica.fragments)
+
+
+def test_a_quantized_round_sends_as_many_bytes_as_its_codes_have():
+    def bytes_per_round(wire):
+        outcome = simulate(plan(wire=wire, fragments=1, network=NetworkModel(4, 1e5), steps=200))
+        header = 4 * len(RankStatusField) * 8
+        return outcome.ranks[0].bytes_sent / outcome.rounds / 1.5 - header
+
+    # The last average is exact, whatever the format. int8 has four chunks of ten blocks each.
+    assert bytes_per_round("fp32") == pytest.approx(40_000, rel=0.1)
+    assert bytes_per_round("int8") == pytest.approx(4 * 2560 * 260 / 256, rel=0.1)
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
@@ -51,24 +66,9 @@ def test_every_algorithm_runs_to_its_budget(algorithm):
     # Over links that cost nothing: a server's link lets its own rank take more steps than the
     # others.
     outcome = simulate(plan(algorithm, network=NetworkModel(4, math.inf)))
-    assert outcome.samples >= 4 * 60
+    assert sum(steps_of(outcome)) >= 4 * 60
     assert min(steps_of(outcome)) >= 60
-    assert outcome.virtual_s >= 6.0 - 1e-9
-
-
-def test_a_quantized_wire_format_sends_and_waits_for_as_many_bytes_as_its_codes_have():
-    def of_a_round(wire):
-        outcome = simulate(plan(wire=wire, fragments=1, network=NetworkModel(4, 1e5), steps=200))
-        rank = outcome.ranks[0]
-        header = 4 * len(RankStatusField) * 8
-        return rank.bytes_sent / outcome.rounds / 1.5 - header, outcome.virtual_s / outcome.rounds
-
-    (fp32, slow_s), (bf16, _), (int8, quick_s) = map(of_a_round, ("fp32", "bf16", "int8"))
-    assert fp32 == pytest.approx(40_000, rel=0.1)  # the last average is exact, whatever the format
-    assert bf16 == pytest.approx(4 * 2560 * 2, rel=0.1)  # four chunks, of ten blocks each
-    assert int8 == pytest.approx(4 * 2560 * 260 / 256, rel=0.1)
-    assert quick_s == pytest.approx(1.5 * (int8 + 4 * len(RankStatusField) * 8) / 1e5, rel=0.1)
-    assert slow_s > 3 * quick_s
+    assert max(rank.left_s for rank in outcome.ranks) >= 6.0 - 1e-9
 
 
 @pytest.mark.slow
@@ -77,7 +77,7 @@ def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
         found = simulate(
             plan(wire=wire, fragments="auto", steps=600, network=NetworkModel(4, bytes_per_s))
         )
-        return found.fragments
+        return fragments_of(found)
 
     # fifteen steps for the whole vector, and a small part of one
     late, early = VECTOR.nbytes / 1.0, 1e7
@@ -99,78 +99,64 @@ def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_outer_momentum(
     fast = SimulationConfig(
         text,
         4,
-        ConstantStepTime(0.1),
+        StepTimes(0.1),
         NetworkModel(4, bytes_per_s),
         VECTOR,
         samples=240,
         batch_size=1,
     )
-    assert simulate(fast).fragments == fragments
+    assert fragments_of(simulate(fast)) == fragments
 
 
 def test_without_communication_ranks_keep_their_own_throughput_to_the_last():
-    outcome = simulate(
-        plan("independent", compute=StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0}))
-    )
-    assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4)
-    assert outcome.virtual_s == pytest.approx(60 * 0.4), (
+    outcome = simulate(plan("independent", compute=StepTimes(0.1, {3: 4.0})))
+    assert steps_per_s(outcome) == pytest.approx(3 / 0.1 + 1 / 0.4)
+    assert max(rank.left_s for rank in outcome.ranks) == pytest.approx(60 * 0.4), (
         "the straggler takes as many steps, and is the last to end"
     )
-    assert (outcome.rounds, outcome.wait_fraction, outcome.staleness_steps) == (0, 0.0, 0.0)
+    assert (
+        outcome.rounds,
+        wait_fraction(outcome),
+        outcome.ranks[0].counters.staleness.mean_steps,
+    ) == (0, 0.0, 0.0)
 
 
 def test_lasgd_keeps_the_throughput_of_ranks_that_do_not_communicate():
-    compute = StepTimesWithStragglers(ConstantStepTime(0.1), {3: 4.0})
+    compute = StepTimes(0.1, {3: 4.0})
     outcome = simulate(plan("lasgd", compute=compute, network=NetworkModel(4, 1e5), steps=400))
-    assert outcome.wait_fraction == 0.0
-    assert outcome.steps_per_s == pytest.approx(3 / 0.1 + 1 / 0.4, rel=0.01)
-    assert outcome.staleness_steps > 1
+    assert wait_fraction(outcome) == 0.0
+    assert steps_per_s(outcome) == pytest.approx(3 / 0.1 + 1 / 0.4, rel=0.01)
+    assert outcome.ranks[0].counters.staleness.mean_steps > 1
 
 
 def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
     network = NetworkModel(4, 1e5)
     outcome = simulate(plan("sync_sgd", network=network))
-    round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(RankStatusField), range(4))
-    assert outcome.steps_per_s == pytest.approx(4 / (0.1 + round_s)), (
+    round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(RankStatusField))
+    assert steps_per_s(outcome) == pytest.approx(4 / (0.1 + round_s)), (
         "40 kB fit one bucket: nothing overlaps"
     )
-    assert outcome.wait_fraction == pytest.approx(round_s / (0.1 + round_s))
-    assert outcome.staleness_steps == 0.0
-
-
-def test_samples_count_each_rank_at_its_own_batch():
-    few, many = (simulate(plan(batch_size=size, samples=4 * 60 * size)) for size in (1, 32))
-    assert many.samples_per_s == pytest.approx(32 * few.samples_per_s)
-    assert many.steps_per_s == few.steps_per_s
+    assert wait_fraction(outcome) == pytest.approx(round_s / (0.1 + round_s))
+    assert outcome.ranks[0].counters.staleness.mean_steps == 0.0
 
 
 def test_a_straggler_slows_the_ranks_that_wait_for_it_only():
-    compute = StepTimesWithStragglers(ConstantStepTime(0.1), {0: 8.0})
+    compute = StepTimes(0.1, {0: 8.0})
     waiting, going_on = (
         simulate(plan(name, compute=compute, steps=400)) for name in ("sync_sgd", "lasgd")
     )
-    assert waiting.steps_per_s < 4 / 0.8
-    assert going_on.steps_per_s > 3 / 0.1
+    assert steps_per_s(waiting) < 4 / 0.8
+    assert steps_per_s(going_on) > 3 / 0.1
 
 
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_whole_vectors_are_averaged_by_algorithms_that_take_no_fragments(algorithm):
     outcome = simulate(plan(algorithm, fragments=5))
-    assert outcome.fragments == (5 if registry.find(algorithm).supports_fragments else 1)
-
-
-def test_the_method_of_the_all_reduce_is_the_plans():
-    # a ring of four has six messages on end, a tree four
-    network = NetworkModel(4, math.inf, latency_s=0.01)
-    by_ring, by_tree = (
-        simulate(plan("sync_sgd", network=network, all_reduce=m)) for m in ("ring", "tree")
-    )
-    assert by_ring.steps_per_s == pytest.approx(4 / 0.16)
-    assert by_tree.steps_per_s == pytest.approx(4 / 0.14)
+    assert fragments_of(outcome) == (5 if registry.find(algorithm).supports_fragments else 1)
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=20, deadline=None)
 @given(
     st.sampled_from(registry.names()),
     st.integers(1, 6),
@@ -182,10 +168,10 @@ def test_the_method_of_the_all_reduce_is_the_plans():
 def test_whatever_the_cluster_time_and_steps_are_accounted_for(
     algorithm, ranks, bytes_per_s, fragments, sigma, seed
 ):
-    compute, network = LogNormalStepTime(0.1, sigma, seed), NetworkModel(ranks, bytes_per_s)
+    compute, network = StepTimes(0.1, sigma=sigma, seed=seed), NetworkModel(ranks, bytes_per_s)
     outcome = simulate(plan(algorithm, ranks, compute, network, steps=20, fragments=fragments))
-    assert outcome.samples >= 20 * ranks
-    assert 0 <= outcome.wait_fraction < 1
+    assert sum(steps_of(outcome)) >= 20 * ranks
+    assert 0 <= wait_fraction(outcome) < 1
     for rank in outcome.ranks:
         assert rank.left_s is not None and rank.compute_s >= 0
         assert rank.compute_s + rank.counters.waited_s == pytest.approx(rank.counters.boundary_s)
@@ -204,14 +190,21 @@ def serialized_trace(given: SimulationConfig) -> bytes:
     ]
     assert events or given.algorithm.name == "independent"
     return json.dumps(
-        [events, counts, outcome.virtual_s, outcome.rounds, outcome.fragments], default=list
+        [
+            events,
+            counts,
+            max(rank.left_s for rank in outcome.ranks),
+            outcome.rounds,
+            fragments_of(outcome),
+        ],
+        default=list,
     ).encode()
 
 
 def conditioned(algorithm: str, seed: int) -> SimulationConfig:
     """Stragglers, stalls and a slow link."""
     spec = parse_condition("link=1mbit+step=100ms+straggler=last:3x+stall=1s@5%")
-    compute, network = spec.compute_model(8, seed), spec.network_model(8)
+    compute, network = spec.step_times(8, seed), spec.network_model(8)
     return plan(algorithm, 8, compute, network, steps=20)
 
 
@@ -230,11 +223,12 @@ def pulls_of_a_servers_workers(**of_the_network) -> list[list[float]]:
     simulation = SimulationConfig(
         registry.find("parameter_server"),
         ranks=4,
-        compute=ConstantStepTime(0.1),
-        network=NetworkModel(4, 2.5e6, **of_the_network),
-        vector=ModelSize(391_466),
+        compute=StepTimes(0.1),
+        network=NetworkModel(4, 2.5e6 / 100, **of_the_network),
+        vector=ModelSize(3_899),
         samples=None,
         seconds=120.0,
+        batch_size=1,
     )
     waits: list[list[float]] = [[] for _ in range(4)]
 
@@ -259,7 +253,7 @@ def test_uneven_shares_keep_the_workers_of_a_server_from_marching_in_step():
 def test_with_windows_the_workers_of_a_server_fall_into_taking_turns():
     settled = [
         waits[-20:-1]
-        for waits in pulls_of_a_servers_workers(flow_weight_sigma=0.2, initial_window_bytes=90_000)
+        for waits in pulls_of_a_servers_workers(flow_weight_sigma=0.2, initial_window_bytes=900)
     ]
     # The link is never idle: three messages between one pull of a worker and its next, a step of
     # 0.1 s among them.

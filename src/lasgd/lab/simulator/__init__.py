@@ -2,14 +2,13 @@
 
 Read the modules in this order:
 
-    simulation          the Python API: configuration, construction and results
+    simulation          the Python API: configuration and construction
     virtual_clock       the event queue
     rank_state          the state of each rank and of its coroutines
     cluster             runs the coroutines and answers their requests
     all_reduce          the values that an all-reduce returns
-    recipe_setup        converts the options of `lasgd simulate` into a simulation
     recipe_run          trains the image recipe in virtual time and writes a run folder
 
 `point_to_point` and `bandwidth_sharing` model messages between pairs of ranks, and `ddp_buckets`
-models DDP. `size_only_replica` replaces the model in simulations without gradients.
+models DDP.
 """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -31,20 +30,14 @@ class InMemoryAllReduce:
     def __init__(self, ranks: Sequence[SimulatedRank], run_state: SharedRunState):
         self._run_state = run_state
         self._members = run_state.members
-        # Each rank's compression state. It is empty without compression or without gradients.
+        # Each rank's compression state. It is empty without compression.
         self._by_rank: list[CompressedAllReduce] = []
-        if run_state.round_format.may_compress and ranks[0].work is not None:
+        if run_state.round_format.may_compress:
             initial = ranks[0].replica.parameters()  # all ranks start with rank 0's values
             self._by_rank = [
                 CompressedAllReduce(rank, self._members, initial.clone())
                 for rank in range(len(ranks))
             ]
-
-    def set_members(self, members: Sequence[int]) -> None:
-        """Sets the ranks that participate in subsequent all-reduces."""
-        self._members = members
-        for all_reduce in self._by_rank:
-            all_reduce.set_members(members)
 
     def wire_bytes(self, request: AllReduceMean) -> int:
         """Returns the size of the request's tensor on the network, after any compression."""
@@ -65,9 +58,7 @@ class InMemoryAllReduce:
         """
         first = requests[0]
         contributions = [request.sent for request in requests]
-        values: Any = first.sent.values
-        if not isinstance(values, Tensor):  # a simulation without gradients
-            return AllReduceResult(values, header)
+        values = first.sent.values
         if not any(sent.weight for sent in contributions):
             return AllReduceResult(None, header)
         if not values.numel():

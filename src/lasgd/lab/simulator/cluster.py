@@ -23,20 +23,17 @@ the run are skipped and take no time.
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from struct import Struct
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
-from lasgd.lab.simulator.point_to_point import P2PRequestHandler, limit_to_round_time
+from lasgd.lab.simulator.point_to_point import P2PRequestHandler
 from lasgd.lab.simulator.rank_state import (
     PENDING,
     PerRankRunState,
@@ -46,7 +43,7 @@ from lasgd.lab.simulator.rank_state import (
 )
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.library.algorithms.registry import Algorithm, CoroutineFactory
-from lasgd.library.common.errors import ConfigurationError, InternalError, format_ranks
+from lasgd.library.common.errors import InternalError, format_ranks
 from lasgd.library.communication.transport.cost import ring_bytes_sent
 from lasgd.library.core import algorithm_requests as requests
 from lasgd.library.core.algorithm_requests import (
@@ -64,19 +61,14 @@ from lasgd.library.core.replica_distance import mean_replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField, header_row
 
-_HEADER_ROW = Struct(f"{len(RankStatusField)}d")
-_MAX_RANKS_IN_ERROR = 8
-
 
 @dataclass(frozen=True)
 class CommunicationModel:
     """Everything that determines how long the all-reduces and messages of a simulation take."""
 
-    all_reduce_s: Callable[[int, float], float]
-    """Maps (bytes, fraction of all parameters) to the duration of an all-reduce after the last rank
-    has joined."""
-    vector_bytes: int
-    """The size of all averaged parameters."""
+    all_reduce_s: Callable[[int, int], float]
+    """Maps the bytes of the tensor and of the header to the duration of an all-reduce, from the
+    moment at which the last rank has joined."""
     network: NetworkModel | None = None
     """The network for point-to-point messages. Required if the algorithm sends any."""
     buckets: DDPOverlapModel = NO_OVERLAP
@@ -96,7 +88,6 @@ class SimulatedCluster:
         run_states: Sequence[SharedRunState],
         communication: CommunicationModel,
         record: TimelineCallback | None = None,
-        recorded_ranks: int | None = None,
         means: MeanCollector | None = None,
     ):
         """Creates a cluster whose virtual time starts at 0.
@@ -104,27 +95,21 @@ class SimulatedCluster:
         `run_states` tracks progress and schedule. It has one element for all ranks, or one per rank
         if they never communicate.
 
-        `record` receives the timeline of the first `recorded_ranks` ranks (by default, all).
-        `means` receives the mean of the replicas for evaluation. Raises ConfigurationError if there
-        are no ranks.
+        `record` receives the timeline, and `means` the mean of the replicas for evaluation.
         """
-        if not ranks:
-            raise ConfigurationError("a cluster needs at least one rank")
         self.clock = EventClock()
         self.ranks = ranks
         self.rounds = 0
         self.ended_s: float | None = None
-        """The virtual time at which training ended or was stopped. For independent ranks, when the
-        first one ended."""
+        """The virtual time at which training ended. For independent ranks, when the first one
+        ended."""
         self.average_s = 0.0
         """The virtual time from the end of training until the final average was complete."""
-        self.was_stopped = False
         self._algorithm = algorithm
         self._run_states = run_states
         self._communication = communication
         self._record = record
         self._means = means
-        self._recorded_ranks = len(ranks) if recorded_ranks is None else recorded_ranks
         # Coroutines by rank. A list is empty if the algorithm has no such coroutine.
         self._compute: list[RankCoroutine] = []
         self._communicate: list[RankCoroutine] = []
@@ -133,47 +118,22 @@ class SimulatedCluster:
         self._all_reduce = InMemoryAllReduce(ranks, run_states[0])
         # The coroutines that have joined the next all-reduce, by rank.
         self._joined: dict[int, RankCoroutine] = {}
-        self._in_flight: ScheduledCall | None = None  # the completion of the running all-reduce
         self._all_reduce_bytes_sent = 0  # per rank
         self._first_bucket_s = 0.0  # when the slowest rank had filled its first gradient bucket
-        self._set_members(run_states[0].members)
+        self._header = torch.zeros(len(ranks), len(RankStatusField), dtype=torch.float64)
 
     @property
     def now_s(self) -> float:
         """The virtual time in seconds since the start of the simulation."""
         return self.clock.now_s
 
-    @property
-    def present(self) -> Sequence[SimulatedRank]:
-        """The simulated ranks that are currently members of the run."""
-        return [self.ranks[rank] for rank in self._members]
-
     def run(self) -> None:
-        """Simulates until all ranks have finished or `stop` is called.
-
-        Raises InternalError on a deadlock.
-        """
-        was_collecting = gc.isenabled()
-        if all(rank.work is None for rank in self.ranks):
-            # Without gradients there is no garbage to find, and the collector would traverse
-            # every coroutine repeatedly.
-            gc.disable()
-        try:
-            self._start()
-            self.clock.run()
-        finally:
-            if was_collecting:
-                gc.enable()
-        if self.clock.is_stopped:
-            self.was_stopped = True
-            self.ended_s = self.clock.now_s
-            for coroutine in self._compute:
-                self._stop_training(coroutine)
-        else:
-            self._check_deadlock()
-            for rank in self.ranks:
-                rank.replica.apply_final_average()
+        """Simulates until all ranks have finished. Raises InternalError on a deadlock."""
+        self._start()
+        self.clock.run()
+        self._check_deadlock()
         for rank in self.ranks:
+            rank.replica.apply_final_average()
             rank.bytes_sent += self._all_reduce_bytes_sent
         # These refer to the cluster, and the cycle would keep all replicas alive until the next
         # garbage collection.
@@ -182,43 +142,22 @@ class SimulatedCluster:
         self._exchange = []
         self._p2p = None
 
-    def stop(self) -> None:
-        """Ends the simulation immediately, without a final average.
-
-        Unlike a real run, it does not wait for the next round, which may be hours of computation
-        away. It is safe to call from a signal handler.
-        """
-        self.clock.stop()
-
-    def _set_members(self, members: Sequence[int]) -> None:
-        self._members = members
-        if members:
-            self._all_reduce.set_members(members)
-            self._header = torch.zeros(len(members), len(RankStatusField), dtype=torch.float64)
-            # A view of the header's memory, into which `_join` packs rows without calling torch.
-            self._header_bytes: Any = self._header.numpy().data.cast("B")
-
     def _start(self) -> None:
         for rank in self.ranks:
             rank.counters.start_clock(0.0)
-        self._compute = self._create_coroutines(self._algorithm.compute, self._finish_gradient)
-        self._communicate = self._create_coroutines(self._algorithm.communicate, self._resume)
-        self._exchange = self._create_coroutines(self._algorithm.exchange, self._resume)
+        self._compute = self._create_coroutines(self._algorithm.compute)
+        self._communicate = self._create_coroutines(self._algorithm.communicate)
+        self._exchange = self._create_coroutines(self._algorithm.exchange)
         if self._algorithm.uses_p2p:
-            assert self._communication.network is not None, "messages need a network"
-            network = limit_to_round_time(
-                self._communication.network, self._communication.vector_bytes
-            )
+            network = self._communication.network
+            assert network is not None, "messages need a network"
             self._p2p = P2PRequestHandler(
                 self.clock, network, (self._compute, self._exchange), self._resume
             )
-        for coroutines in (self._compute, self._communicate, self._exchange):
-            for coroutine in coroutines[: len(self._members)]:  # the remaining ranks join later
-                self._resume(coroutine)
+        for coroutine in (*self._compute, *self._communicate, *self._exchange):
+            self._resume(coroutine)
 
-    def _create_coroutines(
-        self, factory: CoroutineFactory | None, callback: Callable
-    ) -> list[RankCoroutine]:
+    def _create_coroutines(self, factory: CoroutineFactory | None) -> list[RankCoroutine]:
         if factory is None:
             return []
         coroutines = []
@@ -228,13 +167,11 @@ class SimulatedCluster:
                 # Without a communicator, ranks may read a round's result at different times.
                 run_state = PerRankRunState(run_state)
             record = None
-            if self._record is not None and index < self._recorded_ranks:
+            if self._record is not None:
                 record = partial(self._record, index)
             coroutine = RankCoroutine(
-                callback=callback,
                 send=factory(rank.replica, run_state).send,
                 index=index,
-                row=index,
                 rank=rank,
                 run_state=run_state,
                 is_compute=factory is self._algorithm.compute,
@@ -248,28 +185,24 @@ class SimulatedCluster:
 
     def _resume(self, coroutine: RankCoroutine, answer: Answer = None) -> None:
         """Runs a coroutine and answers its requests, until it returns or has to wait."""
-        # This is the innermost loop of a simulation, so the two requests of a local step are
-        # answered here. All others go through `_handle`.
-        send = coroutine.send
         rank = coroutine.rank
         clock = self.clock
         try:
             while answer is not PENDING:
-                request = send(answer)
+                request = coroutine.send(answer)
                 answer = None
                 if type(request) is StepOptimizer:
                     if rank.left_s is None:  # otherwise the step was skipped
-                        if rank.work is not None:
-                            rank.work.update(coroutine.run_state.progress)
+                        rank.work.update(coroutine.run_state.progress)
                         coroutine.timer.step_done(clock.now_s)
                 elif type(request) is not ComputeGradient:
                     answer = self._handle(coroutine, request)
                 elif coroutine.run_state.end is None:
-                    if rank.work is not None:
-                        rank.work.begin()
+                    rank.work.begin()
                     duration_s = next(rank.durations)
                     coroutine.duration_s = duration_s
-                    clock.at(clock.now_s + duration_s, coroutine)
+                    gradient = ScheduledCall(self._finish_gradient, coroutine)
+                    clock.at(clock.now_s + duration_s, gradient)
                     return
                 elif self._algorithm.uses_p2p:
                     # The run has ended. The step is skipped, but the coroutine continues, because
@@ -283,14 +216,11 @@ class SimulatedCluster:
 
     def _finish_gradient(self, coroutine: RankCoroutine) -> None:
         """Completes a gradient whose step time has passed, and resumes the `compute` coroutine."""
-        work = coroutine.rank.work
-        if work is not None:
-            work.gradient()
+        coroutine.rank.work.gradient()
         coroutine.timer.gradient_done()
-        if coroutine.gradient_waiters:
-            for event, delay_s in coroutine.gradient_waiters:
-                self.clock.at(self.clock.now_s + delay_s, event)
-            coroutine.gradient_waiters = ()
+        for event, delay_s in coroutine.gradient_waiters:
+            self.clock.at(self.clock.now_s + delay_s, event)
+        coroutine.gradient_waiters = ()
         self._resume(coroutine)
 
     def _handle(self, coroutine: RankCoroutine, request: object) -> Answer:
@@ -368,14 +298,15 @@ class SimulatedCluster:
     # Rounds
 
     def _schedule_round(self, coroutine: RankCoroutine, request: WaitNextRound) -> None:
+        resume = ScheduledCall(self._resume, coroutine)
         if coroutine.arrived_s is not None:
             due_s = coroutine.arrived_s + request.not_before_s
-            self.clock.at(max(due_s, self.clock.now_s), coroutine)
+            self.clock.at(max(due_s, self.clock.now_s), resume)
         elif coroutine.rank.counters.local_steps or coroutine.rank.left_s is not None:
-            self.clock.at(self.clock.now_s + request.not_before_s, coroutine)
+            self.clock.at(self.clock.now_s + request.not_before_s, resume)
         else:
             # The first round waits for the rank's first gradient.
-            self._compute[coroutine.index].gradient_waiters += ((coroutine, request.not_before_s),)
+            self._compute[coroutine.index].gradient_waiters += ((resume, request.not_before_s),)
 
     def _join(self, coroutine: RankCoroutine, request: AllReduceMean) -> Answer:
         """Adds a rank to the next all-reduce, which starts once all members have joined."""
@@ -389,7 +320,7 @@ class SimulatedCluster:
             coroutine.round_s,
             coroutine.round_fragments,
         )
-        _HEADER_ROW.pack_into(self._header_bytes, coroutine.row * _HEADER_ROW.size, *row)
+        self._header.numpy()[coroutine.index] = row
         coroutine.request = request
         coroutine.joined_s = now_s
         if sent.purpose is RoundPurpose.ORDINARY:
@@ -404,13 +335,13 @@ class SimulatedCluster:
             overlap_s = self._communication.buckets.overlap_s(sent.values.nbytes, compute_s)
             self._first_bucket_s = max(self._first_bucket_s, now_s - overlap_s)
         self._joined[coroutine.index] = coroutine
-        if len(self._joined) == len(self._members):
+        if len(self._joined) == len(self.ranks):
             self._start_all_reduce()
         return PENDING
 
     def _start_all_reduce(self) -> None:
         """Schedules the end of the all-reduce that all members have joined."""
-        joined: list[Any] = [self._joined[rank] for rank in self._members]
+        joined: list[Any] = [self._joined[rank] for rank in sorted(self._joined)]
         self._joined = {}
         sizes = {coroutine.request.sent.values.nbytes for coroutine in joined}
         if len(sizes) > 1:
@@ -422,25 +353,20 @@ class SimulatedCluster:
         n_bytes = self._all_reduce.wire_bytes(request)
         if request.exact:
             self._check_end(joined[0].run_state)
-        end_s = now_s + self._all_reduce_s(n_bytes)
+        all_reduce_s = self._communication.all_reduce_s
+        end_s = now_s + all_reduce_s(n_bytes, self._header.nbytes)
         if request.sent.is_gradient:
             # DDP begins during the backward pass. It finishes with the last bucket or with the
             # whole vector, whichever is later (see ddp_buckets.py).
             last_bucket_bytes = self._communication.buckets.last_bytes(n_bytes)
-            last_bucket_end_s = now_s + self._all_reduce_s(last_bucket_bytes)
+            last_bucket_end_s = now_s + all_reduce_s(last_bucket_bytes, self._header.nbytes)
             whole_vector_end_s = self._first_bucket_s + end_s - now_s
             end_s = min(end_s, max(last_bucket_end_s, whole_vector_end_s))
             self._first_bucket_s = 0.0
-        self._in_flight = ScheduledCall(self._finish_all_reduce, joined)
-        self.clock.at(end_s, self._in_flight)
-
-    def _all_reduce_s(self, n_bytes: int) -> float:
-        fraction = n_bytes / self._communication.vector_bytes
-        return self._communication.all_reduce_s(n_bytes + self._header.nbytes, fraction)
+        self.clock.at(end_s, ScheduledCall(self._finish_all_reduce, joined))
 
     def _finish_all_reduce(self, joined: Sequence[RankCoroutine]) -> None:
         """Computes the result of the all-reduce that ends now, and delivers it to the ranks."""
-        self._in_flight = None
         self.rounds += 1
         all_requests: list[Any] = [coroutine.request for coroutine in joined]
         request = all_requests[0]
@@ -454,7 +380,7 @@ class SimulatedCluster:
         collector = None
         if not request.exact and request.sent.purpose is RoundPurpose.ORDINARY:
             collector = self._means
-        has_values = isinstance(mean.values, Tensor) and mean.values.numel() > 0
+        has_values = mean.values is not None and mean.values.numel() > 0
         if collector is not None and has_values and not blocks_training:
             # No replica ever equals a background mean, so it is taken from the round itself.
             assert mean.values is not None
@@ -504,11 +430,9 @@ class SimulatedCluster:
         """Raises an InternalError if any rank is still waiting after the last event."""
         waits = []
         if self._joined:
-            missing = _abbreviate([rank for rank in self._members if rank not in self._joined])
-            waits.append(
-                f"{_abbreviate(sorted(self._joined))} in round {self.rounds + 1} wait for "
-                f"{missing}."
-            )
+            joined = format_ranks(sorted(self._joined))
+            missing = format_ranks(sorted(set(range(len(self.ranks))) - set(self._joined)))
+            waits.append(f"{joined} in round {self.rounds + 1} wait for {missing}.")
         for coroutine in (*self._compute, *self._exchange):
             if coroutine.gradient_waiters:
                 waits.append(f"rank {coroutine.index} waits for its first gradient.")
@@ -517,15 +441,4 @@ class SimulatedCluster:
                 source = "any rank" if receive.peer is None else f"rank {receive.peer}"
                 waits.append(f"rank {coroutine.index} waits for a message from {source}.")
         if waits:
-            raise InternalError(
-                f"deadlock at virtual time {self.now_s:g} s: "
-                f"{' '.join(waits[:_MAX_RANKS_IN_ERROR])}"
-            )
-
-
-def _abbreviate(ranks: Sequence[int]) -> str:
-    text = format_ranks(ranks[:_MAX_RANKS_IN_ERROR])
-    omitted = len(ranks) - _MAX_RANKS_IN_ERROR
-    if omitted > 0:
-        text += f" and {omitted} more"
-    return text
+            raise InternalError(f"deadlock at virtual time {self.now_s:g} s: {' '.join(waits)}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import random
 from collections import deque
@@ -206,15 +205,3 @@ class P2PRequestHandler:
         ):
             receiver.record("exchange", receiver.wait_start_s, self._clock.now_s)
         self._resume(receiver, message)
-
-
-def limit_to_round_time(network: NetworkModel, vector_bytes: int) -> NetworkModel:
-    """Caps the links so that a ring all-reduce of `vector_bytes` takes the network's `round_s`."""
-    n = network.world_size
-    if not network.round_s or n == 1:
-        return network
-    # In a ring all-reduce, each rank sends 2 (n - 1) / n times the vector.
-    limit = 2 * (n - 1) / n * vector_bytes / network.round_s
-    up = [min(network.capacity(("up", rank)), limit) for rank in range(n)]
-    down = [min(network.capacity(("down", rank)), limit) for rank in range(n)]
-    return dataclasses.replace(network, up_bytes_per_s=up, down_bytes_per_s=down)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from lasgd.lab.simulator.virtual_clock import ScheduledCall, ScheduledEvent
+from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
@@ -19,6 +19,7 @@ from lasgd.library.core.algorithm_requests import (
     Request,
 )
 from lasgd.library.core.rank_counters import IntervalCallback, RankCounters, StepTimer
+from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import PARTS, SharedRunState
 
 TimelineCallback = Callable[[int, str, float, float], None]
@@ -56,11 +57,10 @@ class SimulatedTrainer(Protocol):
 class SimulatedRank:
     """One simulated rank: its replica, its step times, and the totals of its run."""
 
-    replica: Any
-    """A `Replica`, or a `SizeOnlyReplica` in a simulation without gradients."""
+    replica: Replica
     durations: Iterator[float]
     """The durations of the rank's local steps in seconds."""
-    work: SimulatedTrainer | None = None
+    work: SimulatedTrainer
     stall_s: Callable[[int], float] = lambda local_step: 0.0
     """Returns how much of a local step's duration is a stall that precedes the computation."""
     bytes_sent: int = 0
@@ -76,15 +76,10 @@ class SimulatedRank:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class RankCoroutine:
-    """A rank's `compute`, `communicate` or `exchange` coroutine, and what it waits for.
+    """A rank's `compute`, `communicate` or `exchange` coroutine, and what it waits for."""
 
-    The object is scheduled on the clock directly, so that a local step does not allocate an event.
-    """
-
-    callback: Callable[[Any], None]
     send: Callable[[Answer], Request]
     index: int  # the rank's number
-    row: int  # the rank's row in the header
     rank: SimulatedRank
     run_state: SharedRunState
     is_compute: bool
@@ -93,7 +88,7 @@ class RankCoroutine:
     has_ended: bool = False
     duration_s: float = 0.0  # of the current or latest local step
     # The events that wait for the rank's first gradient, each with its delay after that gradient.
-    gradient_waiters: tuple[tuple[ScheduledEvent, float], ...] = ()
+    gradient_waiters: tuple[tuple[ScheduledCall, float], ...] = ()
     wait_start_s: float | None = None
     # All-reduces
     request: AllReduceMean | None = None

@@ -3,58 +3,50 @@
 from __future__ import annotations
 
 import copy
-import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
-from lasgd.lab.simulator.recipe_setup import (
-    build_simulation,
-    check_memory,
-    lacks_step_time,
-    load_workload,
-)
-from lasgd.lab.simulator.simulation import (
-    SimulationResult,
-    build_cluster,
-    collect_result,
-    make_timing_replicas,
-)
+from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig, build_cluster
+from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common import devices
-from lasgd.library.common.errors import DivergenceError, LasgdError
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import graceful_stop
+from lasgd.library.common.errors import ConfigurationError, DivergenceError, LasgdError
+from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_distance import consensus_distance
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
-from lasgd.library.run_folder.records import write_json_atomically, write_unfinished
+from lasgd.library.run_folder.records import write_json_atomically
 from lasgd.library.run_folder.timeline import Timeline
 from lasgd.library.system.cpu_cores import usable_cores
-from lasgd.library.system.signals import STOP_SIGNALS
+from lasgd.library.system.host_memory import available_bytes
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.display.live import ProgressDisplay, print_summary
-from lasgd.recipe.display.progress_view import ProgressState
 from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from lasgd.recipe.evaluation import ResultWriter, recorded_settings
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import make_optimizer, rank_seed
+from lasgd.recipe.setup import (
+    budget,
+    make_algorithm,
+    make_model,
+    make_optimizer,
+    open_dataset,
+    rank_seed,
+)
 
-DISPLAY_INTERVAL_S = 0.25
-GRADIENT_TIMEOUT_S = 3600.0
-MAX_TIMELINE_RANKS = 64
 MAX_TIMELINE_INTERVALS = 1_000_000  # of all ranks together
+COPIES_PER_RANK = 7
+"""Parameters, gradients, momentum, residual, snapshot, rounding errors and the latest mean."""
 
 
 class SimulatedRecipeTrainer:
@@ -76,8 +68,6 @@ class SimulatedRecipeTrainer:
         """
         self.model = model
         self.optimizer = make_optimizer(settings, model)
-        self.loss: Tensor | None = None
-        """The loss of the latest batch."""
         self._rank = rank
         self._settings = settings
         self._batches = batches
@@ -97,11 +87,11 @@ class SimulatedRecipeTrainer:
     def gradient(self) -> None:
         """Computes the gradient on the rank's next batch, or waits for the pool to finish it."""
         if self._pending_loss is not None:
-            self.loss = self._pending_loss.result(GRADIENT_TIMEOUT_S)
+            self._pending_loss.result()
             return
         # All ranks share this process's global generator, so each swaps in its own state.
         torch.set_rng_state(self._rng_state)
-        self.loss = self._compute(self._batch)
+        self._compute(self._batch)
         self._rng_state = torch.get_rng_state()
 
     def update(self, progress: float) -> None:
@@ -131,274 +121,179 @@ def may_compute_ahead(model: nn.Module, data: ImageSplits) -> bool:
 class SimulatedRun:
     """One simulated training run of the image recipe.
 
-    Settings are validated before the replicas are allocated.
+    Raises ConfigurationError if the replicas would not fit into memory.
     """
 
-    def __init__(self, settings: SimulationSettings, out: Path, display: ProgressDisplay):
-        self.begin_s = time.perf_counter()
-        self.settings = settings
-        self.out = out
-        self.display = display
-        self.device = devices.select_device(settings.device)
-        self.notes = WarningLog()
-        if settings.model_bytes is None:
-            display.status("opening data and model")
-        self.workload = load_workload(settings)
-        self.simulation = build_simulation(settings, self.workload)
-        self.ranks = self.simulation.ranks
-        if settings.no_gradients:
-            check_memory(self.ranks)
-        else:
-            check_memory(self.ranks, self.workload.vector, vectors=self._vectors_per_rank())
-        recorded_ranks = min(self.ranks, MAX_TIMELINE_RANKS)
-        self.timelines = [
-            Timeline(rank, MAX_TIMELINE_INTERVALS // recorded_ranks)
-            for rank in range(recorded_ranks)
-        ]
-        self.eval_snapshots = EvalSnapshotStore(out)
-        self.stop_requested = False
-        self._trainers: list[SimulatedRecipeTrainer] = []
-        self._pool: ThreadPoolExecutor | None = None
-        self._first_step_s = self.begin_s
-        self._end_s = self.begin_s
-        if settings.no_gradients:
-            replicas = make_timing_replicas(self.simulation)
-        else:
-            replicas = self._create_replicas()
-        means = None
-        if isinstance(replicas[0], Replica):
-            means = MeanCollector(replicas[0].layout.size, replicas[0].layout.dtype)
-            means.deliver_evaluations(self._save_mean)
-        self.cluster, self.run_states = build_cluster(
-            self.simulation,
-            replicas,
-            self._trainers,
-            record=self._record,
-            recorded_ranks=recorded_ranks,
-            means=means,
+    def __init__(self, settings: SimulationSettings, out: Path, stack: ExitStack):
+        """`stack` releases the data loader and the threads."""
+        self._begin_s = time.perf_counter()
+        self._settings = settings
+        self._out = out
+        self._notes = WarningLog()
+        self._data = open_dataset(settings)
+        model = make_model(settings, self._data).to(devices.select_device(settings.device))
+        layout = FlatLayout(model)
+        self._simulation = _configure(settings, self._data, layout)
+        self._trainers = self._create_trainers(model, stack)
+
+        ranks = settings.world_size
+        self._timelines = [Timeline(rank, MAX_TIMELINE_INTERVALS // ranks) for rank in range(ranks)]
+        means = MeanCollector(layout.size, layout.dtype)
+        means.deliver_evaluations(self._save_mean)
+        self._replicas = [self._create_replica(rank) for rank in range(ranks)]
+        self._cluster, self._run_states = build_cluster(
+            self._simulation, self._replicas, self._trainers, record=self._record, means=means
         )
-        if self.simulation.adapts_steps:
-            for trainer, rank in zip(self._trainers, self.cluster.ranks, strict=False):
+        if self._simulation.adapts_steps:
+            for trainer, replica in zip(self._trainers, self._replicas, strict=True):
                 adapt_optimizers(
-                    [trainer.optimizer], rank.replica, self.run_states[0], self.simulation.algorithm
+                    [trainer.optimizer], replica, self._run_states[0], self._simulation.algorithm
                 )
 
-    def _vectors_per_rank(self) -> int:
-        """Returns the number of tensors of the model's size that each rank holds."""
-        vectors = 5  # parameters, gradients, momentum, residual and snapshot
-        if self.settings.wire != "fp32":
-            vectors += 1  # rounding errors
-        if self.simulation.algorithm.keeps_mean:
-            vectors += 1
-        return vectors
-
-    def _create_replicas(self) -> list[Replica]:
-        """Creates a model and a trainer for each simulated rank, and returns their replicas."""
-        data = self.workload.data
-        model = self.workload.model
-        assert model is not None and data is not None
-        settings = self.settings
-        self.display.status(f"creating {self.ranks:,} replicas")
-        models = [model, *(copy.deepcopy(model) for _ in range(1, self.ranks))]
-        self._batches = MultiRankBatchLoader(
-            data,
+    def _create_trainers(self, model: nn.Module, stack: ExitStack) -> list[SimulatedRecipeTrainer]:
+        settings = self._settings
+        ranks = settings.world_size
+        batches = MultiRankBatchLoader(
+            self._data,
             seed=settings.seed,
-            ranks=self.ranks,
+            ranks=ranks,
             batch_size=settings.batch_size,
             workers=settings.workers,
-            fixed_shards=not self.simulation.algorithm.supports_elastic,
-            note=self.notes.add,
+            fixed_shards=not self._simulation.algorithm.supports_elastic,
+            note=self._notes.add,
         )
-        threads = 1
-        if may_compute_ahead(model, data):
-            threads = min(usable_cores(), self.ranks)
-        if threads > 1:
-            self._pool = ThreadPoolExecutor(
+        stack.callback(batches.close)
+        pool = None
+        threads = min(usable_cores(), ranks)
+        if may_compute_ahead(model, self._data) and threads > 1:
+            pool = ThreadPoolExecutor(
                 threads, "lasgd-gradient", initializer=torch.set_num_threads, initargs=(1,)
             )
-        replicas = []
-        for rank, model in enumerate(models):
-            trainer = SimulatedRecipeTrainer(
-                rank, settings, model, self._batches, self.notes, self._pool
-            )
-            counters = RankCounters(settings.batch_size, rank)
-            replica = Replica(
-                model,
-                counters,
-                self.simulation.initial_fragments,
-                keeps_mean=self.simulation.algorithm.keeps_mean,
-                hooks=optimizer_hooks([trainer.optimizer], counters),
-            )
-            self._trainers.append(trainer)
-            replicas.append(replica)
-        return replicas
+            stack.callback(pool.shutdown, cancel_futures=True)
+        return [
+            SimulatedRecipeTrainer(rank, settings, copy.deepcopy(model), batches, self._notes, pool)
+            for rank in range(ranks)
+        ]
 
-    def stop(self) -> None:
-        """Stops the simulation immediately, or the evaluation that follows it."""
-        self.stop_requested = True
-        self.cluster.stop()
+    def _create_replica(self, rank: int) -> Replica:
+        trainer = self._trainers[rank]
+        counters = RankCounters(self._settings.batch_size, rank)
+        return Replica(
+            trainer.model,
+            counters,
+            self._simulation.initial_fragments,
+            keeps_mean=self._simulation.algorithm.keeps_mean,
+            hooks=optimizer_hooks([trainer.optimizer], counters),
+        )
 
-    def run(self) -> SimulationResult:
-        """Simulates training and the final average, unless stopped.
-
-        Raises DivergenceError if all ranks diverge.
-        """
-        self.display.status("")
+    def train(self) -> None:
+        """Simulates training and the final average. Raises DivergenceError if all ranks diverge."""
         self._first_step_s = time.perf_counter()
-        torch_state = nullcontext() if self.settings.no_gradients else _isolated_torch_state()
-        try:
-            with self._live_display(), torch_state:
-                self.cluster.run()
-        finally:
-            if self._trainers:
-                self._batches.close()
-            if self._pool is not None:
-                self._pool.shutdown(cancel_futures=True)
-        self._end_s = time.perf_counter()
-        self.display.update(self._progress_state())
-        if self.run_states[0].end is EndReason.DIVERGED:
+        with _isolated_torch_state():
+            self._cluster.run()
+        run_state = self._run_states[0]
+        if run_state.end is EndReason.DIVERGED:
             raise DivergenceError(
-                f"virtual time {self.cluster.ended_s or 0:.6g} s, round "
-                f"{self.run_states[0].round}: every rank holds NaN or Inf, so no mean is left to "
-                "recover from. Lower the learning rate or lengthen the warm-up"
+                f"virtual time {self._cluster.ended_s or 0:.6g} s, round {run_state.round}: every "
+                "rank holds NaN or Inf, so no mean is left to recover from. Lower the learning "
+                "rate or lengthen the warm-up"
             )
-        return collect_result(self.cluster, self.run_states)
 
-    def finish(self, result: SimulationResult) -> int:
-        """Evaluates the model, writes the run folder and returns the exit code."""
-        was_interrupted = self.cluster.was_stopped
-        identical = None
-        consensus = None
-        if self._trainers and not was_interrupted:
-            consensus = self._consensus()
-            digests = {rank.replica.layout.content_digest() for rank in self.cluster.present}
-            identical = len(digests) == 1
-        status = "interrupted" if was_interrupted else "finished"
+    def write_results(self) -> None:
+        """Evaluates the model, and writes the run folder."""
+        settings = self._settings
+        run_state = self._run_states[0]
+        virtual_s = self._cluster.ended_s or 0.0
+        if len(self._run_states) > 1:  # independent ranks do not share an end
+            virtual_s = max(rank.left_s or 0.0 for rank in self._cluster.ranks)
+        digests = {replica.layout.content_digest() for replica in self._replicas}
         record = build_record(
             self._reports(),
-            self.run_states[0],
-            status=status,
-            condition=self.settings.condition.canonical,
-            settings=self._recorded_settings(),
+            run_state,
+            status="finished",
+            condition=str(settings.simulated_condition),
+            settings=recorded_settings(settings, self._simulation.samples),
             link_emulation="virtual",
-            fragments=result.fragments,
-            start_s=self._first_step_s - self.begin_s,
-            wall_s=self._end_s - self._first_step_s,
-            virtual_s=result.virtual_s,
-            replicas_identical=identical,
+            fragments=len(self._replicas[0].fragments),
+            start_s=self._first_step_s - self._begin_s,
+            wall_s=time.perf_counter() - self._first_step_s,
+            virtual_s=virtual_s,
+            replicas_identical=len(digests) == 1,
         )
-        models = []
-        if self._trainers:
-            models.append(self._trainers[self.run_states[0].members[0]].model)
-        data = self.workload.data
-        averaged_s = result.virtual_s + self.cluster.average_s
-        writer = ResultWriter(
-            self.out, self.settings, data, models, self.display, lambda: self.stop_requested
-        )
+        models = [self._trainers[0].model]
+        display = ProgressDisplay("")  # prints nothing unless it is entered
+        writer = ResultWriter(self._out, settings, self._data, models, display, lambda: False)
         writer.write(
-            record, self.timelines, wall_s=record.wall_s, virtual_s=averaged_s, consensus=consensus
+            record,
+            self._timelines,
+            wall_s=record.wall_s,
+            virtual_s=virtual_s + self._cluster.average_s,
+            consensus=consensus_distance(self._replicas),
         )
-        print_summary(record.model_dump(mode="json"), out=str(self.out))
-        # The status is read again, because the writer changes it if the evaluation is stopped.
-        return INTERRUPTED if record.status == "interrupted" else 0
-
-    def _recorded_settings(self) -> dict[str, Any]:
-        settings = recorded_settings(self.settings, self.simulation.samples)
-        if not lacks_step_time(self.settings):
-            return settings
-        # With the measured or assumed step time, the settings in run.json reproduce the run.
-        return settings | {"compute": f"{self.workload.default_step_s * 1e3:.6g}ms"}
+        print_summary(record.model_dump(mode="json"), out=str(self._out))
 
     def _reports(self) -> list[RankReport]:
         records = []
-        for index, rank in enumerate(self.cluster.ranks):
-            if self.simulation.algorithm.uses_p2p:
+        for index, rank in enumerate(self._cluster.ranks):
+            if self._simulation.algorithm.uses_p2p:
                 rounds = rank.counters.exchanges
             else:
-                rounds = self.run_states[index % len(self.run_states)].round
+                rounds = self._run_states[index % len(self._run_states)].round
             record = rank_record(index, rank.counters, rounds, rank.compute_s, rank.bytes_sent)
             records.append(record)
         # All ranks share one warning log, which the first one reports.
         first = RankReport(
             record=records[0],
-            notes=self.notes.messages,
-            skipped_images=list(self.notes.skipped_images),
+            notes=self._notes.messages,
+            skipped_images=list(self._notes.skipped_images),
         )
         return [first, *(RankReport(record=record) for record in records[1:])]
 
     def _record(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:
-        self.timelines[rank].add(kind, begin_s, end_s)
+        self._timelines[rank].add(kind, begin_s, end_s)
 
     def _save_mean(self, mean: MeanSnapshot) -> None:
         wall_s = mean.at_s - self._first_step_s
-        virtual_s = self.cluster.now_s
+        virtual_s = self._cluster.now_s
+        print_line(f"{mean.samples:,} samples after {virtual_s:,.1f} virtual seconds")
+        consensus = consensus_distance(self._replicas)
         snapshot = EvalSnapshot(
-            mean.vector, mean.samples, wall_s, virtual_s=virtual_s, consensus=self._consensus()
+            mean.vector, mean.samples, wall_s, virtual_s=virtual_s, consensus=consensus
         )
         try:
-            self.eval_snapshots.save(snapshot)
+            EvalSnapshotStore(self._out).save(snapshot)
         except LasgdError as error:
-            self.notes.add(str(error))
+            self._notes.add(str(error))
 
-    def _consensus(self) -> float:
-        return consensus_distance([rank.replica for rank in self.cluster.present])
 
-    @contextmanager
-    def _live_display(self) -> Iterator[None]:
-        """Refreshes the progress display on a background thread until the context exits."""
-        done = threading.Event()
-
-        def refresh() -> None:
-            while not done.wait(DISPLAY_INTERVAL_S):
-                self.display.update(self._progress_state())
-
-        thread = threading.Thread(target=refresh, name="lasgd-watch", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
-
-    def _progress_state(self) -> ProgressState:
-        run_state = self.run_states[0]
-        first = self.cluster.ranks[0]
-        virtual_s = self.cluster.ended_s
-        if virtual_s is None:
-            virtual_s = self.cluster.now_s
-        has_ended = self._end_s > self._first_step_s
-        now_s = self._end_s if has_ended else time.perf_counter()
-        wall_s = now_s - self._first_step_s
-        loss = None
-        if self._trainers and self._trainers[0].loss is not None:
-            loss = self._trainers[0].loss.item()
-        staleness_steps = None
-        if first.counters.staleness.merges:
-            staleness_steps = first.counters.staleness.mean_steps
-        # Before the first round the run state has no sample count, so the ranks' local counts are
-        # shown.
-        samples = run_state.samples or sum(rank.counters.samples for rank in self.cluster.ranks)
-        samples_per_s = None
-        left_s = None
-        if samples:
-            left_s = wall_s * max(0, run_state.expected_samples - samples) / samples
-            if virtual_s:
-                samples_per_s = samples / virtual_s
-        return ProgressState(
-            samples=samples,
-            budget=run_state.expected_samples,
-            samples_per_s=samples_per_s,
-            loss=loss,
-            rounds=run_state.round,
-            staleness_steps=staleness_steps,
-            waited_s=first.counters.waited_s,
-            wall_s=wall_s,
-            virtual_s=virtual_s,
-            left_s=left_s,
-            world_size=self.ranks,
-            fragments=len(first.replica.fragments),
-            notes=tuple(self.notes.lines),
+def _configure(
+    settings: SimulationSettings, data: ImageSplits, layout: FlatLayout
+) -> SimulationConfig:
+    """Returns the simulation for `settings`. Raises ConfigurationError if memory is too short."""
+    ranks = settings.world_size
+    vector = ModelSize(layout.size, layout.dtype.itemsize)
+    needed_bytes = ranks * COPIES_PER_RANK * vector.nbytes
+    if needed_bytes > available_bytes():
+        raise ConfigurationError(
+            f"--ranks: {ranks:,} replicas need about {needed_bytes / 1e9:.3g} GB of memory, and "
+            f"{available_bytes() / 1e9:.3g} GB are free. Use fewer ranks or a smaller model."
         )
+    condition = settings.simulated_condition
+    return SimulationConfig(
+        make_algorithm(settings),
+        ranks=ranks,
+        compute=condition.step_times(ranks, settings.seed),
+        network=condition.network_model(ranks),
+        vector=vector,
+        samples=budget(settings, data),
+        seconds=settings.seconds,
+        batch_size=settings.batch_size,
+        steps_per_round=settings.steps_per_round,
+        fragments=settings.fragments,
+        evaluations=settings.evaluations,
+        wire=settings.wire,
+        adapts_steps=settings.supports_outer_momentum,
+    )
 
 
 @contextmanager
@@ -415,44 +310,13 @@ def _isolated_torch_state() -> Iterator[None]:
 
 
 def run_simulation(settings: SimulationSettings, out: Path) -> int:
-    """Simulates one run into the folder `out`.
+    """Simulates one run into the folder `out`, and returns the exit code 0.
 
-    Returns 0, or 130 if it was interrupted. Raises LasgdError.
+    Raises LasgdError. Only a simulation that has finished writes run.json.
     """
-    stored = settings.model_dump(mode="json")
-    write_json_atomically(out / "settings.json", stored)
-    try:
-        with ProgressDisplay(_title(settings)) as display:
-            run = SimulatedRun(settings, out, display)
-            with graceful_stop(run.stop, STOP_SIGNALS):
-                return run.finish(run.run())
-    except KeyboardInterrupt:
-        reason = "interrupted before the first local step"
-        write_unfinished(
-            out,
-            stored,
-            settings.world_size,
-            link_emulation="virtual",
-            status="interrupted",
-            error=reason,
-        )
-        raise
-    except Exception as error:
-        with suppress(LasgdError):  # the first error matters more
-            write_unfinished(
-                out,
-                stored,
-                settings.world_size,
-                link_emulation="virtual",
-                status="failed",
-                error=str(error),
-            )
-        raise
-
-
-def _title(settings: SimulationSettings) -> str:
-    model = settings.model_bytes
-    if model is None:
-        model = f"{settings.model} on {Path(settings.data).name}"
-    gradients = ", no gradients" if settings.no_gradients else ""
-    return f"virtual {settings.algorithm}: {model}, {settings.world_size:,} ranks{gradients}"
+    write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
+    with ExitStack() as stack:
+        run = SimulatedRun(settings, out, stack)
+        run.train()
+    run.write_results()
+    return 0

@@ -1,17 +1,15 @@
-"""The simulator's Python API, which predicts an algorithm's throughput and staleness on a cluster.
+"""The simulator's Python API, which trains real models on a modeled cluster.
 
-    config = SimulationConfig(
-        registry.find("lasgd"),
-        ranks=64,
-        compute=ConstantStepTime(0.1),
-        network=NetworkModel(64, 2.5e6),
-        vector=ModelSize(391_466),
-        samples=64 * 32 * 200,
-    )
-    simulate(config).samples_per_s
-
-`simulate` computes no gradients. To train real models, pass replicas and trainers to
-`build_cluster`.
+config = SimulationConfig(
+    registry.find("lasgd"),
+    ranks=8,
+    compute=StepTimes(0.1),
+    network=NetworkModel(8, 2.5e6),
+    vector=ModelSize(391_466),
+    samples=8 * 32 * 200,
+)
+cluster, run_states = build_cluster(config, replicas, trainers)
+cluster.run()
 """
 
 from __future__ import annotations
@@ -19,18 +17,30 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal
+from typing import Literal
 
-from lasgd.emulation.cluster.compute_models import ComputeModel, stall_s
+from lasgd.emulation.cluster.compute_models import ComputeModel, StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
-from lasgd.lab.simulator.size_only_replica import ModelSize, SizeOnlyReplica
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.core.mean_collector import MeanCollector
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
+
+
+@dataclass(frozen=True)
+class ModelSize:
+    """The size of the flattened parameters."""
+
+    elements: int
+    element_bytes: int = 4
+
+    @property
+    def nbytes(self) -> int:
+        """The size in bytes."""
+        return self.elements * self.element_bytes
 
 
 @dataclass(frozen=True)
@@ -53,8 +63,6 @@ class SimulationConfig:
     """The training budget in virtual time, as an alternative to `samples`."""
     wire: str = "fp32"
     """The wire format of the all-reduces."""
-    all_reduce: str = "ring"
-    """The all-reduce algorithm, one of `network_model.METHODS`."""
     adapts_steps: bool = False
     """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
 
@@ -64,78 +72,12 @@ class SimulationConfig:
         return self.algorithm.initial_fragments(self.fragments)
 
 
-@dataclass(frozen=True)
-class SimulationResult:
-    """The duration, throughput and staleness of a finished simulation."""
-
-    virtual_s: float
-    """The virtual time from the first local step to the end of training."""
-    samples: int
-    rounds: int
-    fragments: int
-    ranks: Sequence[SimulatedRank]
-
-    @property
-    def samples_per_s(self) -> float:
-        """The total throughput in samples per virtual second.
-
-        Each rank's rate counts until that rank finished.
-        """
-        return sum(rank.counters.samples / self._active_s(rank) for rank in self.ranks)
-
-    @property
-    def steps_per_s(self) -> float:
-        """The number of local steps per virtual second, summed over all ranks."""
-        return sum(rank.counters.local_steps / self._active_s(rank) for rank in self.ranks)
-
-    @property
-    def wait_fraction(self) -> float:
-        """The fraction of time in which communication blocked training, averaged over the ranks."""
-        fractions = [rank.counters.waited_s / self._active_s(rank) for rank in self.ranks]
-        return sum(fractions) / len(fractions)
-
-    @property
-    def staleness_steps(self) -> float:
-        """The mean number of local steps from a snapshot to its merge, or 0 without merges."""
-        merges = sum(rank.counters.staleness.merges for rank in self.ranks)
-        if not merges:
-            return 0.0
-        return sum(rank.counters.staleness.total_steps for rank in self.ranks) / merges
-
-    def _active_s(self, rank: SimulatedRank) -> float:
-        return rank.left_s or self.virtual_s
-
-
-def simulate(
-    simulation: SimulationConfig, record: TimelineCallback | None = None
-) -> SimulationResult:
-    """Runs a simulation without gradients.
-
-    Raises ConfigurationError, or InternalError if the ranks deadlock.
-    """
-    cluster, run_states = build_cluster(simulation, make_timing_replicas(simulation), record=record)
-    cluster.run()
-    return collect_result(cluster, run_states)
-
-
-def make_timing_replicas(simulation: SimulationConfig) -> list[SizeOnlyReplica]:
-    """Returns a replica without parameter values for every rank."""
-    vector = simulation.vector
-    batch_size = simulation.batch_size
-    fragments = simulation.initial_fragments
-    return [
-        SizeOnlyReplica(vector, RankCounters(batch_size, rank), fragments)
-        for rank in range(simulation.ranks)
-    ]
-
-
 def build_cluster(
     simulation: SimulationConfig,
-    replicas: Sequence[Any],
-    works: Sequence[SimulatedTrainer | None] | None = None,
+    replicas: Sequence[Replica],
+    works: Sequence[SimulatedTrainer],
     *,
     record: TimelineCallback | None = None,
-    recorded_ranks: int | None = None,
     means: MeanCollector | None = None,
 ) -> tuple[SimulatedCluster, list[SharedRunState]]:
     """Returns a cluster that is ready to run on `replicas`, and its run states.
@@ -161,41 +103,17 @@ def build_cluster(
         )
         for _ in range(n_run_states)
     ]
+    compute = simulation.compute
     ranks = []
-    for rank, replica in enumerate(replicas):
-        work = works[rank] if works else None
-        durations = simulation.compute.durations(rank)
-        rank_stall_s = partial(stall_s, simulation.compute, rank)
-        ranks.append(SimulatedRank(replica, durations, work, rank_stall_s))
+    for index, (replica, work) in enumerate(zip(replicas, works, strict=True)):
+        rank = SimulatedRank(replica, compute.durations(index), work)
+        if isinstance(compute, StepTimes):
+            rank.stall_s = partial(compute.stalled_s, index)
+        ranks.append(rank)
 
-    def all_reduce_s(n_bytes: int, fraction: float) -> float:
-        return network.all_reduce_s(
-            n_bytes, run_states[0].members, simulation.all_reduce, fraction=fraction
-        )
+    def all_reduce_s(n_bytes: int, header_bytes: int) -> float:
+        return network.all_reduce_s(n_bytes + header_bytes)
 
     buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
-    communication = CommunicationModel(all_reduce_s, simulation.vector.nbytes, network, buckets)
-    cluster = SimulatedCluster(
-        algorithm, ranks, run_states, communication, record, recorded_ranks, means
-    )
-    return cluster, run_states
-
-
-def collect_result(
-    cluster: SimulatedCluster, run_states: Sequence[SharedRunState]
-) -> SimulationResult:
-    """Returns the duration, sample count and per-rank totals of a cluster that has finished."""
-    if len(run_states) > 1:
-        # Independent ranks share neither an end nor a sample count.
-        virtual_s = max(rank.left_s or 0.0 for rank in cluster.ranks)
-        samples = sum(rank.counters.samples for rank in cluster.ranks)
-    else:
-        virtual_s = cluster.ended_s or 0.0
-        samples = run_states[0].samples
-    return SimulationResult(
-        virtual_s=virtual_s,
-        samples=samples,
-        rounds=cluster.rounds,
-        fragments=len(cluster.ranks[0].replica.fragments),
-        ranks=cluster.ranks,
-    )
+    communication = CommunicationModel(all_reduce_s, network, buckets)
+    return SimulatedCluster(algorithm, ranks, run_states, communication, record, means), run_states

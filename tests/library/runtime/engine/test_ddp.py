@@ -17,7 +17,7 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
-from lasgd.emulation.cluster.spec import ClusterSpec
+from lasgd.emulation.cluster.links import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.library.common.errors import (
     ConfigurationError,
@@ -62,8 +62,7 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
     def rank(r):
         group = GlooTransport(dist.PrefixStore("run", store), r, n, LIMIT_S)
         if slow is not None:
-            vector_bytes = 4 * sum(p.numel() for p in models[r].parameters())
-            group = DelayedTransport(group, EmulatedLink(ClusterSpec(**slow), n, vector_bytes))
+            group = DelayedTransport(group, EmulatedLink(slow, n))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)
         with lasgd.attach(
             models[r], optimizer, group=group, **attach_arguments(**options)
@@ -128,7 +127,7 @@ def test_a_round_that_takes_long_is_waited_for_in_the_backward_pass_and_counted(
         recorded.append(kinds)
 
     recorded: list = []
-    ended = raise_any(run_ranks(loop, slow={"round_s": 0.03}, samples=8))
+    ended = raise_any(run_ranks(loop, slow=Link(math.inf, math.inf, latency_s=0.015), samples=8))
     for _, averaging in ended:
         assert averaging.runtime.counters.local_steps == 5
         assert (
@@ -227,9 +226,7 @@ def test_buffers_are_rank_0s_at_the_end():
         before.append((r, model[1].running_mean.clone()))
 
     before: list = []
-    (first, _), (second, _) = raise_any(
-        run_ranks(loop, Normed, slow={"bandwidth_bytes_per_s": 1e6})
-    )
+    (first, _), (second, _) = raise_any(run_ranks(loop, Normed, slow=Link(1e6, 1e6)))
     own = dict(before)
     assert not torch.equal(own[0], own[1])
     for mine, theirs in zip(first.buffers(), second.buffers(), strict=True):

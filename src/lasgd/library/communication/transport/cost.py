@@ -25,45 +25,6 @@ def ring_all_reduce_s(
     return messages * latency_s + messages / world_size * n_bytes / bandwidth_bytes_per_s
 
 
-def halving_doubling_all_reduce_s(
-    n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
-) -> float:
-    """Returns the duration of an all-reduce of `n_bytes` by recursive halving and doubling.
-
-    This is Rabenseifner's algorithm: a reduce-scatter by recursive halving, and an all-gather by
-    recursive doubling. For n = 2^k, it takes 2k exchanges of 1/2, 1/4, ... 1/n of the bytes:
-
-        2 log2 n latency + 2 (n-1)/n n_bytes/bandwidth
-
-    For other n, let p be the largest power of two below n. First, n - p ranks send their whole
-    vectors to neighbours, which add them to their own; p ranks proceed as above; the neighbours
-    send the result back. That costs another 2 latency + 2 n_bytes/bandwidth.
-    Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1); for
-    other n, their code in MPICH.
-    """
-    _check(world_size, bandwidth_bytes_per_s)
-    exchanges = world_size.bit_length() - 1
-    p = 1 << exchanges
-    folds = 2 * (p != world_size)
-    n_vectors = 2 * (p - 1) / p + folds
-    return (2 * exchanges + folds) * latency_s + n_vectors * n_bytes / bandwidth_bytes_per_s
-
-
-def tree_all_reduce_s(
-    n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
-) -> float:
-    """Returns the duration of an all-reduce of `n_bytes` by a binomial-tree reduce and broadcast.
-
-    It takes ceil(log2 n) messages of all the bytes in each direction, one after another:
-
-        2 ceil(log2 n) (latency + n_bytes/bandwidth)
-
-    Source: Thakur, Rabenseifner & Gropp (2005), Int. J. High Perform. Comput. Appl. 19(1).
-    """
-    _check(world_size, bandwidth_bytes_per_s)
-    return 2 * (world_size - 1).bit_length() * (latency_s + n_bytes / bandwidth_bytes_per_s)
-
-
 def broadcast_s(
     n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float
 ) -> float:
