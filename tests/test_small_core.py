@@ -28,7 +28,7 @@ IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""
 import sys
-sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS - {"jinja2"})}))  # as good as not installed
+sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS)}))  # as good as not installed
 import torch, lasgd
 from lasgd.library.algorithms import registry
 
@@ -40,7 +40,6 @@ for name in registry.names():
             model(torch.ones(1, 2)).sum().backward()
             optimizer.step()
 """
-"""torch itself needs Jinja2."""
 
 
 def distributions(extra: str) -> set[str]:
@@ -111,9 +110,9 @@ def test_attach_needs_no_extra():
             "'lasgd compare' needs more than the core: pip install '.[compare]'",
         ),
         (
-            "report runs/one",
+            "compare",
             "matplotlib",
-            "'lasgd report' needs more than the core: pip install '.[compare]'",
+            "'lasgd compare' needs more than the core: pip install '.[compare]'",
         ),
     ],
 )

@@ -30,16 +30,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.commands.compare import parse_entries
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, slugify, to_cli_options
-from lasgd.lab.compare.progress import ComparisonProgress
-from lasgd.lab.compare.results import read_run_output
+from lasgd.lab.compare.report import write_report
+from lasgd.lab.compare.results import RunResult
 from lasgd.lab.compare.runner import ComparisonRunner
-from lasgd.lab.report.writer import write_report
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings
 from peers import registry
@@ -156,8 +153,8 @@ STUDIES = {
 
 TUNED_AS = {
     "torch_ddp": "sync_sgd",
-    "torch_powersgd:matrix-rank=1": "peer:torch_powersgd:matrix-rank=2",
-    "torch_powersgd:matrix-rank=4": "peer:torch_powersgd:matrix-rank=2",
+    "torch_powersgd:matrix-rank=1": "torch_powersgd:matrix-rank=2",
+    "torch_powersgd:matrix-rank=4": "torch_powersgd:matrix-rank=2",
     "torch_post_local_sgd:sync-every=10": "local_sgd:steps-per-round=10",
     "torchft_local_sgd:sync-every=10": "local_sgd:steps-per-round=10",
     "torchft_diloco:outer-momentum=0.5": "diloco:steps-per-round=10:outer-momentum=0.5",
@@ -172,7 +169,7 @@ same updates as their entry. For torchft's DiLoCo (fragments and a delay) and hi
 """
 
 
-def peer_entry(text: str) -> ComparisonEntry:
+def peer_entry(text: str, shared: TrainSettings) -> ComparisonEntry:
     """Parses `NAME[:option=value]...` into a comparison entry that launches peers/run.py."""
     name, *words = text.split(":")
 
@@ -181,20 +178,19 @@ def peer_entry(text: str) -> ComparisonEntry:
 
         names = settings.model_fields_set & set(SHARED)
         values = settings.model_dump(include=names)
-        shared = to_cli_options(TrainSettings.model_validate(values))
+        options = to_cli_options(TrainSettings.model_validate(values))
         return [
-            *(sys.executable, str(FOLDER / "peers" / "run.py"), name, *shared),
+            *(sys.executable, str(FOLDER / "peers" / "run.py"), name, *options),
             *(f"--{word}" for word in words),
             *("--out", str(folder)),
         ]
 
+    tuned_as = None
+    if (other := TUNED_AS.get(text)) is not None:
+        is_peer = other.split(":")[0] in registry.PEERS
+        tuned_as = peer_entry(other, shared) if is_peer else parse_entries([other], shared)[0]
     return ComparisonEntry(
-        f"peer:{text}",
-        name,
-        command=command,
-        can_be_simulated=False,
-        is_tuned_once=True,
-        tuned_as=TUNED_AS.get(text),
+        f"peer:{text}", name, command=command, is_tuned_once=True, tuned_as=tuned_as
     )
 
 
@@ -214,7 +210,7 @@ def select_entries(
             if reason is not None:
                 notes.append(f"left out: {reason}")
             else:
-                entries.append(peer_entry(spec))
+                entries.append(peer_entry(spec, shared))
     return tuple(entries)
 
 
@@ -230,18 +226,14 @@ def format_budget(budget: Mapping[str, float]) -> str:
 
 
 def stored_runs(
-    results: Mapping[str, Any], folder: Path, card: Mapping[str, Any], budget: str
+    results: Iterable[RunResult], card: Mapping[str, Any], budget: str
 ) -> list[dict[str, Any]]:
-    """Returns a record to store for each executed run, with its accuracy curve and provenance."""
+    """Returns a record to store for each run, with its accuracy curve and provenance."""
     records = []
-    for run in results["runs"]:
-        if run["status"] == "missing":
-            continue
-        record = {key: value for key, value in run.items() if key not in ("folder", "took_s")}
-        metrics = read_run_output(folder / run["folder"]).metrics
-        record["curve"] = [
-            [round(m["wall_s"], 3), m["samples"], m["top1"], m.get("consensus")] for m in metrics
-        ]
+    for result in results:
+        record = dataclasses.asdict(result)
+        metrics = record.pop("metrics")
+        record["curve"] = [[round(m["wall_s"], 3), m["samples"], m["top1"]] for m in metrics]
         records.append(
             record | {"budget": budget} | {key: card[key] for key in ("commit", "date", "command")}
         )
@@ -249,40 +241,17 @@ def stored_runs(
 
 
 def merge_runs(
-    earlier: Iterable[Mapping[str, Any]], new: Iterable[Mapping[str, Any]]
+    earlier: Iterable[dict[str, Any]], new: Iterable[dict[str, Any]], *more_keys: str
 ) -> list[dict[str, Any]]:
-    """Merges new runs into the stored ones and drops interrupted runs.
+    """Merges new runs into the stored ones.
 
     A run that was reused from its folder keeps its original commit, date and command.
     """
     by_key: dict[tuple[Any, ...], dict[str, Any]] = {}
     for run in [*earlier, *new]:
-        key = (run["condition"], run["budget"], run["algorithm"], run["seed"])
+        key = tuple(run[name] for name in ("condition", "budget", "label", "seed", *more_keys))
         if key not in by_key or by_key[key]["curve"] != run["curve"]:
-            by_key[key] = dict(run)
-    return [run for run in by_key.values() if run["status"] in ("finished", "failed")]
-
-
-def merge_trials(
-    earlier: Iterable[Mapping[str, Any]], new: Iterable[Mapping[str, Any]], budget: str
-) -> list[dict[str, Any]]:
-    """Merges new learning rate trials into the stored ones, replacing repeated trials."""
-    keys = (
-        "algorithm",
-        "condition",
-        "lr",
-        "final_loss",
-        "final_top1",
-        "chosen",
-        "at_edge",
-        "virtual",
-    )
-    by_key: dict[tuple[Any, ...], dict[str, Any]] = {}
-    for trial in [
-        *earlier,
-        *({key: trial[key] for key in keys} | {"budget": budget} for trial in new),
-    ]:
-        by_key[trial["condition"], trial["budget"], trial["algorithm"], trial["lr"]] = dict(trial)
+            by_key[key] = run
     return list(by_key.values())
 
 
@@ -451,33 +420,30 @@ def _measure(arguments: argparse.Namespace, study: Study, folder: Path) -> int:
     runs, trials = earlier.get("runs", []), earlier.get("grid", [])
     for text, budget in budgets.items():
         shared = shared_settings(study, arguments.data, budget)
+        entries = select_entries(study, arguments.entries, shared, report.notes)
+        labels = [entry.label for entry in entries]
         plan = ComparisonPlan(
             shared=shared,
-            entries=select_entries(study, arguments.entries, shared, report.notes),
+            entries=entries,
             conditions=tuple(conditions_by_budget[text]),
             seeds=seeds,
-            reference=REFERENCE,
+            reference=REFERENCE if REFERENCE in labels else labels[0],
             lr_grid=grid,
             tune="virtual" if grid else "real",
-            tuning_seed=seeds[0],
-            command=report.card["command"],
         )
-        budget_folder = folder / slugify(text)
-        budget_folder.mkdir(parents=True, exist_ok=True)
-        outcome = ComparisonRunner(plan, budget_folder, ComparisonProgress(Console())).run()
-        write_report([budget_folder], budget_folder)
-        runs = merge_runs(runs, stored_runs(outcome.results, budget_folder, report.card, text))
-        trials = merge_trials(trials, outcome.results["grid"]["tried"], text)
-        if outcome.interrupted:
-            break
+        runner = ComparisonRunner(plan, folder / slugify(text))
+        runner.run()
+        executed = list(runner.executed.values())
+        print(write_report(plan, runner.results, executed, folder / slugify(text)))
+        runs = merge_runs(runs, stored_runs(runner.results, report.card, text))
+        trials = merge_runs(trials, stored_runs(executed, report.card, text), "lr")
     report.figures = {"runs": runs, "grid": trials}
     report.notes[:] = dict.fromkeys(report.notes)
     for bar in bars(arguments.study, runs):
         report.add(bar)
-    failed = [run for run in runs if run["status"] != "finished"]
+    failed = [run for run in runs if run["error"] is not None]
     report.notes += [
-        f"{run['status']}: {run['algorithm']}, {run['condition']}, seed {run['seed']}"
-        for run in failed
+        f"failed: {run['label']}, {run['condition']}, seed {run['seed']}" for run in failed
     ]
     return report.finish(out)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from lasgd.lab.compare.plan import TARGET_FRACTION
+from lasgd.lab.compare.report import TARGET_FRACTION
 from lasgd.lab.compare.results import first_crossing
 
 REFERENCE = "sync_sgd"
@@ -25,11 +25,11 @@ class EntryRuns:
     @property
     def finished(self) -> list[Mapping[str, Any]]:
         """The runs that finished successfully."""
-        return [run for run in self.runs if run["status"] == "finished"]
+        return [run for run in self.runs if run["error"] is None]
 
     def top1(self) -> float | None:
         """Returns the final top-1 accuracy, averaged over seeds."""
-        values = [run["final_top1"] for run in self.finished if run["final_top1"] is not None]
+        values = [run["top1"] for run in self.finished if run["top1"] is not None]
         return statistics.fmean(values) if values else None
 
     def wall_s(self) -> float:
@@ -38,7 +38,7 @@ class EntryRuns:
 
     def loss(self) -> float:
         """Returns the final loss, averaged over seeds, or infinity if a run failed."""
-        values = [run.get("final_loss") for run in self.runs if run["status"] == "finished"]
+        values = [run.get("loss") for run in self.runs if run["error"] is None]
         valid_values = [value for value in values if value is not None]
         return (
             statistics.fmean(valid_values)
@@ -70,7 +70,7 @@ def group_runs(runs: Sequence[Mapping[str, Any]]) -> dict[tuple[str, str], dict[
     groups: dict[tuple[str, str], dict[str, list[Mapping[str, Any]]]] = {}
     for run in runs:
         groups.setdefault((run["condition"], run["budget"]), {}).setdefault(
-            run["algorithm"], []
+            run["label"], []
         ).append(run)
     return {
         key: {label: EntryRuns(entry_runs) for label, entry_runs in by_label.items()}

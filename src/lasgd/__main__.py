@@ -37,7 +37,7 @@ def main() -> int:
 
         return run.main(sys.argv[2:])
 
-    extra = "compare" if command in (["compare"], ["report"]) else "train"
+    extra = "compare" if command == ["compare"] else "train"
     command_name = " ".join(["lasgd", *command])
     try:
         require(extra, f"'{command_name}'")

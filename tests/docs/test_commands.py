@@ -6,7 +6,6 @@ import re
 import shlex
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 from documents import DOCUMENTS, ROOT, blocks, text_of
@@ -44,11 +43,10 @@ def check_lasgd(arguments: list[str]) -> None:
         check_simulation(bound.kwargs["settings"])
         return
     if arguments[0] == "compare":
-        build_plan(
-            **{"out": Path("runs/compared"), "selection": ComparisonOptions()} | bound.kwargs
-        )
+        bound.arguments.pop("out", None)
+        build_plan(**{"selection": ComparisonOptions()} | bound.kwargs)
         return
-    if arguments[0] in ("report", "watch", "predict", "evaluate"):
+    if arguments[0] in ("watch", "predict", "evaluate"):
         return
     settings = bound.kwargs.get("settings") or TrainSettings()
     check_settings(settings)

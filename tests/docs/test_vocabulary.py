@@ -12,7 +12,6 @@ FILE_PATTERNS = (
     "docs/**/*.md",
     "docs/**/*.py",
     "src/**/*.py",
-    "src/**/*.j2",
     "examples/**/*.py",
     "examples/**/*.yaml",
     "benchmarks/**/*.py",

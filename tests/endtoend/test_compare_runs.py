@@ -13,7 +13,7 @@ from wide_model import WIDE
 OPTIONS = (
     *(
         "--algorithms",
-        "lasgd,independent",
+        "lasgd,sync_sgd",
         "--ranks",
         "2",
         "--samples",
@@ -33,27 +33,19 @@ COMPARE = ("-m", "lasgd", "compare")
 def test_two_algorithms_are_compared_interrupted_and_resumed(tmp_path):
     out = tmp_path / "compared"
     with running(Command(*OPTIONS, cwd=tmp_path, command=COMPARE)) as command:
-        second = out / "runs" / "step=5ms" / "independent" / "seed-0"
+        second = out / "runs" / "step=5ms" / "sync_sgd" / "seed-0"
         wait_until(lambda: (second / "settings.json").exists(), "the second run starts")
         command.signal(signal.SIGINT)
         assert command.wait() == 130
-        assert "resume with: lasgd compare --algorithms lasgd,independent" in command.err
+        assert "run the same command with --out compared" in command.err
         command.wait_gone()
-    statuses = {run["algorithm"]: run["status"] for run in read_json(out / "results.json")["runs"]}
-    assert statuses == {"lasgd": "finished", "independent": "interrupted"}
-    assert (out / "report.html").exists()
     first = (out / "runs" / "step=5ms" / "lasgd" / "seed-0" / "run.json").stat().st_mtime_ns
 
     with running(Command(*OPTIONS, cwd=tmp_path, command=COMPARE)) as command:
         assert command.wait(150) == 0, command.err
-    results = read_json(out / "results.json")
-    for run in results["runs"]:
-        assert run["status"] == "finished", run["error"]
-        assert run["replicas_identical"] is (run["algorithm"] == "lasgd")
-        assert run["retention"] > 0 and 0 < run["final_top1"] <= 1 and run["samples"] >= 1200
-    assert results["target"]["top1"]["step=5ms"] == pytest.approx(
-        0.95 * next(run["final_top1"] for run in results["runs"] if run["algorithm"] == "lasgd")
-    )
+    runs = read_json(out / "results.json")["runs"]
+    assert [run["label"] for run in runs] == ["lasgd", "sync_sgd"]
+    assert all(0 < run["top1"] <= 1 and run["samples"] >= 1200 for run in runs)
     assert (out / "runs" / "step=5ms" / "lasgd" / "seed-0" / "run.json").stat().st_mtime_ns == first
-    page = (out / "report.html").read_text()
-    assert page.count('<svg class="timeline"') == 2
+    assert "| sync_sgd " in (out / "report.md").read_text(encoding="utf-8")
+    assert "sync_sgd" in (out / "accuracy.svg").read_text(encoding="utf-8")

@@ -199,7 +199,7 @@ def test_the_launcher_does_not_delay_the_program_by_importing_pytorch(tmp_path):
 
 
 def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_path):
-    missing = sorted({package for extra in EXTRAS.values() for package in extra} - {"jinja2"})
+    missing = sorted({package for extra in EXTRAS.values() for package in extra})
     code = f"import sys, torch; sys.modules.update(dict.fromkeys({missing}))\n"
     code += "from lasgd.launcher import gpus; gpus._is_built_without_gpus = lambda: False\n"
     code += "from lasgd.library.common import devices; devices.accelerator_type = lambda: 'cuda'\n"

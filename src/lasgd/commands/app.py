@@ -20,7 +20,6 @@ from lasgd.commands import (
     doctor,
     inference,
     lighthouse,
-    report,
     run,
     simulate,
     train,
@@ -60,7 +59,6 @@ app.command(train.train, help=train.HELP, sort_key=0)
 app.command(inference.predict, help=inference.PREDICT_HELP, sort_key=1)
 app.command(inference.evaluate, help=inference.EVALUATE_HELP, sort_key=2)
 app.command(watch.watch, help=watch.HELP, sort_key=3)
-app.command(report.report, help=report.HELP, sort_key=4)
 app.command(simulate.simulate, help=simulate.HELP, sort_key=5)
 app.command(compare.compare, help=compare.HELP, sort_key=6)
 app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=8)

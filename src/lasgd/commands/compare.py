@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import os
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 from cyclopts import Group, Parameter
 from pydantic import BaseModel, Field, ValidationError
-from rich.console import Console
-from rich.text import Text
 
 from lasgd.commands.config import check_keys, format_validation_error, resolve_settings
 from lasgd.commands.multi_gpu_options import reject_nodes
@@ -22,33 +15,25 @@ from lasgd.commands.option_groups import FLATTEN, CommonPath, PresetName
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
-from lasgd.lab.compare.plan import (
-    ALONE,
-    PLAN_FILE,
-    TARGET_FRACTION,
-    ComparisonEntry,
-    ComparisonPlan,
-    TuningMode,
-    read_plan_file,
-    to_cli_options,
-)
-from lasgd.lab.compare.progress import ComparisonProgress, build_runs_table
-from lasgd.lab.compare.runner import ComparisonResult, ComparisonRunner
-from lasgd.launcher.processes.escaping_console import EscapingConsole
-from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
-from lasgd.library.common.errors import ConfigurationError, unknown_name_error
+from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, TuningMode
+from lasgd.lab.compare.report import TARGET_FRACTION, write_report
+from lasgd.lab.compare.runner import ComparisonRunner
+from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
+from lasgd.library.common.errors import ConfigurationError, LasgdError, unknown_name_error
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.run_folder.lock import new_run_path
-from lasgd.library.system.terminal import quote_command
-from lasgd.recipe.settings import ConditionField, TrainSettings
+from lasgd.recipe.settings import ConditionField, TrainSettings, option
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
 DEFAULT_REFERENCE = "sync_sgd"
+ALONE = "alone"
+"""The entry in which one machine that is not a straggler trains by itself."""
 
 HELP = (
     "Run the same training with several algorithms, conditions and seeds, and write a report.\n\n"
     "Runs `lasgd train` once for every combination, one after another. To continue an interrupted "
-    "comparison, run the same command again; you may add algorithms, conditions and seeds to it."
+    "comparison, run the same command again. If you add algorithms, conditions, seeds or learning "
+    "rates to it, only the new runs are executed."
 )
 
 SHARED_FIELDS = frozenset(
@@ -72,11 +57,6 @@ SHARED_FIELDS = frozenset(
 )
 """Settings that are the same for all entries of a comparison."""
 
-_HINTS = {
-    "seed": "Give --seeds.",
-    "condition": "Give --condition, once for each.",
-    "algorithm": "Use NAME for it.",
-}
 _HIDDEN = Parameter(parse=False, show=False)
 
 
@@ -123,6 +103,8 @@ class ComparisonOptions(BaseModel):
     """Whether --lr-grid is tried in real runs or in virtual time, by `lasgd simulate`."""
     target: float | None = Field(
         default=None,
+        gt=0,
+        le=1,
         description="Target top-1 accuracy (0 to 1) for the time-to-accuracy comparison. Default: "
         f"{TARGET_FRACTION:g} times the reference's accuracy under the same condition.",
     )
@@ -154,22 +136,30 @@ def compare(
         )
     out = out or new_run_path("compare")
     selection = selection or ComparisonOptions()
-    plan = build_plan(out, selection, settings, preset)
-    console = EscapingConsole()
+    plan = build_plan(selection, settings, preset)
+    runner = ComparisonRunner(plan, out)
     with report_unexpected_errors(out), fail_safe_output():
         # This may unpack an archive, so it is done once, before any run.
-        check_data_and_model(plan.shared)
-        comparison = ComparisonRunner(plan, out, ComparisonProgress(console))
-        console.print(Text(_describe_plan(comparison.plan, out)), soft_wrap=True)
-        result = comparison.run()
-        return _report_results(result, comparison.plan, out, console)
+        print_line(check_data_and_model(plan.shared))
+        try:
+            runner.run()
+        except KeyboardInterrupt:
+            print_error(f"interrupted; to continue, run the same command with --out {out}")
+            return INTERRUPTED
+        tables = write_report(plan, runner.results, list(runner.executed.values()), out)
+        for line in ["", *tables.splitlines(), f"report: {out / 'report.md'}"]:
+            print_line(line)
+    failed = sum(result.error is not None for result in runner.results)
+    if failed:
+        raise LasgdError(
+            f"{failed} of {len(runner.results)} runs have failed. To retry them, run the same "
+            f"command with --out {out}"
+        )
+    return 0
 
 
 def build_plan(
-    out: Path,
-    selection: ComparisonOptions,
-    settings: TrainSettings | None = None,
-    preset: str | None = None,
+    selection: ComparisonOptions, settings: TrainSettings | None = None, preset: str | None = None
 ) -> ComparisonPlan:
     """Builds and validates the comparison plan from the command's options.
 
@@ -177,27 +167,27 @@ def build_plan(
     """
     shared = _shared_settings(settings, preset)
     entries = parse_entries(selection.algorithms, shared)
-    seeds = _parse_seeds(selection.seeds)
-    if selection.tune == "virtual" and not selection.lr_grid:
-        raise ConfigurationError(
-            "--tune virtual requires --lr-grid, which lists the learning rates to try."
-        )
+    labels = [entry.label for entry in entries]
+    default_reference = DEFAULT_REFERENCE if DEFAULT_REFERENCE in labels else labels[0]
     plan = ComparisonPlan(
         shared=shared,
         entries=entries,
-        conditions=_parse_conditions(selection.condition),
-        seeds=seeds,
-        reference=_choose_reference(selection.reference, entries, out),
-        target=_check_target(selection.target),
-        lr_grid=_parse_grid(selection.lr_grid or []),
+        conditions=tuple(dict.fromkeys(selection.condition)),
+        seeds=_parse_list(selection.seeds, "seed", "--seeds"),
+        reference=selection.reference or default_reference,
+        target=selection.target,
+        lr_grid=_parse_list(selection.lr_grid or [], "lr", "--lr-grid"),
         tune=selection.tune,
-        tuning_seed=seeds[0],
     )
+    if plan.reference not in labels:
+        raise unknown_name_error("--reference: entry", plan.reference, labels)
     # An invalid combination should fail now, and not after the runs that come before it.
-    for name in plan.conditions:
-        for entry in plan.entries:
-            check_settings(entry.settings(shared, name, seeds[0]))
-    return replace(plan, command=_format_command(plan, out))
+    for condition in plan.conditions:
+        if plan.tune == "virtual":
+            _check_virtual_tuning(plan, parse_condition(condition))
+        for entry in entries:
+            check_settings(PlannedRun(entry, condition, seed=0).settings(shared))
+    return plan
 
 
 def _shared_settings(settings: TrainSettings | None, preset: str | None) -> TrainSettings:
@@ -213,238 +203,67 @@ def _shared_settings(settings: TrainSettings | None, preset: str | None) -> Trai
     return TrainSettings.model_validate(resolved.model_dump(exclude_unset=True) | explicit)
 
 
-def _parse_conditions(specs: Sequence[str]) -> tuple[str, ...]:
-    """Returns the normalized cluster descriptions of --condition.
-
-    Raises ConfigurationError for equivalent ones.
-    """
-    names: dict[Any, str] = {}
-    for spec in specs:
-        name = "+".join(token.strip() for token in spec.casefold().split("+"))
-        condition = parse_condition(name)
-        if condition in names:
-            raise ConfigurationError(
-                f"--condition: {names[condition]} and {name} are the same condition. Give it once."
-            )
-        names[condition] = name
-    return tuple(names.values())
-
-
-def _parse_seeds(specs: Sequence[str]) -> tuple[int, ...]:
-    seeds = []
-    for token in _split_commas(specs):
-        if not (token.isascii() and token.isdecimal()) or int(token) >= 2**32:
-            raise ConfigurationError(
-                f"--seeds: {token!r} is not a seed. Expected integers from 0, as in 0,1,2."
-            )
-        seeds.append(int(token))
-    return _check_unique(seeds, "--seeds")
-
-
-def _parse_grid(specs: Sequence[str]) -> tuple[float, ...]:
-    grid = []
-    for token in _split_commas(specs):
-        try:
-            lr = float(token)
-        except ValueError:
-            lr = math.nan
-        if not 0 < lr < math.inf:
-            raise ConfigurationError(
-                f"--lr-grid: {token!r} is not a learning rate. Expected numbers above 0, as in "
-                "0.05,0.1,0.2."
-            )
-        grid.append(lr)
-    return tuple(sorted(_check_unique(grid, "--lr-grid")))
-
-
-def _split_commas(specs: Iterable[str]) -> list[str]:
-    tokens = []
-    for spec in specs:
-        tokens.extend(token.strip() for token in spec.split(","))
-    return tokens
-
-
-def _check_unique(values: list[Any], option: str) -> tuple[Any, ...]:
-    for value in values:
-        if values.count(value) > 1:
-            raise ConfigurationError(f"{option}: {value:g} is given twice.")
-    return tuple(values)
-
-
-def _check_target(target: float | None) -> float | None:
-    if target is None or 0 < target <= 1:
-        return target
-    message = f"--target: must be above 0 and at most 1, got {target:g}."
-    if 1 < target <= 100:  # probably a percentage
-        message += f" Did you mean {target / 100:g}?"
-    raise ConfigurationError(message)
-
-
-def _choose_reference(requested: str | None, entries: Sequence[ComparisonEntry], out: Path) -> str:
-    """Returns the label of the entry that the report compares the others with."""
-    labels = [entry.label for entry in entries]
-    # A continued comparison also has the entries, and the reference, of its earlier commands.
-    stored: Mapping[str, Any] = {}
-    if (out / PLAN_FILE).exists():
-        stored = read_plan_file(out)
-    for call in stored.get("asked", ()):
-        labels.extend(entry["label"] for entry in call["entries"])
-
-    if requested is not None:
-        if requested not in labels:
-            raise unknown_name_error("--reference: entry", requested, labels)
-        return requested
-    if stored.get("reference") in labels:
-        return stored["reference"]
-    if DEFAULT_REFERENCE in labels:
-        return DEFAULT_REFERENCE
-    return labels[0]
-
-
-def _format_command(plan: ComparisonPlan, out: Path) -> str:
-    """Returns the `lasgd compare` command line that reproduces `plan`."""
-    # The label of a repeated entry ends in a number, as in `lasgd (2)`, which is not CLI syntax.
-    specs = [entry.label.partition(" (")[0] for entry in plan.entries]
-    tokens = ["lasgd", "compare", "--algorithms", ",".join(specs)]
-    for condition in plan.conditions:
-        tokens += ["--condition", condition]
-    tokens += ["--seeds", ",".join(map(str, plan.seeds))]
-    if plan.lr_grid:
-        tokens += ["--lr-grid", ",".join(f"{lr:.12g}" for lr in plan.lr_grid), "--tune", plan.tune]
-    if plan.target is not None:
-        tokens += ["--target", f"{plan.target:g}"]
-    tokens += ["--reference", plan.reference, *to_cli_options(plan.shared), "--out", str(out)]
-    return quote_command(tokens)
-
-
-def _describe_plan(plan: ComparisonPlan, out: Path) -> str:
-    lines = [
-        f"comparing {', '.join(entry.label for entry in plan.entries)}: {plan.shared.model} on "
-        f"{plan.shared.data}, {plan.shared.ranks} ranks, conditions {', '.join(plan.conditions)}, "
-        f"seeds {', '.join(map(str, plan.seeds))}; results go to {out}"
-    ]
-    untuned = [entry.label for entry in plan.entries if plan.lr_grid and "lr" in entry.overrides]
-    if untuned:
-        lines.append(f"not tuned, because their learning rate is given: {', '.join(untuned)}")
-    return "\n".join(lines)
-
-
-def _report_results(
-    result: ComparisonResult, plan: ComparisonPlan, out: Path, console: Console
-) -> int:
-    """Writes the report, prints the results table and any failures, and returns the exit code."""
-    from lasgd.lab.report.writer import write_report  # requires the `compare` extra
-
-    runs = result.results["runs"]
-    if any(run["status"] == "finished" for run in runs):
-        console.print()
-        console.print(build_runs_table([run for run in runs if run["status"] != "missing"]))
-    paths = write_report([out], out)
-    console.print(Text(f"report: {', '.join(map(str, paths))}"), soft_wrap=True)
-    if result.interrupted:
-        print_error(f"interrupted; resume with: {plan.command}")
-        return INTERRUPTED
-    if failed := result.failed:
-        first = failed[0]
-        print_error(
-            f"lasgd: {len(failed)} of {len(runs)} runs did not finish, the first is "
-            f"{first['algorithm']}, {first['condition']}, seed {first['seed']}: "
-            f"{first['error'] or first['status']}. Run the same command again to retry them."
+def _check_virtual_tuning(plan: ComparisonPlan, condition: ClusterSpec) -> None:
+    if not plan.lr_grid:
+        raise ConfigurationError("--tune virtual requires --lr-grid, the learning rates to try.")
+    if condition.step_s is None and (condition.link or condition.stall_s):
+        raise ConfigurationError(
+            f"--tune virtual needs the duration of a step. Add it, as in {condition}+step=100ms."
         )
-        return 1
-    return 0
+    condition.network_model(plan.shared.world_size)  # refuses links that cannot be simulated
 
 
 def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[ComparisonEntry, ...]:
     """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]...
 
-    A repeated entry, which shows the run-to-run variance, gets a label such as `lasgd (2)`. Raises
-    ConfigurationError.
+    Raises ConfigurationError.
     """
-    specs = _split_commas(arguments)
-    if not any(specs):
-        raise ConfigurationError(
-            "--algorithms: no entry is given. Expected names, as in lasgd,sync_sgd."
-        )
-    label_counts: Counter[str] = Counter()
-    return tuple(_parse_entry(spec, shared, label_counts) for spec in specs)
+    return tuple(_parse_entry(label, shared) for label in _split_commas(arguments))
 
 
-def _parse_entry(spec: str, shared: TrainSettings, label_counts: Counter[str]) -> ComparisonEntry:
+def _parse_entry(label: str, shared: TrainSettings) -> ComparisonEntry:
     from lasgd.library.algorithms.registry import find  # imports torch
 
-    name, *pairs = (token.strip() for token in spec.split(":"))
-    context = f"--algorithms: entry {spec!r}"
-    if not name:
+    name, *pairs = label.split(":")
+    context = f"--algorithms: entry {label!r}"
+    values = {}
+    for pair in pairs:
+        key, _, value = pair.partition("=")
+        values[key] = value
+    values = check_keys(values, f"{context}: setting")
+    shared_fields = SHARED_FIELDS.intersection(values)
+    if shared_fields:
         raise ConfigurationError(
-            f"{context} names no algorithm. Expected NAME[:setting=value]..., separated by commas, "
-            "as in lasgd,local_sgd:steps-per-round=10."
+            f"{context}: {option(min(shared_fields))} is the same for all entries of a comparison."
         )
-    overrides = _parse_overrides(pairs, context)
-
-    label = name
-    for field, value in overrides.items():
-        label += f":{field.replace('_', '-')}={_format_value(value)}"
-    label_counts[label] += 1
-    if label_counts[label] > 1:
-        label = f"{label} ({label_counts[label]})"
-
+    parsed = _parse_settings(values, context)
+    overrides = {field: getattr(parsed, field) for field in values}
     if name == ALONE:
         # Synchronous SGD on one rank is plain SGD.
         name = DEFAULT_REFERENCE
         overrides["ranks"] = 1
-    entry = ComparisonEntry(label, name, overrides)
-    with _prefix_errors(context):
-        settings = entry.settings(shared, "fast", 0)
     # A synchronous algorithm computes the same under every condition, so one tuning is enough. With
     # a budget in seconds, however, the condition decides how many steps there are, and with them
     # the best learning rate.
-    return replace(entry, is_tuned_once=settings.seconds is None and find(name).is_synchronous)
+    is_tuned_once = find(name).is_synchronous and shared.seconds is None
+    return ComparisonEntry(label, name, overrides, is_tuned_once=is_tuned_once)
 
 
-def _parse_overrides(pairs: Iterable[str], context: str) -> dict[str, Any]:
-    """Parses the `setting=value` pairs of one entry into validated values by field name."""
-    values: dict[str, Any] = {}
-    for pair in pairs:
-        key, equals, value = (token.strip() for token in pair.partition("="))
-        if not equals or not value:
-            raise ConfigurationError(
-                f"{context}: {pair!r} is not a setting. Expected setting=value, as in lr=0.1."
-            )
-        if key in values:
-            raise ConfigurationError(f"{context}: {key!r} is given twice.")
-        values[key] = value
-        # `check_keys` would detect this too, but might suggest a setting that entries cannot have.
-        if key.replace("-", "_") not in TrainSettings.model_fields:
-            per_entry = TrainSettings.model_fields.keys() - SHARED_FIELDS
-            allowed = [field.replace("_", "-") for field in per_entry]
-            raise unknown_name_error(f"{context}: setting", key, allowed)
-    values = check_keys(values, f"{context}: setting")
-    for field in values:
-        if field in SHARED_FIELDS:
-            option = field.replace("_", "-")
-            hint = _HINTS.get(field, f"Give it once, as --{option}.")
-            raise ConfigurationError(
-                f"{context}: {option} is the same for all entries of a comparison. {hint}"
-            )
-    with _prefix_errors(context):
-        parsed = TrainSettings.model_validate(values)
-    return {field: getattr(parsed, field) for field in values}
+def _parse_list(arguments: Iterable[str], field: str, context: str) -> tuple[Any, ...]:
+    """Parses comma-separated values of the setting `field`. Raises ConfigurationError."""
+    parsed = [_parse_settings({field: token}, context) for token in _split_commas(arguments)]
+    return tuple(getattr(settings, field) for settings in parsed)
 
 
-@contextmanager
-def _prefix_errors(context: str) -> Iterator[None]:
+def _split_commas(arguments: Iterable[str]) -> list[str]:
+    """Returns the distinct items of comma-separated lists."""
+    tokens = [token.strip() for argument in arguments for token in argument.split(",")]
+    return list(dict.fromkeys(tokens))
+
+
+def _parse_settings(values: dict[str, str], context: str) -> TrainSettings:
     try:
-        yield
+        return TrainSettings.model_validate(values)
     except ValidationError as error:
-        raise ConfigurationError(
-            "\n".join(f"{context}: {line}" for line in format_validation_error(error))
-        ) from error
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if isinstance(value, float):
-        return f"{value:.12g}"
-    return str(value)
+        lines = [f"{context}: {line}" for line in format_validation_error(error)]
+        raise ConfigurationError("\n".join(lines)) from error

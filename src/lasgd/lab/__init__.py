@@ -1,5 +1,5 @@
-"""Tools for studying algorithms: a simulator, comparisons of runs, and their reports.
+"""Tools for studying algorithms.
 
-`simulator` runs the algorithms in virtual time, `compare` runs experiments that consist of several
-real or simulated runs, and `report` presents their results. Each imports only the ones before it.
+`simulator` runs the algorithms in virtual time, and `compare` sets several of them against each
+other on real ranks.
 """

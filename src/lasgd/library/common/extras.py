@@ -15,7 +15,7 @@ _TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD
 EXTRAS = {
     "record": _RECORD,
     "train": _TRAIN,
-    "compare": (*_TRAIN, "jinja2", "matplotlib"),
+    "compare": (*_TRAIN, "matplotlib"),
     "tensorboard": ("tensorboard",),
     "wandb": ("wandb",),
     "ray": ("ray",),

@@ -53,7 +53,7 @@ crash."""
 
 
 class Recorder(RuntimeComponent):
-    """Records a run in a folder that `lasgd watch` and `lasgd report` can read.
+    """Records a run in a folder that `lasgd watch` can read.
 
     It needs the `record` extra.
 

@@ -1,4 +1,4 @@
-"""Reads and writes progress.jsonl, the live statistics for `lasgd watch` and `lasgd report`.
+"""Reads and writes progress.jsonl, the live statistics for `lasgd watch`.
 
 Each line is a JSON object. The last line is the current state and is overwritten by every update;
 only it contains the per-rank statistics. The lines before it are a subsampled history of at most a

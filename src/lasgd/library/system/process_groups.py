@@ -36,17 +36,12 @@ class ProcessGroup(subprocess.Popen[bytes]):
 
     Args:
         argv: The command line.
-        is_detached: Whether the process gets a session of its own. Windows has no such sessions,
-            and always kills the group when this process exits.
-        keep_open: File descriptors that the process inherits, except on Windows.
         options: Further arguments of `Popen`.
     """
 
     def __init__(
         self,
         argv: Sequence[str],
-        is_detached: bool = False,
-        keep_open: Sequence[int] = (),
         **options: Any,
     ) -> None:
         if sys.platform == "win32":
@@ -59,10 +54,8 @@ class ProcessGroup(subprocess.Popen[bytes]):
                 super().kill()
                 raise
             psutil.Process(self.pid).resume()
-        elif is_detached:
-            super().__init__(argv, start_new_session=True, pass_fds=keep_open, **options)
         else:
-            super().__init__(argv, process_group=0, pass_fds=keep_open, **options)
+            super().__init__(argv, process_group=0, **options)
 
     def poll(self) -> int | None:
         """Returns the return code, or None if the process is running."""
