@@ -23,9 +23,9 @@ body:
   - type: textarea
     id: doctor
     attributes:
-      label: The report of `lasgd doctor` on each machine
+      label: The output of `lasgd doctor` on each machine
       description: >-
-        Paste the table at the end of its output, which has no names, addresses or folders. The command trains on your
-        devices for about a minute. If it asks for the `train` extra, install it as the message says.
+        Leave out the lines `network`, `host name` and `disk` if you do not want to publish them. The command briefly trains
+        on your devices. If it asks for the `train` extra, install it as the message says.
     validations:
       required: true

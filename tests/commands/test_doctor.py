@@ -30,4 +30,4 @@ def test_text_from_another_host_is_escaped(capsys):
 def test_an_invalid_invitation_is_reported_before_any_check(capsys):
     assert main(["doctor", "--join", "lasgd-1-incomplete"]) == 2
     output = capsys.readouterr()
-    assert "invitation" in output.err and not output.out
+    assert "invitation" in output.err and "lasgd-1-incomplete" not in output.err and not output.out

@@ -47,10 +47,10 @@ with pytest.raises(lasgd.ConfigurationError, match="`lasgd run` instead of torch
     train(64)
 
 from lasgd.commands.app import main
-from lasgd.commands.diagnostics.device_processes import check_devices
+from lasgd.commands.diagnostics.device_checks import check_devices
 
 assert main(["doctor", "--skip-devices"]) in (0, 1)
-assert [result.remedy for result in check_devices(["fp32 rounds"])] == [""]
+assert [result.remedy for result in check_devices()] == [""]
 """
 
 UNCHANGED_PROGRAM = """

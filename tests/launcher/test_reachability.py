@@ -113,4 +113,4 @@ def test_doctor_and_run_name_the_cause_between_two_hosts(tmp_path):
     assert "error first machine: the first machine cannot be reached" in second.said
     assert "-> If its command is running, open TCP port 1001 there with `sudo ufw" in second.said
     assert "error first machine: the run at" in second.said and "another run" in second.said
-    assert "ok    first machine: round trip" in second.said
+    assert "ok    first machine: it is reachable" in second.said

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from rich.text import Text
 
-from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host
+from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host, failure
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.processes.escaping_console import EscapingConsole
-from lasgd.launcher.processes.safe_output import print_error, print_line
+from lasgd.launcher.processes.safe_output import print_line
+from lasgd.launcher.reachability import UnreachableError
+from lasgd.library.common.errors import ConfigurationError
 
 HELP = (
     "Say whether this machine can train, or can join a run.\n\nNo run needs this check first. "
-    "Without arguments, it checks this machine, trains on its GPUs or its CPU, and prints a report "
-    "for an issue. With --join, it measures the connection to a run instead, or names the likely "
-    "cause if there is none. The exit code is 0 unless something prevents a run."
+    "Without arguments, it checks this machine, and trains a small model on its GPUs or its CPU. "
+    "With --join, it connects to a run instead, or names the likely cause if it cannot. The exit "
+    "code is 0 unless something prevents a run."
 )
 
 
@@ -35,34 +36,32 @@ def doctor(
         address: HOST:PORT of that run's first machine, if this one reaches it at another address
             than the invitation's.
         out: Folder whose disk is checked.
-        skip_devices: Do not train on this host's devices, which takes about a minute. --join
-            implies it.
+        skip_devices: Do not train on this host's devices. --join implies it.
     """
     invitation = Invitation.given(join, address)
-    host_results = check_host(out)
-    other_results = []
+    results = check_host(out)
+    task = "train"
     if invitation is not None:  # the run may need the devices, so they are not checked
-        from lasgd.commands.diagnostics.run_checks import check_invitation
-
-        other_results = list(check_invitation(invitation))
+        task = f"join the run at {invitation.address}"
+        results.append(_check_invitation(invitation))
     elif not skip_devices:
-        from lasgd.commands.diagnostics.device_processes import check_devices
+        from lasgd.commands.diagnostics.device_checks import check_devices  # imports torch
 
-        if sys.stderr is not None and sys.stderr.isatty():
-            print_error("Training a small model on each kind of device, for about a minute...")
-        other_results = list(check_devices())
-
-    results = [*host_results, *other_results]
-    task = "train" if invitation is None else f"join the run at {invitation.address}"
+        results += check_devices()
     print_line(f"{_verdict(results, task)}\n")
     is_healthy = print_results(results)
-    if invitation is None and not skip_devices:
-        from lasgd.commands.diagnostics.issue_report import format_report
-
-        print_line("\nthe report for an issue, without names, addresses or folders:\n")
-        for line in format_report(host_results, other_results).splitlines():
-            print_line(line)
     return 0 if is_healthy else 1
+
+
+def _check_invitation(invitation: Invitation) -> DiagnosticResult:
+    try:
+        invitation.wait_checked()
+    except UnreachableError as error:
+        return failure("first machine", error.problem, f"{error.remedy}.")
+    except ConfigurationError as error:  # a wrong secret or version
+        problem, _, remedy = str(error).rpartition(". ")
+        return failure("first machine", problem, f"{remedy}.")
+    return DiagnosticResult("first machine", "it is reachable, and accepts the invitation")
 
 
 def _verdict(results: Sequence[DiagnosticResult], task: str) -> str:

@@ -17,14 +17,13 @@ def test_each_thing_that_is_wrong_comes_with_one_sentence_of_what_to_do(monkeypa
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "wire9")
     monkeypatch.setattr(host, "raise_open_file_limit", lambda: 256)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10**9, 10**9, 0))  # type: ignore[attr-defined]
-    monkeypatch.setattr(host_checks.time, "time", lambda: 0.0)
     monkeypatch.setattr(socket, "getfqdn", lambda: "no-such-host.invalid")
     failure = {
         finding.topic: finding
         for finding in host_checks.check_host(tmp_path / "runs")
         if finding.remedy
     }
-    assert set(failure) >= {"network", "host name", "open files", "disk", "clock"}
+    assert set(failure) >= {"network", "host name", "open files", "disk"}
     assert [topic for topic, finding in failure.items() if finding.is_error] == ["network"]
     for finding in failure.values():
         assert finding.remedy.endswith(".") and finding.remedy.count(". ") == 0, finding

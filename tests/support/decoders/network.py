@@ -233,7 +233,7 @@ def membership_request_seeds() -> list[bytes]:
             message(b"disconnected", OWN.name.encode()),
             b"wait",
         ),
-        sequence(b"allocate_rank", first, second, b"contacts"),
+        sequence(b"allocate_rank", first, second),
         sequence(heartbeat, second, b"wait", request(b"unreachable", 0, ranks=[1]), change),
         sequence(heartbeat, message(b"disconnected", OWN.name.encode()), b"wait", second),
         sequence(

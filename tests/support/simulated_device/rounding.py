@@ -42,18 +42,10 @@ def flushing_denormals(name: str, args: tuple, kwargs: dict[str, Any]) -> Any:
     return result.copy_(_flushed(result))
 
 
-def broken(name: str, args: tuple, kwargs: dict[str, Any]) -> Any:
-    """Returns matrix products that are 5% too large. A check of the device has to notice this."""
-    if name not in ("mm", "addmm"):
-        return NotImplemented
-    return getattr(torch.ops.aten, name)(*args, **kwargs).mul_(1.05)
-
-
 ROUNDINGS: dict[str, Callable[[str, tuple, dict[str, Any]], Any]] = {
     "cpu": like_cpu,
     "other": like_another_device,
     "flushing": flushing_denormals,
-    "broken": broken,
 }
 
 

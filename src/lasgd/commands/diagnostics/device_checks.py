@@ -1,90 +1,113 @@
-"""Which trials `lasgd doctor` runs on a device, and what their measurements have to be."""
+"""Tries each device in two child processes, so that a crash or a hang is a result too."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
-from typing import NamedTuple
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
-from lasgd.commands.diagnostics import device_trials as trials
-from lasgd.commands.diagnostics.device_trials import Measurements, Rank
-from lasgd.library.core.codecs import WIRE_FORMATS
+import torch
 
-MAX_RELATIVE_ERROR = 0.01
-"""Convolutions in TF32, the least exact default of any device, differ by about 0.001."""
-MAX_ERROR_STEPS = 0.05
-"""Rounding causes far less. A correction that is lost or repeated causes at least 0.37."""
+from lasgd.commands.diagnostics.host_checks import DiagnosticResult, failure
+from lasgd.launcher.processes.child import POLL_INTERVAL_S, describe_exit
+from lasgd.library.common import devices
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.communication.network.interfaces import LOOPBACK
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_server import StoreServer
+
+TRIAL = ("-P", "-m", "lasgd.commands.diagnostics.device_trial")
+TIMEOUT_S = 180.0
+"""The time for one trial, which also imports PyTorch and initializes the device."""
 MAX_LOSS_RATIO = 0.7
-"""The classifier's loss usually falls below 0.1 of the initial one."""
+"""The loss usually falls below a tenth of the initial one."""
+
+REMEDY = "Please open an issue with this output. Until it is solved, train on another device."
 
 
-class Verdict(NamedTuple):
-    """What the measurements of a trial mean."""
-
-    is_correct: bool
-    detail: str
-
-
-class Check(NamedTuple):
-    """A trial, and the function that judges the measurements of ranks 0 and 1."""
-
-    trial: Callable[[Rank], Measurements]
-    judge: Callable[[Measurements, Measurements], Verdict]
+def check_devices() -> list[DiagnosticResult]:
+    """Checks one GPU of each model, or else the CPU."""
+    device_type = devices.accelerator_type()
+    if device_type is None:
+        return [check_device(devices.CPU)]
+    by_name = {}
+    for index in range(devices.count_accelerators()):
+        device = torch.device(device_type, index)
+        by_name.setdefault(devices.device_name(device), device)
+    return [check_device(device) for device in by_name.values()]
 
 
-def _judge_arithmetic(first: Measurements, second: Measurements) -> Verdict:
-    error = first["relative_error"]
-    detail = f"without lasgd, five steps differ from the CPU's by {error:.1e} of their size"
-    return Verdict(error <= MAX_RELATIVE_ERROR, detail)
-
-
-def _judge_known_updates(first: Measurements, second: Measurements) -> Verdict:
-    expected = (first["total_update"] + second["total_update"]) / 2
-    errors = [abs(weight - expected) for weight in first["range"] + second["range"]]
-    is_correct = all(error <= MAX_ERROR_STEPS for error in errors)  # false for NaN
-    return Verdict(is_correct, f"the weights are {max(errors):.1e} steps from the exact mean")
-
-
-def _judge_training(first: Measurements, second: Measurements) -> Verdict:
+def check_device(device: torch.device) -> DiagnosticResult:
+    """Checks that a rank on `device` and one on the CPU learn, and end with identical weights."""
+    topic = f"training on {device}"
+    try:
+        first, second = _wait_trial([device, devices.CPU])
+    except (LasgdError, OSError) as error:
+        return failure(topic, str(error), REMEDY)
     if first["digest"] != second["digest"]:
-        return Verdict(False, "the final weights of the two ranks differ")
+        return failure(topic, "the final weights of two ranks differ", REMEDY)
     before, after = first["losses"]
-    detail = f"identical final weights, loss {before:.2f} -> {after:.2f}"
-    return Verdict(after <= MAX_LOSS_RATIO * before, detail)
+    detail = f"two ranks end with identical weights, and a loss of {after:.2f} after {before:.2f}"
+    if after <= MAX_LOSS_RATIO * before:  # false for NaN
+        return DiagnosticResult(topic, detail)
+    return failure(topic, detail, REMEDY)
 
 
-def _judge_resume(first: Measurements, second: Measurements) -> Verdict:
-    for rank in (first, second):
-        if not rank["restored_loss"] <= MAX_LOSS_RATIO * rank["losses"][0]:
-            return Verdict(False, f"the restored model has a loss of {rank['restored_loss']:.2f}")
-    return _judge_training(first, second)
+def _wait_trial(rank_devices: Sequence[torch.device]) -> list[dict[str, Any]]:
+    """Runs one rank on each device, and returns their results. Raises LasgdError."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        secret = Secret.generate()
+        server = stack.enter_context(StoreServer(LOOPBACK, 0, secret))
+        # The user's variables may describe another run.
+        environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("LASGD_", "TORCHELASTIC_", "MASTER_", "LOCAL_", "GROUP_"))
+        }
+        environment |= secret.environment()
+        environment |= {"LASGD_STORE": server.address, "WORLD_SIZE": str(len(rank_devices))}
+        paths = [folder / f"{rank}.json" for rank in range(len(rank_devices))]
+        processes = []
+        for rank, device in enumerate(rank_devices):
+            with open(folder / f"{rank}.log", "wb") as log:
+                process = subprocess.Popen(
+                    [sys.executable, *TRIAL, str(device), paths[rank]],
+                    env=environment | {"RANK": str(rank)},
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                )
+            stack.callback(_kill, process)
+            processes.append(process)
+        _wait_succeeded(processes, folder)
+        return [json.loads(path.read_text(encoding="utf-8")) for path in paths]
 
 
-def _describe_cost(first: Measurements, second: Measurements) -> Verdict:
-    plain_s = first["plain_step_s"]
-    averaged_s = first["averaged_step_s"]
-    detail = (
-        f"a step of {first['parameters'] / 1e6:.1f} M parameters takes {1000 * plain_s:.1f} ms "
-        f"alone and {1000 * averaged_s:.1f} ms with lasgd ({averaged_s / plain_s - 1:+.0%})"
-    )
-    if first["extra_bytes"] is not None:
-        copies = first["extra_bytes"] / (4 * first["parameters"])
-        detail += f"; lasgd takes {copies:.1f} float32 copies of them in device memory"
-    return Verdict(True, detail)
+def _wait_succeeded(processes: Sequence[subprocess.Popen[bytes]], folder: Path) -> None:
+    """Waits until all ranks have exited. Raises LasgdError as soon as one fails or time is up."""
+    deadline_s = time.perf_counter() + TIMEOUT_S
+    while time.perf_counter() < deadline_s:
+        codes = [process.poll() for process in processes]
+        for rank, code in enumerate(codes):
+            if code:
+                output = (folder / f"{rank}.log").read_text(encoding="utf-8", errors="replace")
+                last_line = output.strip().rpartition("\n")[2]
+                raise LasgdError(f"rank {rank} {describe_exit(code)}: {last_line or 'no output'}")
+        if None not in codes:
+            return
+        time.sleep(POLL_INTERVAL_S)
+    raise LasgdError(f"no result after {TIMEOUT_S:g} s: it hangs, or the machine is busy")
 
 
-def _training(**options: object) -> Check:
-    return Check(functools.partial(trials.train_together, **options), _judge_training)  # type: ignore[arg-type]
-
-
-CHECKS: dict[str, Check] = {
-    "arithmetic": Check(trials.compare_with_cpu, _judge_arithmetic),
-    "exact averaging": Check(trials.average_known_updates, _judge_known_updates),
-    **{f"{wire} rounds": _training(wire=wire) for wire in WIRE_FORMATS},
-    "boost": _training(wire="int8", algorithm_settings={"boost": 1}),
-    "averages on the host": _training(wire="int8", averages_on="host"),
-    "mixed precision": _training(precision="mixed"),
-    "checkpoint": Check(trials.resume_on_other_device, _judge_resume),
-    "cost": Check(trials.measure_cost, _describe_cost),
-}
-"""All checks by their names, in the order in which they run."""
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    process.kill()
+    with contextlib.suppress(subprocess.TimeoutExpired):  # a process can be stuck in a driver
+        process.wait(10)

@@ -1,4 +1,4 @@
-"""Checks this host's packages, memory, GPUs, network interface, name, limits, disk and clock."""
+"""Checks this host's packages, memory, GPUs, network interface, name, limits and disk."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import platform
 import shutil
 import socket
-import time
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
@@ -62,7 +61,6 @@ def check_host(run_folder: Path) -> list[DiagnosticResult]:
         _check_hostname(),
         _check_open_files(),
         _check_disk(run_folder),
-        _check_clock(),
     ]
 
 
@@ -79,7 +77,7 @@ def external_address() -> str:
 
 
 def _check_versions() -> DiagnosticResult:
-    versions = [f"Python {platform.python_version()}"]
+    versions = [f"{host.NAME} {platform.machine()}", f"Python {platform.python_version()}"]
     for package in ("lasgd", "torch"):
         try:
             versions.append(f"{package} {version(package)}")
@@ -226,16 +224,3 @@ def _check_disk(run_folder: Path) -> DiagnosticResult:
             "disk", detail, "Free some space, or choose another run folder with --out."
         )
     return DiagnosticResult("disk", detail)
-
-
-def _check_clock() -> DiagnosticResult:
-    now_s = time.time()
-    detail = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now_s))
-    # The time at which this file was installed is a lower bound that needs no network.
-    if now_s < Path(__file__).stat().st_mtime:
-        return DiagnosticResult(
-            "clock",
-            f"{detail}, which is before lasgd was installed",
-            "Set the clock, or start a time service.",
-        )
-    return DiagnosticResult("clock", detail)

@@ -172,15 +172,13 @@ class DeviceMemory(NamedTuple):
     """What the process could have, which excludes the memory of other processes."""
     peak_reserved_bytes: int
     """The most that its allocator has held, including cached blocks."""
-    peak_allocated_bytes: int
-    """The most that its tensors have taken since the script last reset PyTorch's statistics."""
 
 
 def read_memory(device: torch.device) -> DeviceMemory | None:
     """Returns the memory of a GPU, or None for a CPU and if the driver does not tell."""
     if device.type == "mps":
         used_bytes = torch.mps.driver_allocated_memory()
-        return DeviceMemory(torch.mps.recommended_max_memory(), used_bytes, used_bytes)
+        return DeviceMemory(torch.mps.recommended_max_memory(), used_bytes)
     if not has_streams(device):
         return None
     module = _module(device)
@@ -191,7 +189,6 @@ def read_memory(device: torch.device) -> DeviceMemory | None:
     return DeviceMemory(
         capacity_bytes=free_bytes + module.memory_reserved(device),
         peak_reserved_bytes=module.max_memory_reserved(device),
-        peak_allocated_bytes=module.max_memory_allocated(device),
     )
 
 

@@ -74,8 +74,6 @@ MAX_CLOSED_CHANNELS = 256
 MAX_PEERS = 512
 """With this many peers, a messenger ignores names that it has not been given, because each may cost
 a socket."""
-DISCARDED_CHANNEL = "discard"
-"""Its messages are acknowledged but never delivered, which allows measuring a link."""
 
 # A route is the relay, this process's connection to the peer, or ZeroMQ's ID of a connection that
 # this process has accepted.
@@ -355,11 +353,7 @@ class Messenger:
             self._wakeup_writer.send(b"w")
 
     def _deliver(self, message: Message) -> None:
-        if (
-            not self._is_closed
-            and message.channel != DISCARDED_CHANNEL
-            and message.channel not in self._closed_channels
-        ):
+        if not self._is_closed and message.channel not in self._closed_channels:
             self._inbox.setdefault((message.channel, message.key), deque()).append(message)
             self._inbox_bytes += message.memory_bytes
             self._changed.notify_all()

@@ -25,8 +25,6 @@ MAX_RANKS = 10_000
 
 Ranks = Annotated[list[Rank], Meta(max_length=MAX_RANKS)]
 Timeout = Annotated[float, Meta(ge=0, le=MAX_EVICTION_S)]
-ContactList = list[tuple[OptionalRank, Contact]]
-"""The reply to `contacts`."""
 
 MODEL_LOST_MESSAGE = (
     "all ranks that had the run's model are lost. Resume from the newest checkpoint, if there is "

@@ -135,7 +135,6 @@ class MembershipService:
         "alive",
         "paused",
         "disconnected",
-        "contacts",
     )
 
     def __init__(
@@ -195,8 +194,6 @@ class MembershipService:
         """
         if operation == "allocate_rank":
             self._handle_allocate_rank(answer)
-        elif operation == "contacts":
-            self._handle_contacts(answer)
         elif len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
         elif operation in ("alive", "paused", "disconnected"):
@@ -222,10 +219,6 @@ class MembershipService:
             raise RequestRejected(f"{MAX_RECORDS:,} processes are waiting for a rank already")
         self._rank_requests.append(answer)
         self._allocate_ranks()
-
-    def _handle_contacts(self, answer: ReplyCallback) -> None:
-        contacts = [[process.rank, list(process.contact)] for process in self._processes.values()]
-        _send(answer, sorted(contacts))
 
     def _handle_relay_event(self, event: str, name: str, answer: ReplyCallback) -> None:
         """Answers with the seconds of silence after which the relay should test the process."""

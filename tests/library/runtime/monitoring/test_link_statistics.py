@@ -1,10 +1,7 @@
-"""The links of an elastic run on loopback, as `lasgd doctor --join` and `averaging.stats()` see
-them.
-"""
+"""The links of an elastic run on loopback, as `averaging.stats()` sees them."""
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 
@@ -13,10 +10,6 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, wait_all
-from lasgd.commands import doctor
-from lasgd.commands.app import main
-from lasgd.commands.diagnostics import run_checks
-from lasgd.launcher.invitation import Invitation
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from messengers import SECRET, UNREACHABLE
@@ -25,10 +18,8 @@ from training_runs import wait_until
 
 @pytest.mark.slow
 @pytest.mark.parametrize("route", ["direct", "relay"])
-def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkeypatch, capsys):
+def test_stats_show_links_and_a_lost_rank_stays_visible(route, monkeypatch):
     monkeypatch.setenv("LASGD_SECRET", SECRET.environment()["LASGD_SECRET"])
-    monkeypatch.setattr(doctor, "check_host", lambda _: [])
-    monkeypatch.setattr(run_checks, "DIRECT_TIMEOUT_S", 0.2 if route == "relay" else LIMIT_S)
     if route == "relay":
         monkeypatch.setenv("LASGD_PEER_ADDRESS", UNREACHABLE)
         monkeypatch.setenv("LASGD_PEER_PORT", "23900")  # or the next free one
@@ -51,14 +42,11 @@ def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkey
     def observe():
         try:
             wait_until(lambda: len(runs) == 2 and runs[0].stats().ranks[1].samples, "a round")
-            assert main(["doctor", Invitation(server.address, SECRET).encode()]) == 0
             stats = runs[0].stats()
             assert [row.route for row in stats.ranks] == [None, route] and stats.ranks[
                 1
             ].round_trip_s > 0
             assert stats.lost == [] and runs[0].runtime.run_state.membership.changes == []
-            inbox = runs[0].runtime.group.rendezvous.messenger._inbox.copy()
-            assert all(channel != run_checks.DISCARDED_CHANNEL for channel, _ in inbox)
             has_failed.set()
             wait_until(lambda: runs[0].stats().lost, "the loss of rank 1")
             [lost] = runs[0].stats().lost
@@ -72,12 +60,3 @@ def test_doctor_and_stats_show_links_and_a_lost_rank_stays_visible(route, monkey
 
     with StoreServer("127.0.0.1", 0, SECRET, [MembershipService(2, is_new=True)]) as server:
         raise_any(wait_all([train, train, observe], 4 * LIMIT_S))
-    pattern = rf"ok +rank (\d): {route}, about [\d,.]+ Mbit/s to it, round trip [\d,.]+ ms"
-    assert re.findall(pattern, capsys.readouterr().out) == ["0", "1"]
-
-
-def test_a_truncated_invitation_is_rejected_without_being_quoted(capsys):
-    text = Invitation("127.0.0.1:9", SECRET).encode()[:-5]
-    assert main(["doctor", text]) == 2
-    output = capsys.readouterr()
-    assert "incomplete or mistyped" in output.err and text[-20:] not in output.err + output.out
