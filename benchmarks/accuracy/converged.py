@@ -112,23 +112,15 @@ TUNING_FRACTIONS = {"full_accuracy": 0.075, "cifar10": 0.2, "pretrained": 0.2}
 MAX_TRIALS = 10
 
 
-def make_condition(
-    link: tuple[float, float], batch_size: int, ranks: int, time_scale: float
-) -> str:
-    """Returns the `--condition` of a study with one straggler.
-
-    Everything takes `time_scale` times as long.
-    """
-    mbit = link[0] / time_scale
-    latency_ms = link[1] * time_scale
-    step_ms = STEP_MS_PER_SAMPLE * batch_size * time_scale
+def make_condition(link: tuple[float, float], batch_size: int, ranks: int) -> str:
+    """Returns the `--condition` of a study with one straggler."""
+    mbit, latency_ms = link
+    step_ms = STEP_MS_PER_SAMPLE * batch_size
     straggler = f"+straggler=last:{SLOWDOWN}x" if ranks > 1 else ""
     return f"link={mbit:.3f}mbit,latency={latency_ms:g}ms+step={step_ms:g}ms{straggler}"
 
 
-def simulate(
-    link: tuple[float, float], entry: str, values: dict[str, Any], time_scale: float = 1.0
-) -> Run:
+def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> Run:
     """Trains `entry` in virtual time, and returns its final accuracy and loss and its accuracy
     curve.
     """
@@ -143,9 +135,7 @@ def simulate(
         tensors = list(make_model(settings, open_dataset(settings)).parameters())
         mbit *= sum(tensor.numel() for tensor in tensors) / sum(map(compressed_size, tensors))
         latency_ms *= 2
-    condition = make_condition(
-        (mbit, latency_ms), settings.batch_size, settings.world_size, time_scale
-    )
+    condition = make_condition((mbit, latency_ms), settings.batch_size, settings.world_size)
     settings = SimulationSettings.model_validate(settings.model_dump() | {"condition": condition})
 
     def make_variant(settings: SimulationSettings, model: Any) -> Any:

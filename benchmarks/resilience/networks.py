@@ -33,6 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 from emulated_runs import NOBODY, EmulatedRun, emulated_run
 from lasgd.library.common.errors import ConfigurationError
+from partitions import disconnect
 from resilience import transport_probes
 from resilience.network_interference import (
     TamperingProxy,
@@ -179,7 +180,7 @@ def measure_saturated(
         }
         faults = {
             "a kill": run.processes[3].kill,
-            "a silent loss": lambda: run.network.cut([(0, 1, 3), (2,)]),
+            "a silent loss": lambda: disconnect(run.network, 2),
         }
         for remaining, (fault, inject) in zip((3, 2), faults.items(), strict=True):
             fault_s = time.monotonic()

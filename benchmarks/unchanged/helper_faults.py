@@ -32,6 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 from programs.faults import KINDS
 
 from lasgd.emulation.network_namespaces import ShapedNetwork
+from partitions import disconnect, reconnect
 from program_runs import Cluster, Machine
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
@@ -138,13 +139,12 @@ class Run:
 
     def _interrupt(self, index: int, fault: Fault, helper: Machine, main: Machine) -> None:
         """Freezes or disconnects a helper for a time, but at most until the main program ends."""
-        sides = [[0], [index]]
         launcher = psutil.Process(helper.process.pid)
         processes = [launcher, *launcher.children(recursive=True)]
         with contextlib.ExitStack() as stack, contextlib.suppress(subprocess.TimeoutExpired):
             if fault.kind == "partition":
-                self._network.cut(sides)
-                stack.callback(self._network.heal, sides)
+                disconnect(self._network, index)
+                stack.callback(reconnect, self._network, index)
             else:
                 for process in processes:
                     process.suspend()

@@ -289,23 +289,6 @@ def test_a_network_is_used_once_at_a_time_and_only_inside_with(machine):
         assert len(machine.namespaces) == 3
 
 
-def test_a_cut_moves_all_sides_but_the_first_to_bridges_of_their_own_until_it_is_healed(machine):
-    with ShapedNetwork(4, LINK_BYTES_PER_S) as shaped:
-        hub = f"ip -n lasgd-{os.getpid()}-77-0-hub"
-        machine.commands.clear()
-        shaped.cut([(0,), (1, 3)])
-        moves = [f"{hub} link set r1 master cut1", f"{hub} link set r3 master cut1"]
-        assert machine.commands == [
-            f"{hub} link add name cut1 type bridge",
-            f"{hub} link set cut1 up",
-            *moves,
-        ]
-        machine.commands.clear()
-        shaped.heal([(0,), (1, 3)])
-        moves = [f"{hub} link set r1 master bridge0", f"{hub} link set r3 master bridge0"]
-        assert machine.commands == [*moves, f"{hub} link del cut1"]
-
-
 def test_without_root_the_reason_says_so(monkeypatch):
     monkeypatch.setattr(network_namespaces, "IS_LINUX", True)
     monkeypatch.setattr(os, "geteuid", lambda: 1000)

@@ -221,29 +221,6 @@ class ShapedNetwork:
         """
         return str(self._subnet[2 + self._check_rank(rank)])
 
-    def cut(self, sides: Sequence[Sequence[int]]) -> None:
-        """Partitions the network, so that ranks reach only the ranks of their own group in `sides`.
-
-        The parent and unlisted ranks belong to the first group. TCP retransmits lost data when the
-        partition ends.
-        """
-        # The first group stays on bridge0, and each other group moves to a bridge of its own.
-        for side in sides[1:]:
-            self._run_in_hub(f"link add name cut{side[0]} type bridge")
-            self._run_in_hub(f"link set cut{side[0]} up")
-            for rank in side:
-                self._run_in_hub(f"link set r{self._check_rank(rank)} master cut{side[0]}")
-
-    def heal(self, sides: Sequence[Sequence[int]]) -> None:
-        """Ends the network partition that `cut` created with the same `sides`."""
-        for side in sides[1:]:
-            for rank in side:
-                self._run_in_hub(f"link set r{rank} master bridge0")
-            self._run_in_hub(f"link del cut{side[0]}")
-
-    def _run_in_hub(self, command: str) -> None:
-        _ip(f"-n {self.namespace('hub')} {command}")
-
     @property
     def _active_names(self) -> _NamespaceNames:
         if self._names is None:
