@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from lasgd.library.recording.recorder import Recorder
     from lasgd.library.runtime.averaging import Averaging
     from lasgd.library.runtime.data.sampler import ElasticSampler
-    from lasgd.library.runtime.data.shared_loader import SharedLoader
     from lasgd.recipe.classifier import load_classifier
 
 __all__ = [
@@ -55,7 +54,6 @@ __all__ = [
     "PeerError",
     "RankGroup",
     "Recorder",
-    "SharedLoader",
     "__version__",
     "attach",
     "connect",
@@ -70,7 +68,6 @@ _LAZY_MODULES = {
     "ElasticSampler": "library.runtime.data.sampler",
     "RankGroup": "library.communication.rendezvous.group",
     "Recorder": "library.recording.recorder",
-    "SharedLoader": "library.runtime.data.shared_loader",
     "attach": "library.api",
     "connect": "library.api",
     "load_classifier": "recipe.classifier",
@@ -87,4 +84,9 @@ def __getattr__(name: str) -> Any:
     if name in _LAZY_MODULES:
         require_torch()
         return getattr(importlib.import_module(f"lasgd.{_LAZY_MODULES[name]}"), name)
+    if name == "SharedLoader":
+        raise AttributeError(
+            "lasgd.SharedLoader has been removed. Use a lasgd.ElasticSampler, or give each rank "
+            "its own loader. For batches of varying size, see docs/how-to/data-loading.md"
+        )
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

@@ -35,7 +35,7 @@ class Rank:
 
 
 def simulate(
-    ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(), stops_s=math.inf, window=0
+    ranks, size, epochs=1, round_s=0.01, outage_s=(0.0, 0.0), trained=(), stops_s=math.inf
 ):
     """Returns the last schedule and the time at which the run ended.
 
@@ -45,7 +45,7 @@ def simulate(
     """
     duration_s = round_s if callable(round_s) else lambda _: round_s
     sizes = {index: rank.batch_size for index, rank in enumerate(ranks) if not rank.joins_s}
-    latest = [SampleSchedule.create((size, 1), (size, 1), size * epochs, sizes, trained, window)]
+    latest = [SampleSchedule.create((size, 1), (size, 1), size * epochs, sizes, trained)]
     counters = [RankCounters(rank.batch_size, index) for index, rank in enumerate(ranks)]
     cursors = [SampleCursor(each, lambda: latest[0]) for each in counters]
     steps, loop_epochs, idle_s = {}, [0] * len(ranks), [0.0] * len(ranks)
@@ -120,23 +120,6 @@ def test_each_epoch_of_the_loop_has_exactly_the_samples_of_one_pass(cluster):
     assert all(
         p // 1000 == epoch for rank in ranks for epoch, positions in rank.batches for p in positions
     )
-
-
-@pytest.mark.parametrize("round_s", [0.004, 0.1])
-def test_with_windows_the_ranks_together_follow_the_order(round_s):
-    ranks = [Rank(8, 0.01), Rank(8, 0.04)]
-    simulate(ranks, 3203, epochs=2, round_s=round_s, window=128)
-    assert seen(ranks) == Counter(range(2 * 3203))
-    assert Counter(len(positions) for rank in ranks for _, positions in rank.batches) == {
-        8: 800,
-        3: 2,
-    }
-    for rank in ranks:  # all ranks together take 1,000 samples a second
-        lags = [
-            positions[0] - 1000 * step * rank.step_s
-            for step, (_, positions) in enumerate(rank.batches)
-        ]
-        assert max(map(abs, lags)) < 400 + 3000 * round_s  # speeds are unknown in the first rounds
 
 
 def test_only_one_batch_per_epoch_is_incomplete():

@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 
 from lasgd.library.common.errors import DataError
-from lasgd.library.runtime.data.shared_loader import SharedLoader
+from lasgd.library.runtime.data.repeated_loader import RepeatedLoader
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data import batches as data_module
 from lasgd.recipe.data.batches import (
@@ -393,16 +393,11 @@ def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_aband
 ):
     data = open_data(str(folder))
     loader = TrainingLoader(data, seed=0, batch_size=2, workers=workers)
-    shared = SharedLoader(loader)
-    shared.set_shard(1, 2)
     loader.wait_ready()
-    next(iter(shared))
-    drawn = []
-    shared.resume_at_batch(1)
-    for epoch in range(2):
-        shared.set_epoch(epoch)
-        loader.dataset.set_epoch(epoch)
-        drawn += shared
+    RepeatedLoader(lambda: (1, 2)).next_batch(loader)
+    resumed = RepeatedLoader(lambda: (1, 2))
+    resumed.resume(loader, samples=4, epoch=0)
+    drawn = [resumed.next_batch(loader) for _ in range(11)]
     loader.close()
     assert same(drawn, batches(data, 6, rank=1, ranks=2, batch_size=2)[1:])
 

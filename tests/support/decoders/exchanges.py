@@ -255,7 +255,7 @@ SCALARS = {
     "round": 4,
 }
 SCALARS |= {"checkpoint": 1, "evaluation": 0, "epochs_done": 0, "is_within_epoch": True}
-POSITION = {"size": 100, "order": 7, "summaries": [[0.5]], "trained": [[0, 20]]}
+POSITION = {"size": 100, "seed": 7, "trained": [[0, 20]]}
 DATASET_LINES = [["a line"]] * 5
 
 

@@ -46,7 +46,7 @@ DATASET = (100, 7)
 
 def few_windows() -> Any:
     """Lowers a limit whose real value allows an input to take seconds."""
-    return mock.patch.object(sample_schedule, "MAX_WINDOWS_AHEAD", 8)
+    return mock.patch.object(sample_schedule, "MAX_EPOCHS_AHEAD", 8)
 
 
 def new_run_state(has_schedule: bool) -> SharedRunState:

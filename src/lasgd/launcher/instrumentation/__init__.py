@@ -10,6 +10,6 @@ docs/design/0073-main-program.md gives the reasons. Read the modules in this ord
 4. `main_program` decides when helpers take part, and `helper_list` remembers their answers.
    `generation` hands out the work, which `batch_division` divides.
 5. `helper` does that work, after `admission` has shown that it is the same. Before that,
-   `differences` compares the `fingerprint` of both programs.
+   `differences` compares the `fingerprint` of both programs, with `summaries` of their data.
 6. `reporter` tells the user what `speedup_meter` has measured, and `gain` has its sentences.
 """

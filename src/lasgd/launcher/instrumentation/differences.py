@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from lasgd.launcher.instrumentation.protocol import Fingerprint, Hello, Summary
-from lasgd.library.runtime.data.fingerprint import differs
+from lasgd.launcher.instrumentation.summaries import differs
 
 TOLERANCE = 0.03
 """The relative distance up to which sampled weights or gradients are equal. It allows for the

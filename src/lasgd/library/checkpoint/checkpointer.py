@@ -130,7 +130,7 @@ class Checkpointer:
         higher numbers. If `folder` is given, the checkpoint is read from there.
 
         A rank that has joined a running job has its model already, and restores only the other
-        objects and the position in its own loaders. Returns False for such a rank, and if no rank
+        objects. Returns False for such a rank, and if no rank
         has a checkpoint in the default folder. Raises ConfigurationError if no checkpoint is usable
         otherwise, or if a state does not fit its object.
         """

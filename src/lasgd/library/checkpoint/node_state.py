@@ -14,7 +14,6 @@ from lasgd.library.checkpoint.stateful import optimizers_in, plain_state
 from lasgd.library.checkpoint.storage import Shard
 from lasgd.library.common.devices import HostCopies
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
-from lasgd.library.runtime.data.local_loader import estimate_states
 from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader, NodeRank
 from lasgd.library.runtime.nodes.node_weights import sharded_like, unsharded
 from lasgd.library.runtime.rank_runtime import RankRuntime
@@ -133,7 +132,7 @@ class _FollowerExchange(_NodeExchange):
         for name, stateful in objects.items():
             if name != "model" and not isinstance(stateful, Optimizer):
                 states[name] = plain_state(stateful.state_dict())
-        return [states, self._runtime.loop.loader_states()]
+        return states
 
     def _wait_shard(self, read: Callable[[], Shard]) -> Shard:
         size = self._node.wait_first("resume", None)
@@ -145,13 +144,11 @@ class _FollowerExchange(_NodeExchange):
         saved = shard.get("followers", ())
         has_same_size = len(saved) == len(self._node.ranks) - 1
         if has_same_size and saved[self._node.local_rank - 1]:
-            states, loaders = saved[self._node.local_rank - 1]
+            states = saved[self._node.local_rank - 1]
         else:
             # The leader's random state would give both ranks the same dropout masks, so this rank
-            # keeps its own. It continues where the leader's loader was.
+            # keeps its own.
             states = {"rng": {}}
-            loaders = estimate_states([shard["averaging"]["loaders"]], 1)
-        shard["averaging"]["loaders"] = loaders
         return shard | states
 
 

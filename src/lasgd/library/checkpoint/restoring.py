@@ -19,7 +19,6 @@ from lasgd.library.checkpoint.storage import Shard, list_shards, load_shard
 from lasgd.library.common.errors import ConfigurationError, PeerError, escape_controls, format_ranks
 from lasgd.library.common.protocol import RandomId
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
-from lasgd.library.runtime.data.local_loader import estimate_states
 from lasgd.library.runtime.membership.manager import wait_resuming_together
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
@@ -201,10 +200,6 @@ class CheckpointRestorer:
         del shard["model"]
         if not is_healthy(shard):
             return {}
-        # In a shared folder, the shard may hold the exact loader positions of another member.
-        writer = shard["writer"]
-        if writer in run_state.members and writer != runtime.rank:
-            averaging["loaders"] = estimate_states([averaging["loaders"]], 1)
         return shard | {"averaging": averaging}
 
     # Objects that are registered after resuming

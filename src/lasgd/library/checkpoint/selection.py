@@ -6,7 +6,7 @@ import itertools
 import math
 import shutil
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
@@ -19,12 +19,11 @@ from lasgd.library.checkpoint.transfer import RECEIVED_PREFIX, wait_newest
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
-from lasgd.library.runtime.data.local_loader import estimate_states
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
 _ShardFiles = Annotated[list[ShardFile], Meta(max_length=2**16)]
 
-_PROGRESS_KEYS = ("samples", "loaders", "loader_ranks")
+_PROGRESS_KEYS = ("samples",)
 
 
 @dataclass
@@ -313,31 +312,4 @@ class CheckpointSelector:
             shard["averaging"]["samples"] += max(0, int(candidate.samples) - loaded_samples)
         # The states of one node's ranks must not be copied to another node.
         shard.pop("followers", None)
-        shard["averaging"]["loaders"] = self._loader_states(candidate, progress)
         return shard
-
-    def _loader_states(
-        self, candidate: _Candidate, progress: Sequence[Mapping[str, Any]]
-    ) -> list[dict[str, Any]]:
-        """Returns the position in this rank's own loaders, from its disk or else an estimate."""
-        usable = []
-        for file in self._written_files():
-            # A later position would skip batches that the resumed model has not trained on.
-            if not file.problem and file.samples <= candidate.samples:
-                usable.append(file)
-        saved_loaders = [state["loaders"] for state in progress]
-        if usable and any(saved_loaders):
-            newest = max(usable, key=lambda file: file.samples)
-            return load_shard(newest.path(self._folder))["averaging"]["loaders"]
-        return estimate_states(saved_loaders, progress[0]["loader_ranks"] / self._group.world_size)
-
-    def _written_files(self) -> list[ShardFile]:
-        """Returns the files on this rank's disk that a rank in its place has written."""
-        files = self._files[self._index]
-        if not self._group.is_elastic:
-            place = self._index, self._group.world_size
-            return [file for file in files if (file.index, file.num_shards) == place]
-        # Ranks that list the same files share a folder, and the lowest of them has written to it.
-        if self._files.index(files) != self._index:
-            return []
-        return [file for file in files if file.num_shards == 1]

@@ -66,10 +66,6 @@ class SampleCursor:
         """The number of positions that were drawn and are not marked as trained yet."""
         return count(self._untrained)
 
-    def untrained_after(self, positions: int) -> Ranges:
-        """Returns the drawn and untrained positions, except the oldest `positions` of them."""
-        return split(self._untrained, positions)[1]
-
     def next_position(self) -> int | None:
         """Returns the position that `draw` would return first, or None if no sample is left."""
         ranges = self.peek(1)

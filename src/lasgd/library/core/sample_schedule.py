@@ -38,8 +38,8 @@ MAX_PAUSE_S = 10.0
 """At the end of the run, a rank that has paused for this long also loses the samples that it has
 reserved."""
 
-MAX_WINDOWS_AHEAD = 2**13
-"""How many epochs or windows may be divided at once. More would take minutes, and only false
+MAX_EPOCHS_AHEAD = 2**13
+"""How many epochs may be divided at once. More would take minutes, and only false
 reports call for them."""
 
 _Ranges = list[tuple[Count, Count]]
@@ -56,7 +56,6 @@ class ScheduleState(TypedDict):
     queues: list[tuple[Rank, _Ranges]]
     unassigned: _Ranges
     frontier: Count
-    window: Count
 
 
 class SamplerReport(NamedTuple):
@@ -81,7 +80,7 @@ class SampleSchedule:
     """
 
     dataset: tuple[int, int]
-    """The size of the dataset and a hash of its order. They must be equal on all ranks."""
+    """The size of the dataset and the seed of its order. They must be equal on all ranks."""
     epoch: tuple[int, int]
     """The samples per epoch, as a numerator and a denominator."""
     limit: int | None
@@ -90,14 +89,11 @@ class SampleSchedule:
     """The samples and seconds per optimizer step of each rank that takes samples."""
     queues: Mapping[int, Ranges] = field(default_factory=dict)
     """The untrained positions of each rank, in training order. No range crosses the boundary of a
-    window."""
+    epoch."""
     unassigned: Ranges = ()
     """Untrained positions below `frontier` that no rank has."""
     frontier: int = 0
     """The first position of the first epoch that has not been divided yet."""
-    window: int = 0
-    """If not 0, epochs are divided in parts of this many samples, so that the ranks together follow
-    their order."""
 
     @classmethod
     def create(
@@ -107,24 +103,23 @@ class SampleSchedule:
         limit: int | None,
         batch_sizes: Mapping[int, int],
         trained: Ranges = (),
-        window: int = 0,
     ) -> SampleSchedule:
         """Returns the initial schedule, in which all ranks count as equally fast.
 
         It leaves out the sorted positions that a checkpoint has `trained`.
         """
         speeds = {rank: (size, 1.0) for rank, size in batch_sizes.items()}
-        schedule = cls(dataset, epoch, limit, speeds, window=window)
+        schedule = cls(dataset, epoch, limit, speeds)
         frontier = 0
         if trained:
             last_trained = trained[-1][1] - 1
-            frontier = schedule._window_end(last_trained)
+            frontier = schedule.epoch_end(last_trained)
 
-        # The gaps between the trained positions are cut at the boundaries of windows.
+        # The gaps between the trained positions are cut at the boundaries of epochs.
         unassigned = []
         for begin, end in subtract([(0, frontier)], trained):
             while begin < end:
-                cut = min(end, schedule._window_end(begin))
+                cut = min(end, schedule.epoch_end(begin))
                 unassigned.append((begin, cut))
                 begin = cut
         schedule = replace(schedule, unassigned=tuple(unassigned), frontier=frontier)
@@ -167,34 +162,26 @@ class SampleSchedule:
         numerator, denominator = self.epoch
         return ((position + 1) * denominator - 1) // numerator
 
-    def _window_end(self, position: int) -> int:
-        """Returns the end of the window that contains `position`. By default, that is its epoch."""
-        if not self.window:
-            return self.epoch_end(position)
-        # Windows are counted from the beginning of their epoch.
-        offset = position - self._epoch_begin(self._epoch_index(position))
-        return min(self.epoch_end(position), position + self.window - offset % self.window)
-
-    def _in_window_order(self, ranges: Ranges) -> Ranges:
-        """Returns `ranges` sorted by window. Those of one window keep their order."""
-        return tuple(sorted(ranges, key=lambda span: self._window_end(span[0])))
+    def _in_epoch_order(self, ranges: Ranges) -> Ranges:
+        """Returns `ranges` sorted by epoch. Those of one epoch keep their order."""
+        return tuple(sorted(ranges, key=lambda span: self.epoch_end(span[0])))
 
     def extended(self, rank: int, samples: int) -> SampleSchedule:
         """Returns the schedule with enough further epochs divided to give `rank` `samples`."""
         if rank not in self.speeds:
             return self
         schedule = self
-        windows = 0
+        epochs = 0
         while not schedule.is_exhausted and count(schedule.queue(rank)) < samples:
-            windows += 1
-            if windows > MAX_WINDOWS_AHEAD:
+            epochs += 1
+            if epochs > MAX_EPOCHS_AHEAD:
                 raise PeerError(
-                    f"rank {rank} needs {samples:,} samples, which {MAX_WINDOWS_AHEAD:,} more "
-                    "epochs or windows do not provide. A rank has reported a false speed or "
+                    f"rank {rank} needs {samples:,} samples, which {MAX_EPOCHS_AHEAD:,} more "
+                    "epochs do not provide. A rank has reported a false speed or "
                     f"position. Batch sizes and step times: {self.speeds}"
                 )
             begin = schedule.frontier
-            end = schedule._window_end(schedule.frontier)
+            end = schedule.epoch_end(schedule.frontier)
             schedule = replace(schedule, unassigned=((begin, end),), frontier=end)
             schedule = schedule._balanced(begin, end, sorted(self.speeds), {})
         return schedule
@@ -243,12 +230,12 @@ class SampleSchedule:
         if not self.unassigned or not self.speeds:
             return self
         schedule = self
-        window_ends = sorted({self._window_end(begin) for begin, _ in self.unassigned})
-        for end in window_ends:
+        epoch_ends = sorted({self.epoch_end(begin) for begin, _ in self.unassigned})
+        for end in epoch_ends:
             begin = schedule.unassigned[0][0]
             schedule = schedule._balanced(begin, end, sorted(self.speeds), reports)
         # These samples precede those of later epochs, even if the later ones are reserved.
-        queues = {rank: self._in_window_order(queue) for rank, queue in schedule.queues.items()}
+        queues = {rank: self._in_epoch_order(queue) for rank, queue in schedule.queues.items()}
         return replace(schedule, queues=queues)
 
     def _rebalanced(self, reports: Mapping[int, SamplerReport]) -> SampleSchedule:
@@ -256,13 +243,13 @@ class SampleSchedule:
 
         Otherwise queues stay as they are.
         """
-        window_ends = set()
+        epoch_ends = set()
         for queue in self.queues.values():
-            window_ends.update(self._window_end(first) for first, _ in queue)
+            epoch_ends.update(self.epoch_end(first) for first, _ in queue)
 
         schedule = self
         begin = 0
-        for end in sorted(window_ends):
+        for end in sorted(epoch_ends):
             # A rank that may have started a later epoch gets no more samples of this one.
             ranks = []
             for rank in sorted(reports):
@@ -321,23 +308,21 @@ class SampleSchedule:
         queues = dict(self.queues)
         for rank in ranks:
             taken, pool = split(pool, shares[rank] - count(within[rank]))
-            share = self._in_window_order(within[rank] + taken)
+            share = self._in_epoch_order(within[rank] + taken)
             queues[rank] = before[rank] + share + after[rank]
 
         unassigned = tuple(span for span in self.unassigned if span[0] >= end)
         return replace(self, queues=queues, unassigned=unassigned)
 
     def _split_reserved(self, rank: int, samples: int) -> tuple[Ranges, Ranges]:
-        """Splits a rank's queue after `samples`, rounded up to whole steps of their last window."""
+        """Splits a rank's queue after `samples`, rounded up to whole steps of their last epoch."""
         reserved, _ = split(self.queue(rank), samples)
         padding = 0
         if reserved:
-            last_end = self._window_end(reserved[-1][0])
-            in_last_window = count(
-                span for span in reserved if self._window_end(span[0]) == last_end
-            )
+            last_end = self.epoch_end(reserved[-1][0])
+            in_last_epoch = count(span for span in reserved if self.epoch_end(span[0]) == last_end)
             batch_size, _ = self.speeds[rank]
-            padding = -in_last_window % batch_size
+            padding = -in_last_epoch % batch_size
         return split(self.queue(rank), samples + padding)
 
     def find_defect(self) -> str | None:
@@ -346,7 +331,7 @@ class SampleSchedule:
             return "it has divided more samples than the run has"
         ranges = self._untrained_ranges()
         for begin, end in ranges:
-            if not begin < end <= min(self.frontier, self._window_end(begin)):
+            if not begin < end <= min(self.frontier, self.epoch_end(begin)):
                 return "a range of samples is empty or too long"
         if count(union(ranges)) != count(ranges):
             return "a sample is assigned twice"
@@ -369,7 +354,7 @@ class SampleSchedule:
 def check_datasets(datasets: Mapping[str, tuple[int, int]]) -> None:
     """Raises DataError unless all owners have the same dataset.
 
-    A dataset is given as its size and the hash of its order. (0, 0) means that it is not shared.
+    A dataset is given as its size and a key of its order. (0, 0) means that it is not shared.
     """
     (first, expected), *others = datasets.items()
     for owner, actual in others:
@@ -384,12 +369,10 @@ def check_datasets(datasets: Mapping[str, tuple[int, int]]) -> None:
             f"{first} has a dataset of {expected[0]:,} samples, and {owner} one of {actual[0]:,}"
         )
         if actual[0] == expected[0]:
-            problem = (
-                f"{first} and {owner} have different seeds, samplers, streams or numbers of epochs"
-            )
+            problem = f"{first} and {owner} have different seeds or numbers of epochs"
         raise DataError(
             f"{problem}. Ranks that divide one dataset need the same data in the same order. If "
-            "each machine has its own data, use no distributed sampler and pass "
+            "each machine has its own data, use no ElasticSampler and pass "
             'weighting="shard"'
         )
 

@@ -108,21 +108,21 @@ class Averaging:
             for x, y in averaging.batches(loader):
                 ...                                # an ordinary training step
 
-        The loader is restarted as needed. If it has an `ElasticSampler` or a DistributedSampler,
-        the ranks divide each pass over the dataset according to their speeds, so that every sample
-        is seen once. That sampler may be inside a batch sampler, and the loader inside a wrapper
-        that holds it as an attribute. Train on each batch before requesting the next.
+        If `loader` is a DataLoader whose sampler is an `ElasticSampler`, the ranks divide each pass
+        over the dataset according to their speeds, so that every sample is seen once. Train on each
+        batch before requesting the next.
 
-        Any other loader is this rank's own data. Before each pass, `set_epoch` is called on the
-        loader, its samplers and its dataset if they define it. After a checkpoint has been loaded,
-        it resumes where it stopped.
+        Any other loader is this rank's own data, which you shard as with DDP. It is restarted as
+        needed, and before each pass, `set_epoch` is called on the loader, its samplers and its
+        dataset if they define it. Checkpoints do not record its position, so a resumed run begins a
+        new pass.
 
         Inside `epochs`, iteration stops at the end of the epoch and continues from there in the
         next one.
 
         Raises:
-            ConfigurationError: If the loader is empty, cannot be restarted, or has shards that
-                cannot be rebalanced.
+            ConfigurationError: If the loader is empty, cannot be restarted, or hides an
+                ElasticSampler in a wrapper or a batch sampler.
             DataError: If the dataset does not match that of the other ranks or of the checkpoint.
         """
         return self.runtime.batches(loader)

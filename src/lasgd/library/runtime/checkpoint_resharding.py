@@ -17,7 +17,6 @@ from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot, real
 from lasgd.library.core.float64_buffers import keep_if_rounded
 from lasgd.library.core.masks import is_binary
 from lasgd.library.core.ranges import union
-from lasgd.library.runtime.data.local_loader import estimate_states
 
 MAX_ROUNDS_APART = 20
 MAX_STEPS_APART = 3
@@ -86,8 +85,7 @@ def is_healthy(shard: Mapping[str, Any], averaged: Container[str] | None = None)
     averaging = dict(shard.get("averaging") or {})
     if averaging.get("is_recovering"):
         return False
-    # Neither the state of a loader nor a mean that does not exist yet says anything about training.
-    averaging.pop("loaders", None)
+    # A mean that does not exist yet says nothing about training.
     if not _has_mean(averaging.get("latest_mean")):
         averaging.pop("latest_mean", None)
     model = shard.get("model", {})
@@ -277,8 +275,6 @@ def _reshard_counters(
         counters[name] = sum(state[name] for state in inherited)
 
     counters["position"] = merge_positions([state["position"] for state in saved])
-    loader_states = [state["loaders"] for state in saved]
-    counters["loaders"] = estimate_states(loader_states, saved[0]["loader_ranks"] / world_size)
     return counters | {"rank": rank, "world_size": world_size}
 
 

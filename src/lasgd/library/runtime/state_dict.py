@@ -48,16 +48,8 @@ class _Position(TypedDict, total=False):
     """A result of `SharedData.state`."""
 
     size: Count
-    order: int
-    summaries: list[list[float]]
+    seed: int
     trained: list[tuple[Count, Count]]
-
-
-class _LoaderPosition(TypedDict):
-    """The entries that every result of `LocalLoaderCycle.state` has."""
-
-    passes: Count
-    batches: Count
 
 
 class AveragingState(TypedDict):
@@ -75,8 +67,6 @@ class AveragingState(TypedDict):
     evaluation: Count
     epochs_done: Count
     is_within_epoch: bool
-    loaders: list[_LoaderPosition]
-    loader_ranks: PositiveCount
     position: _Position
     layout: Label
     added: dict[str, bool]
@@ -150,7 +140,6 @@ class AveragingStateSaver:
             **self._loop.state(),
             "layout": self._replica.initial_layout.digest(),
             "added": self._replica.layout.added,
-            "loader_ranks": len(members),
             "is_recovering": not self._replica.is_healthy,
         }
 

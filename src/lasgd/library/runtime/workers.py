@@ -108,12 +108,11 @@ class RankWorkers:
         )
 
         shared_data = None
-        if plan.algorithm.supports_elastic and plan.weighting != "shard":
+        if plan.algorithm.supports_elastic:
             shared_data = SharedData(
                 run_state,
                 replica.counters,
                 batch_sizes,
-                is_elastic=plan.group.is_elastic,
                 split=plan.role.batch_split,
                 has_begun=lambda: self.communicator.has_begun,
             )

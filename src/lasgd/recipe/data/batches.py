@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
 from itertools import count, product
 from typing import Any
 
@@ -21,7 +20,6 @@ from torch.utils.data import DataLoader, Dataset
 from lasgd.library.common import devices
 from lasgd.library.common.errors import DataError, escape_controls
 from lasgd.library.runtime.data.sampler import ElasticSampler
-from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.library.system.files import fits_shared_memory
 from lasgd.recipe.data import augment, sample_order
 from lasgd.recipe.data.dataset import DIGIT_ARRAYS, ImageSplits
@@ -127,16 +125,13 @@ class TrainingLoader(DataLoader[Any]):
 
 @dataclass
 class _TrainingImages(Dataset[tuple[Pixels, Label]]):
-    """The images without augmentation, by which a checkpoint recognizes its dataset."""
+    """The number of images, and the pass that `Averaging.batches` has announced."""
 
     images: Images
     epoch: int = 0
 
     def __len__(self) -> int:
         return len(self.images)
-
-    def __getitem__(self, index: int) -> tuple[Pixels, Label]:
-        return _next_readable(self.images, index, [])
 
     def set_epoch(self, number: int) -> None:
         self.epoch = number
@@ -222,19 +217,17 @@ class ShardBatchDataset(Dataset[Any]):
         self._batch_size = batch_size
         self._shards = shards
         self._batches = TrainingBatchDataset(data, seed)
-
-    @cached_property
-    def _order(self) -> SharedLoader:
-        # Each worker creates its own, because one that is spawned cannot be sent a loader.
-        data, seed = self._batches.data, self._batches.seed
-        return SharedLoader(TrainingLoader(data, seed, self._batch_size), seed)
+        self._sampler = ElasticSampler(data.train, seed=seed)
 
     def __getitem__(self, index: tuple[int, int] | None) -> Any:
         if index is None:
             return None
         shard, step = index
-        key = self._order.shard_batch((shard, self._shards), step)
-        return self._batches[key]
+        size = self._batch_size
+        steps_per_pass = len(self._sampler.fixed_shard(0, shard, self._shards, size))
+        number, step = divmod(step, steps_per_pass)
+        begin = self._sampler.fixed_shard(number, shard, self._shards, size)[step]
+        return self._batches[number, self._sampler.indices(((begin, begin + size),))]
 
 
 class MultiRankBatchLoader:

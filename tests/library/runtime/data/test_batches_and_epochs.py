@@ -109,7 +109,7 @@ def test_a_loop_that_is_left_early_finishes_its_epoch():
 
 def test_epochs_go_on_after_those_of_a_checkpoint():
     run = Run()
-    run.loop.load_state({"epochs_done": 2, "is_within_epoch": False, "loaders": []})
+    run.loop.load_state({"epochs_done": 2, "is_within_epoch": False})
     assert list(run.loop.epochs(4)) == [2, 3]
     assert list(run.loop.epochs(4)) == []
 
@@ -197,9 +197,11 @@ def test_after_an_error_in_the_data_the_same_loader_can_be_tried_again():
 @pytest.mark.parametrize("steps", [0, 3])
 def test_a_loop_that_never_steps_or_no_longer_does_is_told_so(steps):
     run = Run()
-    with pytest.warns(UserWarning, match="1,000 batches without a step of the optimizer"):
+    with pytest.warns(UserWarning, match="256 batches without a step of the optimizer"):
         for _ in run.loop.batches([0]):
-            run.counters.local_steps += run.counters.local_steps < steps
+            if run.counters.local_steps < steps:
+                run.counters.local_steps += 1
+                run.loop.step_done()
             run.run_state.end_plan.reason = (
                 EndReason.STOP if len(run.begun) > steps + WARN_AFTER_BATCHES else None
             )
@@ -232,21 +234,13 @@ def attached(n: int, **options):
 
 
 @pytest.mark.parametrize("earlier_steps", [0, 5])
-def test_training_with_an_optimizer_that_is_not_attached_is_an_error(earlier_steps):
+def test_training_with_an_optimizer_that_is_not_attached_is_reported(earlier_steps):
     [model], [optimizer], [averaging] = attached(1)
     batches = averaging.batches([batch(0)])
     train(model, optimizer, islice(batches, earlier_steps))
     rebuilt = torch.optim.AdamW(model.parameters(), lr=1e-5)
-    with pytest.raises(ConfigurationError, match="rank 0: the weights keep changing"), averaging:
-        train(model, rebuilt, islice(batches, 100))
-
-
-def test_writes_during_a_long_gradient_accumulation_are_not_taken_for_another_optimizer():
-    [model], _, [averaging] = attached(1)
-    for number, _ in enumerate(islice(averaging.batches([batch(0)]), 100)):
-        next(model.parameters()).data.add_(0.1)  # as a codebook does in its forward pass
-        if number == 20:
-            model.load_state_dict(small_model(seed=1).state_dict())
+    with pytest.warns(UserWarning, match="steps of any other optimizer are not averaged"):
+        train(model, rebuilt, islice(batches, WARN_AFTER_BATCHES + 1))
     averaging.close()
 
 

@@ -1,11 +1,10 @@
-"""Whole runs: an epoch sees every sample once, and loaders resume where they stopped."""
+"""Whole runs: an epoch sees every sample once, and resumes where it stopped."""
 
 from __future__ import annotations
 
 import contextlib
 import io
 import json
-import random
 import threading
 from collections import Counter
 from itertools import islice
@@ -16,9 +15,6 @@ from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
-    IterableDataset,
-    RandomSampler,
-    WeightedRandomSampler,
 )
 from torchdata.stateful_dataloader import StatefulDataLoader
 from tqdm import tqdm
@@ -27,26 +23,12 @@ import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, DataError
-from lasgd.library.runtime.data import stream_reader
-from lasgd.library.runtime.data.shared_loader import SharedLoader
 from lasgd.library.runtime.monitoring.usage_checks import LocalScheduleCheck
 from scripted_network import ScriptedNetwork
 
 N = 400
 DATA = torch.arange(N)
 FORKS = pytest.mark.filterwarnings("ignore:.*fork.*", "ignore:This DataLoader will create")
-
-
-class Stream(IterableDataset):
-    def __init__(self, shuffles: bool = False):
-        self.shuffles = shuffles
-
-    def __iter__(self):
-        worker = torch.utils.data.get_worker_info()
-        numbers = (
-            list(range(N)) if worker is None else list(range(worker.id, N, worker.num_workers))
-        )
-        return iter(random.sample(numbers, len(numbers)) if self.shuffles else numbers)
 
 
 def elastic(batch_size: int = 8, data=DATA, **options) -> DataLoader:
@@ -104,32 +86,18 @@ def assert_covered(counts: Counter[int], passes: int = 1) -> None:
     assert counts.total() < 2 * passes * N, "the data was not divided"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda r, size: elastic(size),
-        lambda r, size: DataLoader(DATA, size, sampler=DistributedSampler(DATA, 3, r)),
-        lambda r, size: DataLoader(
-            DATA, batch_sampler=BatchSampler(lasgd.ElasticSampler(DATA), size, False)
-        ),
-        lambda r, size: SharedLoader(DataLoader(DATA, size, shuffle=True)),
-        lambda r, size: SharedLoader(DataLoader(Stream(), size)),
-    ],
-)
-def test_unequal_ranks_see_every_sample_once_per_epoch(make):
+def test_unequal_ranks_see_every_sample_once_per_epoch():
     sizes = (8, 4, 2)
-    results = run([make(r, size) for r, size in enumerate(sizes)], sizes, samples=2 * N, epochs=2)
+    results = run([elastic(size) for size in sizes], sizes, samples=2 * N, epochs=2)
     assert_covered(counted(results), passes=2)
 
 
 @pytest.mark.parametrize("ranks_after", [1, 2, 3])
-@pytest.mark.parametrize("make", [elastic, lambda: SharedLoader(DataLoader(Stream(), 8))])
-def test_a_resumed_epoch_sees_the_remaining_samples_with_any_number_of_ranks(make, ranks_after):
-    before = raise_any(run([make(), make()], [8, 8], stop_after=10))
+def test_a_resumed_epoch_sees_the_remaining_samples_with_any_number_of_ranks(ranks_after):
+    before = raise_any(run([elastic(), elastic()], [8, 8], stop_after=10))
     assert 80 <= counted(before).total() < N
     after = run(
-        [make() for _ in range(ranks_after)],
+        [elastic() for _ in range(ranks_after)],
         [8] * ranks_after,
         saved=[state for _, state in before],
     )
@@ -170,11 +138,11 @@ def test_datasets_that_cannot_be_divided_are_refused_on_all_ranks(loaders, words
         assert isinstance(result, DataError) and words in str(result)
 
 
-def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8):
+def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8, **options):
     """Returns the batches that one rank trained on, and its state after `torch.save`."""
     model = small_model()
     optimizer, seen = torch.optim.SGD(model.parameters(), lr=0.01), []
-    averaging = alone(model, optimizer, samples=samples, batch_size=batch_size)
+    averaging = alone(model, optimizer, samples=samples, batch_size=batch_size, **options)
     try:
         if state is not None:
             torch.manual_seed(123)
@@ -190,71 +158,40 @@ def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8):
     return seen, torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
 
 
-@pytest.mark.slow
 @FORKS
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-@pytest.mark.parametrize("steps", [slow(13), slow(50), 63])
+@pytest.mark.parametrize("algorithm", ["lasgd", "sync_sgd"])
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: list(DATA.view(-1, 8)),
-        lambda: DataLoader(DATA, 8, shuffle=True),
-        lambda: DataLoader(DATA, 8, shuffle=True, generator=torch.Generator().manual_seed(1)),
-        lambda: DataLoader(DATA, 8, shuffle=True, num_workers=1, persistent_workers=True),
-        lambda: DataLoader(Stream(shuffles=True), 8),
-        lambda: StatefulDataLoader(DATA, 8, shuffle=True),
-        lambda: StatefulDataLoader(Stream(), 8),
+        elastic,
         lambda: StatefulDataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA)),
-        lambda: elastic(num_workers=2),
-        lambda: SharedLoader(DataLoader(Stream(shuffles=True), 8, num_workers=2)),
+        slow(lambda: elastic(num_workers=2)),
+        slow(lambda: elastic(num_workers=1, persistent_workers=True)),
     ],
 )
-def test_any_loader_resumes_where_it_stopped(make, steps):
-    before, state = train_alone(make(), steps, samples=10**6)
-    after, _ = train_alone(make(), 100 - steps, state, samples=10**6)
+def test_an_elastic_sampler_resumes_where_it_stopped(make, algorithm):
+    before, state = train_alone(make(), 63, samples=10**6, algorithm=algorithm)
+    after, _ = train_alone(make(), 37, state, samples=10**6, algorithm=algorithm)
     numbers = [number for each in before + after for number in each]
     assert sorted(numbers[:N]) == sorted(numbers[N:]) == list(range(N))
 
 
-class Noisy:
-    """Has random augmentation and fixed labels."""
-
-    def __len__(self):
-        return N
-
-    def __getitem__(self, index):
-        return torch.tensor([index]), torch.tensor(random.SystemRandom().random())
+def test_a_resumed_run_says_that_any_other_loader_begins_a_new_pass(caplog):
+    loader = DataLoader(DATA, 8)
+    before, state = train_alone(loader, 3)
+    assert not caplog.text
+    assert train_alone(loader, 3, state)[0] == before
+    assert caplog.text.count("without a lasgd.ElasticSampler begins a new pass") == 1
 
 
 @pytest.mark.parametrize(
-    "before, after, words",
-    [
-        (elastic, lambda: elastic(data=DATA[1:]), "a dataset of 400 samples, not of 399 samples"),
-        (elastic, lambda: elastic(data=DATA + N), "another dataset of the same size"),
-        (
-            elastic,
-            lambda: DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA, seed=1)),
-            "another order",
-        ),
-        (
-            lambda: DataLoader(DATA, 8),
-            lambda: DataLoader(DATA[8:], 8),
-            "400 samples, and this one has 392",
-        ),
-    ],
+    "data, seed, words", [(DATA[1:], 0, "of 399 samples and the seed 0"), (DATA, 1, "the seed 1")]
 )
-def test_a_checkpoint_of_another_dataset_is_refused(before, after, words):
+def test_a_checkpoint_with_another_size_or_seed_is_refused(data, seed, words):
+    loader = DataLoader(data, 8, sampler=lasgd.ElasticSampler(data, seed=seed))
     with pytest.raises(DataError, match=words):
-        train_alone(after(), 1, train_alone(before(), 3)[1])
-
-
-def test_random_augmentation_does_not_look_like_another_dataset():
-    def make():
-        return elastic(
-            data=Noisy(), collate_fn=lambda samples: torch.cat([sample[0] for sample in samples])
-        )
-
-    assert train_alone(make(), 1, train_alone(make(), 3)[1])[0]
+        train_alone(loader, 1, train_alone(elastic(), 3)[1])
 
 
 def test_one_rank_gets_the_order_of_distributed_sampler():
@@ -272,58 +209,6 @@ def test_the_last_batch_never_has_a_single_sample_and_drop_last_drops_it():
     ] == [8] * 4
 
 
-class Buckets:
-    """A batch sampler with batches of unequal sizes, in an order from the global generator."""
-
-    def __iter__(self):
-        return iter(random.sample([[0, 1, 2], [3], [4, 5], [6, 7]], 4))
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        lambda: {"batch_sampler": Buckets()},
-        lambda: {"batch_size": 2, "sampler": WeightedRandomSampler([1.0, 2.0] * 4, 8)},
-        lambda: {
-            "batch_size": 2,
-            "sampler": RandomSampler(DATA[:8], True, generator=torch.Generator()),
-        },
-    ],
-)
-def test_the_order_of_any_sampler_depends_only_on_the_seed_and_the_epoch(options):
-    def order(global_seed: int, seed: int):
-        torch.manual_seed(global_seed), random.seed(global_seed)
-        return train_alone(
-            SharedLoader(DataLoader(DATA[:8], **options()), seed), samples=24, batch_size=2
-        )[0]
-
-    assert len(order(1, 0)) == 12 and order(1, 0) == order(2, 0) != order(1, 7)
-    assert order(1, 0)[:4] != order(1, 0)[4:8]
-
-
-def test_a_stream_is_read_again_for_samples_that_did_not_fit_into_the_buffer(monkeypatch):
-    monkeypatch.setattr(stream_reader, "MAX_BUFFER_BYTES", 4096)
-    expected = stream_reader.StreamReader(DataLoader(Stream(shuffles=True)), 0).read(
-        ((0, 2 * N),), 0
-    )
-    reader = stream_reader.StreamReader(DataLoader(Stream(shuffles=True)), 0)
-    for begin, end in [(500, 504), (498, 500), (10, 12), (399, 402)]:
-        assert reader.read(((begin, end),), 0) == expected[begin:end]
-
-
-def test_a_second_loader_at_the_same_time_takes_no_samples_from_the_first():
-    model = small_model()
-    optimizer, seen, other = torch.optim.SGD(model.parameters(), lr=0.01), [], DATA[:40].clone()
-    averaging = alone(model, optimizer, samples=N, batch_size=8)
-    for numbers, _ in zip(
-        averaging.batches(elastic()), averaging.batches(elastic(data=other)), strict=False
-    ):
-        seen += numbers.tolist()
-        train_step(model, optimizer, seed=0)
-    averaging.finish()
-    assert sorted(seen) == list(range(N))
-
-
 def test_the_last_batch_of_each_epoch_is_announced():
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -335,21 +220,6 @@ def test_the_last_batch_of_each_epoch_is_announced():
                 flags.append(averaging.is_last_batch)
                 train_step(model, optimizer, seed=0)
     assert flags == [False, False, True] * 3
-
-
-def test_a_sampler_that_a_wrapper_hides_is_refused_instead_of_giving_fixed_shards():
-    class Wrapper:
-        def __iter__(self):
-            return iter(elastic())
-
-    with pytest.raises(ConfigurationError, match="cannot reach the ElasticSampler"):
-        train_alone(Wrapper())
-
-
-def test_a_progress_bar_around_the_loader_hides_nothing():
-    bar = tqdm(elastic(), file=io.StringIO())
-    seen, state = train_alone(bar, samples=N)
-    assert bar.n == len(seen) == N // 8 and state["position"]["trained"] == [[0, N]]
 
 
 def test_outside_of_batches_every_pass_has_another_order():
@@ -370,7 +240,7 @@ def test_a_loop_that_would_get_no_batch_is_reported():
         with pytest.warns(UserWarning, match=r"averaging.epochs\(n\)"):
             train(averaging, elastic())
     averaging = alone(model, optimizer, samples=64, batch_size=8)
-    with pytest.raises(ConfigurationError, match="concatenate them"), averaging:
+    with averaging, pytest.warns(UserWarning, match="concatenate them"):
         for _ in averaging.epochs(2):
             train(averaging, elastic())
             train(averaging, elastic(data=DATA[:40]))
@@ -390,13 +260,120 @@ def test_a_schedule_that_runs_ahead_of_the_other_ranks_is_reported(lag, warns):
             check.step_done()
 
 
-def test_a_subclass_of_distributed_sampler_is_shared_unless_it_has_its_own_order():
-    class Renamed(DistributedSampler):
-        pass
+def test_a_dataset_whose_items_are_batches_of_any_size_is_divided_too():
+    batches = DATA.tensor_split(torch.arange(1, 28).cumsum(0))
+    loaders = [elastic(None, data=batches) for _ in range(2)]
+    counts = counted(run(loaders, [1, 1], samples=2 * len(batches), epochs=2))
+    assert_covered(counts, passes=2)
 
-    class Reversed(DistributedSampler):
-        def __iter__(self):
-            return reversed(list(super().__iter__()))
 
-    assert SharedLoader.find(DataLoader(DATA, sampler=Renamed(DATA, 2, 0)), 2).size == N
-    assert SharedLoader.find(DataLoader(DATA, sampler=Reversed(DATA, 2, 0)), 2) is None
+def test_a_distributed_sampler_keeps_its_shard():
+    loaders = [DataLoader(DATA, 8, sampler=DistributedSampler(DATA, 2, r, False)) for r in (0, 1)]
+    for rank, (seen, _) in enumerate(raise_any(run(loaders, [8, 8]))):
+        assert {number % 2 for number in seen[0]} == {rank}
+
+
+class KeepsOneIterator(DataLoader):
+    """It starts its only pass when it is created, like timm's MultiEpochsDataLoader."""
+
+    def __init__(self):
+        super().__init__(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
+        self.batches = iter(list(super().__iter__()))
+
+    def __iter__(self):
+        return self.batches
+
+
+class SkipsBatches(DataLoader):
+    def __iter__(self):
+        return islice(super().__iter__(), 0, None, 2)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: tqdm(elastic(), file=io.StringIO()),
+        lambda: enumerate(elastic()),
+        lambda: (batch for batch in elastic()),
+        lambda: DataLoader(DATA, batch_sampler=BatchSampler(lasgd.ElasticSampler(DATA), 8, False)),
+        lambda: elastic(in_order=False),
+        lambda: SkipsBatches(DATA, 8, sampler=lasgd.ElasticSampler(DATA)),
+        KeepsOneIterator,
+    ],
+)
+def test_an_elastic_sampler_whose_samples_cannot_be_tracked_is_refused(make):
+    with pytest.raises(ConfigurationError, match="cannot tell which samples"):
+        train_alone(make())
+
+
+def test_an_elastic_sampler_without_a_whole_batch_is_refused():
+    with pytest.raises(ConfigurationError, match="holds no batch"):
+        train_alone(elastic(data=DATA[:7], drop_last=True))
+
+
+def train_one_pass(batches_of):
+    model, seen = small_model(), []
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with alone(model, optimizer, samples=N, batch_size=8) as averaging:
+        for numbers in batches_of(averaging):
+            seen += numbers.tolist()
+            train_step(model, optimizer, seed=0)
+    return sorted(seen)
+
+
+def test_looking_at_a_batch_or_iterating_over_the_loader_takes_no_samples_from_the_run():
+    def batches_of(averaging):
+        loader = elastic()
+        abandoned = averaging.batches(loader)
+        next(abandoned)
+        for batch in averaging.batches(loader):
+            assert len(list(loader)) == N // 8
+            yield batch
+
+    assert train_one_pass(batches_of) == list(range(N))
+
+
+def test_two_loops_at_the_same_time_are_refused():
+    def batches_of(averaging):
+        loops = [averaging.batches(DataLoader(DATA, 8)) for _ in range(2)]
+        return (first for first, _ in zip(*loops, strict=True))
+
+    with pytest.raises(ConfigurationError, match="two loops over"):
+        train_one_pass(batches_of)
+
+
+def test_iterating_over_batches_on_another_thread_is_refused():
+    def batches_of(averaging):
+        batches = averaging.batches(elastic())
+        yield from raise_any(wait_all([lambda: next(batches)]))
+
+    with pytest.raises(ConfigurationError, match="iterated on another thread"):
+        train_one_pass(batches_of)
+
+
+def test_a_step_before_the_first_batch_is_reported_and_gives_fixed_shards(caplog):
+    model = small_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with alone(model, optimizer, samples=N, batch_size=8) as averaging:
+        train_step(model, optimizer, seed=0)
+        for _ in averaging.batches(elastic()):
+            train_step(model, optimizer, seed=0)
+    assert "has stepped before the first batch" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("remainder", "expected"),
+    [(1, [[10, 9], [10, 9]]), (3, [[10, 11], [12, 11]]), (4, [[10, 11], [12, 13]])],
+)
+def test_a_remainder_is_padded_to_two_samples_on_each_rank_of_a_node(remainder, expected):
+    loader = elastic()
+    order = loader.sampler.indices(((0, N),))
+    for part, positions in enumerate(expected):
+        [(batch, samples)] = loader.sampler.load(loader, [((10, 10 + remainder),)], part, 2)
+        assert batch.tolist() == [order[position] for position in positions]
+        assert samples == remainder
+
+
+def test_a_script_that_uses_the_removed_shared_loader_learns_what_to_do():
+    with pytest.raises(AttributeError, match="has been removed"):
+        lasgd.SharedLoader  # noqa: B018

@@ -1,4 +1,4 @@
-"""Summarizes samples, to recognize a dataset on another machine or after a restart."""
+"""Summarizes samples, to recognize a dataset on another machine."""
 
 from __future__ import annotations
 
@@ -54,18 +54,9 @@ def _weighted_sum(values: Any) -> float:
     return float(partial_sums[-1]) if len(partial_sums) else 0.0
 
 
-def differs(saved: Sequence[float], *reads: Sequence[float]) -> bool:
-    """Returns whether the `saved` summary of a sample differs from its new `reads`.
-
-    Whatever varies among the reads, as with random augmentation, is not compared.
-    """
-    lengths = {len(read) for read in reads}
-    if len(lengths) > 1:
-        return False
-    if len(saved) != len(reads[0]):
+def differs(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Returns whether two summaries belong to different samples."""
+    if len(first) != len(second):
         return True
-    for old, *new in zip(saved, *reads, strict=True):
-        is_deterministic = len(set(new)) == 1
-        if is_deterministic and not math.isclose(old, new[0], rel_tol=TOLERANCE):
-            return True
-    return False
+    pairs = zip(first, second, strict=True)
+    return not all(math.isclose(one, other, rel_tol=TOLERANCE) for one, other in pairs)
