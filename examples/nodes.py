@@ -44,7 +44,9 @@ digits = load_digits()
 images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
 data = TensorDataset(images, torch.tensor(digits.target))
 train_data, test_data = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
-train_loader = DataLoader(train_data, batch_size=16, shuffle=True, drop_last=True)
+train_loader = DataLoader(
+    train_data, batch_size=16, sampler=lasgd.ElasticSampler(train_data), drop_last=True
+)
 test_loader = DataLoader(test_data, batch_size=256)
 
 model = nn.Sequential(

@@ -50,7 +50,9 @@ data = TensorDataset(
     torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target)
 )
 train_data, test_data = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
-loader = DataLoader(train_data, batch_size=16, shuffle=True, drop_last=True)
+loader = DataLoader(
+    train_data, batch_size=16, sampler=lasgd.ElasticSampler(train_data), drop_last=True
+)
 
 model = nn.Sequential(
     nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10)

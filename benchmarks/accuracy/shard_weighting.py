@@ -29,8 +29,8 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 STEPS, BATCH_SIZE, STEP_S = 400, 32, (0.005, 0.02)
 EQUAL_TIME = "shard, DDP's time"
 METHODS = {
-    "adamw": ("ddp", "samples", "auto", "shard", EQUAL_TIME),
-    "sgd": ("ddp", "samples", "auto", "shard"),
+    "adamw": ("ddp", "samples", "shard", EQUAL_TIME),
+    "sgd": ("ddp", "samples", "shard"),
 }
 MAX_GAP = 3.0
 """The allowed difference from DDP's mean accuracy on a shard, in percentage points."""

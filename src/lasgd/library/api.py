@@ -47,7 +47,7 @@ def attach(
     batch_size: int,
     algorithm: str = "lasgd",
     adapt_steps: bool = True,
-    weighting: Literal["auto", "samples", "shard"] = "auto",
+    weighting: Literal["samples", "shard"] | None = None,
     timeout_s: float = DEFAULT_TIMEOUT_S,
     run: str | os.PathLike[str] | Recorder | None = None,
     trackers: Sequence[str | Tracker] = (),
@@ -89,8 +89,8 @@ def attach(
             learning rate and momentum, the outer momentum and the boost are derived from them. If
             False, ranks use your values unchanged.
         weighting: How much each rank's data counts if ranks have their own data. With "samples", a
-            faster rank's data counts more. With "shard", all count equally, as with DDP. "auto"
-            switches to "shard" if the ranks' first batches show that their data differs
+            faster rank's data counts more. With "shard", all count equally, as with DDP. The
+            default is "samples", with a warning if the speeds of such ranks differ
             (docs/how-to/data-loading.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a

@@ -23,7 +23,7 @@ from lasgd.library.runtime.membership.initial_sync import check_writable
 from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers, optimizer_parameters
 
-WEIGHTINGS = ("auto", "samples", "shard")
+WEIGHTINGS = ("samples", "shard")
 
 DEFAULT_CHECKPOINTS = 10
 DEFAULT_CHECKPOINT_EVERY_S = 300.0
@@ -41,7 +41,7 @@ class AttachArguments:
     batch_size: int
     algorithm: Algorithm
     adapt_steps: bool
-    weighting: str
+    weighting: str | None
     can_weight: bool
     """Whether learning rates can be scaled to weight the ranks by shard."""
     timeout_s: float
@@ -59,7 +59,7 @@ def parse_arguments(
     batch_size: int,
     algorithm: str,
     adapt_steps: bool,
-    weighting: str,
+    weighting: str | None,
     timeout_s: float,
     run: Any,
     trackers: Any,
@@ -147,13 +147,13 @@ def _combine_models(argument: Any) -> Any:
 
 
 def _check_weighting(
-    weighting: str, algorithm: Algorithm, adapt_steps: bool, optimizers: Sequence[Optimizer]
+    weighting: str | None, algorithm: Algorithm, adapt_steps: bool, optimizers: Sequence[Optimizer]
 ) -> bool:
     """Returns whether ranks can be weighted by shard.
 
     Raises ConfigurationError if they must be, but cannot.
     """
-    if weighting not in WEIGHTINGS:
+    if weighting is not None and weighting not in WEIGHTINGS:
         raise unknown_name_error("weighting", weighting, WEIGHTINGS)
     has_lr = all(map(_has_learning_rates, optimizers))
     can_weight = adapt_steps and algorithm.supports_outer_momentum and has_lr

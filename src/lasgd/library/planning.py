@@ -76,7 +76,6 @@ def wait_plan(arguments: AttachArguments, role: Role, group: RankGroup) -> RunPl
         adapts_steps=adapts_steps,
         warn=files.warn,
         has_other_saver=files.is_recorded,
-        model_file=files.model_file,
         low_precision=low_precision,
     )
 

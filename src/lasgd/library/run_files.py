@@ -34,8 +34,6 @@ class RunFiles:
         check_trackers(trackers)
         self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
         """Receives the problems that do not end the run."""
-        self.model_file: Path | None = None
-        """Where the final model is written."""
         self._trackers = trackers
         self._folder: Path | None = None
         self._settings: Mapping[str, Any] = {}
@@ -78,7 +76,6 @@ class RecordedRunFiles(RunFiles):
     def __init__(self, trackers: Sequence[str | Tracker], recorder: Recorder):
         super().__init__(trackers)
         self.warn = recorder.warnings.add
-        self.model_file = recorder.model_file
         self._recorder = recorder
         self._folder = recorder.folder
 

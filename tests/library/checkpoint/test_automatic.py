@@ -4,7 +4,6 @@ disks.
 
 from __future__ import annotations
 
-import shutil
 import threading
 from collections import Counter
 from dataclasses import dataclass, field
@@ -39,7 +38,6 @@ def launch(
     folders: list[Path],
     stop_at: int | None = None,
     make_model=small_model,
-    own_data=False,
     **options,
 ):
     """Runs the same script on one rank per folder, until all together have trained on `stop_at`
@@ -51,11 +49,7 @@ def launch(
     def rank(r: int) -> Result:
         model, stats = models[r], {"steps": 0}
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        loader = (
-            DataLoader(DATA[r::n], 8)
-            if own_data
-            else DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
-        )
+        loader = DataLoader(DATA, 8, sampler=lasgd.ElasticSampler(DATA))
         arguments = attach_arguments(
             samples=N, batch_size=8, timeout_s=LIMIT_S, checkpoint_every_s=1e5, **options
         )
@@ -143,13 +137,6 @@ def test_the_checkpoint_with_the_most_samples_wins_whatever_its_number(disks, or
     resumed = raise_any(launch([disks[index] for index in order], stop_at=220))
     assert [result.start_samples for result in resumed] == [len(newest.seen)] * 2
     assert all(path.read_bytes() == content for path, content in before.items() if path.exists())
-
-
-def test_ranks_with_their_own_data_keep_their_position_when_another_disk_is_lost(disks):
-    first = raise_any(launch(disks[:2], stop_at=100, own_data=True))
-    shutil.rmtree(disks[0])
-    second = raise_any(launch(disks[:2], stop_at=300, own_data=True))
-    assert second[1].seen[0] == first[1].seen[-1] + 2
 
 
 def wider_model() -> nn.Module:

@@ -21,7 +21,7 @@ class Ranks:
             self.table[:, RankStatusField.LOCAL_STEPS] += speeds
             self.table[:, RankStatusField.SAMPLES] += np.multiply(batch_sizes, speeds)
             self.table[:, RankStatusField.STEP_S] = step_s or np.divide(1, speeds)
-            self.weighting.update(self.members, self.table, is_suspended=False)
+            self.weighting.update(self.members, self.table)
 
     @property
     def weights(self):

@@ -39,20 +39,19 @@ def count(
 
 
 def test_the_factors_are_the_mean_speed_divided_by_each_rank_s_speed():
-    assert count(ShardWeighting(True), {0: 1, 1: 0.25}, range(200)) == pytest.approx(
+    assert count(ShardWeighting(), {0: 1, 1: 0.25}, range(200)) == pytest.approx(
         [0.625, 2.5], rel=0.05
     )
-    assert count(ShardWeighting(False), {0: 1, 1: 0.25}, range(200)) == [None, None]
 
 
 def test_a_stalled_rank_gets_a_bounded_factor_and_the_others_keep_learning():
-    assert count(ShardWeighting(True), {0: 1, 1: 0}, range(500)) == pytest.approx(
+    assert count(ShardWeighting(), {0: 1, 1: 0}, range(500)) == pytest.approx(
         [MAX_SCALE / MAX_SPEED_RATIO, MAX_SCALE], rel=0.05
     )
 
 
 def test_ranks_that_have_left_or_joined_do_not_distort_the_factors():
-    weighting = ShardWeighting(True)
+    weighting = ShardWeighting()
     count(weighting, {0: 1, 1: 1, 2: 0.25}, range(200))
     assert count(weighting, {0: 1, 1: 1, 2: 0.25}, range(200, 202), left=(2,))[:2] == [1, 1]
     assert count(weighting, {0: 1, 5: 1}, range(202, 204)) == pytest.approx([1, 1], rel=0.05)
@@ -65,8 +64,7 @@ def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(
     wire, outer_momentum, is_active, optimum
 ):
     algorithm = registry.find("lasgd", {"outer_momentum": outer_momentum})
-    run_state = SharedRunState(2, 600, fragments=1, wire=wire)
-    run_state.shard_weighting = ShardWeighting(is_active)
+    run_state = SharedRunState(2, 600, fragments=1, wire=wire, weights_by_shard=is_active)
     models, ranks = [Point([10.0] * 4, torch.float32) for _ in range(2)], []
     for rank, (model, target, step_s) in enumerate(
         zip(models, (-2.0, 8.0), (1.0, 4.0), strict=True)

@@ -37,7 +37,7 @@ class Ranks:
         self.table = np.zeros((count, len(RankStatusField)))
         self._steps = np.zeros(count)
 
-    def run(self, speeds: Sequence[float], rounds: int = 300, is_suspended: bool = False) -> Ranks:
+    def run(self, speeds: Sequence[float], rounds: int = 300) -> Ranks:
         """A rank with speed 0 pauses, and keeps reporting its earlier step time."""
         for _ in range(rounds):
             self._steps += speeds
@@ -45,7 +45,7 @@ class Ranks:
             for rank, speed in enumerate(speeds):
                 if speed:
                     self.table[rank, RankStatusField.STEP_S] = 1 / speed
-            self.weighting.update(self.members, self.table, is_suspended)
+            self.weighting.update(self.members, self.table)
         return self
 
     def each(self, read: Callable[[int], float]) -> list[float]:
@@ -154,7 +154,7 @@ def test_a_long_first_step_does_not_lengthen_the_following_ones():
 def test_a_reported_step_time_alone_changes_no_weight_and_no_learning_rate():
     ranks = Ranks(4).run((1, 1, 1, 1))
     ranks.table[0, RankStatusField.STEP_S] = 1e-12
-    ranks.weighting.update(ranks.members, ranks.table, is_suspended=False)
+    ranks.weighting.update(ranks.members, ranks.table)
     assert ranks.weights == ranks.lr_scales == [1, 1, 1, 1]
     assert ranks.step_s == 1
 
@@ -164,11 +164,6 @@ def test_the_others_keep_learning_beside_a_rank_whose_steps_take_no_time():
     assert ranks.progress((0, 1, 1, 1)) > 0.6  # with equal weights, 0.75
     assert max(ranks.lr_scales) <= MAX_LR_SCALE
     assert ranks.step_s >= 1 / 16
-
-
-def test_weighting_by_shard_suspends_it():
-    ranks = Ranks(2).run((1, 0.25)).run((1, 0.25), rounds=1, is_suspended=True)
-    assert ranks.weights == ranks.lr_scales == [1, 1]
 
 
 def test_a_joining_rank_decides_as_the_members_do():

@@ -397,7 +397,7 @@ def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_aband
     RepeatedLoader(lambda: (1, 2)).next_batch(loader)
     resumed = RepeatedLoader(lambda: (1, 2))
     resumed.resume(loader, samples=4, epoch=0)
-    drawn = [resumed.next_batch(loader) for _ in range(11)]
+    drawn = [resumed.next_batch(loader) for _ in range(5)]
     loader.close()
     assert same(drawn, batches(data, 6, rank=1, ranks=2, batch_size=2)[1:])
 

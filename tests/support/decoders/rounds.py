@@ -29,6 +29,7 @@ from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
 from lasgd.library.core.membership_transition import MemberSyncState, plan_transition
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
+from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.core.status_header import (
     HEADER_COLUMNS,
     SAMPLER_COLUMN,
@@ -57,7 +58,7 @@ def new_run_state(has_schedule: bool) -> SharedRunState:
         schedule = SampleSchedule(DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)})
         run_state.share_dataset(schedule)
     else:
-        run_state.track_shards(is_active=True)
+        run_state.shard_weighting = ShardWeighting()
     return run_state
 
 

@@ -128,8 +128,7 @@ class CheckpointSaver:
     def save_final(self) -> None:
         """Implements `Checkpointer.save_final`."""
         run_state = self._runtime.run_state
-        # An aborted run has saved when it stopped.
-        if run_state.has_final_average and not run_state.end_plan.is_aborted:
+        if run_state.has_final_average:
             self._save(self._runtime.loop_state.checkpoint + 1, is_final=True)
 
     def close(self) -> None:

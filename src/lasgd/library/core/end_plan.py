@@ -41,16 +41,13 @@ class EndPlan:
     def __init__(self) -> None:
         self.reason: EndReason | None = None
         """Why the run has ended, or None while it continues."""
-        self.is_aborted = False
-        """True if a rank has stopped the run because of an error in its script."""
         self.flush_cycles = 0
         """If not 0, this many sparse cycles and the latest mean replace the exact final average."""
 
     @property
     def has_final_average(self) -> bool:
         """Whether the run has ended in a way after which all ranks compute the final average."""
-        is_complete = self.reason in (EndReason.SAMPLES, EndReason.LEFT, EndReason.EARLY)
-        return is_complete or self.is_aborted
+        return self.reason in (EndReason.SAMPLES, EndReason.LEFT, EndReason.EARLY)
 
     def decide(self, table: np.ndarray, is_budget_used: bool, milestones: Milestones) -> None:
         """Ends the run if a round's status `table` calls for it. A stop makes a checkpoint due."""
@@ -66,10 +63,6 @@ class EndPlan:
             self.reason = EndReason.STOP
         elif is_budget_used and not awaits_progress:
             self.reason = EndReason.SAMPLES
-        elif is_requested(table, RankRequestFlags.ABORT):
-            milestones.add_checkpoint()
-            self.is_aborted = True
-            self.reason = EndReason.STOP
         elif is_requested(table, RankRequestFlags.FINISH) and not awaits_progress:
             self.reason = EndReason.EARLY
         elif _have_all_finished(table) and not awaits_progress:
@@ -107,14 +100,10 @@ class EndPlan:
     def state_dict(self) -> dict[str, Any]:
         """Returns this part's entries of a `RunStateDict`."""
         # `flush_cycles` is left out, because the membership change that follows cancels the flush.
-        return {
-            "is_aborted": self.is_aborted,
-            "end": None if self.reason is None else self.reason.name,
-        }
+        return {"end": None if self.reason is None else self.reason.name}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads this part's entries of a `RunStateDict`."""
-        self.is_aborted = state["is_aborted"]
         self.reason = EndReason[state["end"]] if state["end"] else None
 
 

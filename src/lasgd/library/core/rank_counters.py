@@ -24,9 +24,7 @@ class RankRequestFlags(IntFlag):
     END = 1  # stop the run early
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
     LEAVING = 4  # this rank is about to leave, so rounds run back to back
-    ABORT = 8  # stop the run early because of an error in the script, but with a final average
     FINISH = 16  # end the run as if its budget were used
-    WEIGHT_BY_SHARD = 32  # switch weighting by shard on, because the ranks' data differs
     # add parameters to the flat vector after this round, because this rank has unfrozen them
     EXTEND = 64
     FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters

@@ -114,6 +114,7 @@ class SharedRunState:
         is_local: bool = False,
         members: Sequence[int] | None = None,
         weights_by_speed: bool = False,
+        weights_by_shard: bool = False,
         has_outer_momentum: bool = True,
         speeds: SpeedWeighting | None = None,
     ):
@@ -137,6 +138,7 @@ class SharedRunState:
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
                 their `local_scaling`.
+            weights_by_shard: Whether `local_scaling` instead makes all ranks' data count equally.
             has_outer_momentum: Whether the mean has momentum, on which those weights depend.
             speeds: Another rule for the ranks' weights in the mean.
         """
@@ -151,8 +153,8 @@ class SharedRunState:
         """Seconds from the start of the run to the latest step boundary of any rank."""
         self.sample_schedule: SampleSchedule | None = None
         """Which rank trains on which samples, if the ranks share a dataset."""
-        self.shard_weighting: ShardWeighting | None = None
-        """The ranks' learning rate factors, if they may have different data."""
+        self.shard_weighting = ShardWeighting() if weights_by_shard else None
+        """The ranks' learning rate factors, if they are weighted by shard."""
 
         self.membership = RunMembership(members or range(world_size))
         self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
@@ -215,8 +217,7 @@ class SharedRunState:
 
         # First, record what the table says about the ranks and the link.
         self.backlog.update(self.members, table, self._cycle_share(table), is_first=self.round == 0)
-        is_by_shard = is_requested(table, RankRequestFlags.WEIGHT_BY_SHARD)
-        self.speeds.update(self.members, table, is_suspended=is_by_shard)
+        self.speeds.update(self.members, table)
         self._update_progress(table)  # after the step counts, on which `own_progress` relies
         self._update_pace(table, finished_codec, some_lacked_mean)
         self.round_format.update_senders(table, self.members)
@@ -435,21 +436,12 @@ class SharedRunState:
         """Lets the rounds divide a dataset among the ranks, starting from `schedule`."""
         self.sample_schedule = schedule
 
-    def track_shards(self, is_active: bool) -> ShardWeighting:
-        """Creates and returns the `shard_weighting`, which every round then updates.
-
-        Unless it `is_active`, it has no effect until a rank requests weighting by shard.
-        """
-        self.shard_weighting = ShardWeighting(is_active=is_active)
-        return self.shard_weighting
-
     def local_scaling(self, counters: RankCounters) -> LocalScaling:
         """Returns what the hyperparameters of a rank's local steps depend on. Thread-safe."""
         rank = counters.rank
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(rank)
-            if lr_scale is not None:
-                return LocalScaling(self.world_size, lr_scale, is_by_shard=True)
+            return LocalScaling(self.world_size, lr_scale, is_by_shard=True)
         if self.backlog.steps_of(counters):
             return LocalScaling(1, is_averaged=False)
         is_sparse = self.round_format.controller.wire == "sparse"

@@ -31,7 +31,6 @@ class RunStateDict(TypedDict):
     durable_checkpoint: Count
     evaluation: Count
     samples: _SampleCount
-    is_aborted: bool
     _passed_checkpoints: Count
     _checkpoint_due_s: Annotated[float, Meta(ge=0)]  # infinite without time-based checkpoints
     buffer_debt_bytes: Amount

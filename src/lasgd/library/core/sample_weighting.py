@@ -63,7 +63,7 @@ class SampleWeighting(SpeedWeighting):
         """Returns the seconds of a step of rank 0, which sets the pace, or 0 if it has none."""
         return float(table[0, RankStatusField.STEP_S])
 
-    def update(self, members: Sequence[int], table: np.ndarray, is_suspended: bool) -> None:
+    def update(self, members: Sequence[int], table: np.ndarray) -> None:
         """Counts the samples and steps in a round's status `table`."""
         totals = table[:, [RankStatusField.SAMPLES, RankStatusField.LOCAL_STEPS]].T
         new = (totals - self._totals).clip(min=0)

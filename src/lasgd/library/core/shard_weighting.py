@@ -38,25 +38,16 @@ class ShardWeighting:
     One thread updates it.
     """
 
-    def __init__(self, is_active: bool):
-        self.is_active = is_active
-        """Whether the factors apply. Until then, steps are only counted."""
+    def __init__(self) -> None:
         self.corrects_drift = False
         """Whether all ranks accumulate their drift in the latest round."""
-        self.speed_ratio = 1.0
-        """How many times more recent steps the fastest rank has taken than the slowest."""
         self.steps_per_round = 0.0
         """The moving average of a rank's steps per round, each multiplied by its factor."""
         self._recent = RecentSteps(WINDOW_STEPS)
         self._scales: dict[int, float] = {}
 
-    def scale(self, rank: int) -> float | None:
-        """Returns the factor of a rank's learning rate, or None while the weighting is not active.
-
-        Thread-safe.
-        """
-        if not self.is_active:
-            return None
+    def scale(self, rank: int) -> float:
+        """Returns the factor of a rank's learning rate. Thread-safe."""
         return self._scales.get(rank, 1.0)
 
     def update(self, members: Sequence[int], table: np.ndarray) -> None:
@@ -65,7 +56,6 @@ class ShardWeighting:
         Ranks whose loops have ended are ignored.
         """
         requests = table[table[:, RankStatusField.LEFT] == 0, RankStatusField.REQUESTS].astype(int)
-        self.is_active |= bool((requests & RankRequestFlags.WEIGHT_BY_SHARD).any())
         self.corrects_drift = bool((requests & RankRequestFlags.CORRECT_DRIFT).all())
 
         rows = table[:, [RankStatusField.LOCAL_STEPS, RankStatusField.LEFT]].tolist()
@@ -91,4 +81,3 @@ class ShardWeighting:
         target = min(sum(counts.values()) / len(counts), MAX_SCALE * min(counts.values()))
         # The dict is replaced instead of modified, because other threads read it.
         self._scales = {rank: target / steps for rank, steps in counts.items()}
-        self.speed_ratio = max(counts.values()) / min(counts.values())

@@ -126,11 +126,8 @@ class SpeedWeighting:
         # The bound holds if the fastest rank reports an absurd step time.
         return max(typical_step_s(table[is_fast]), typical_s * MIN_TOTAL_WEIGHT / len(members))
 
-    def update(self, members: Sequence[int], table: np.ndarray, is_suspended: bool) -> None:
-        """Counts the steps in a round's status `table`.
-
-        While it `is_suspended`, all ranks count as equally fast.
-        """
+    def update(self, members: Sequence[int], table: np.ndarray) -> None:
+        """Counts the steps in a round's status `table`."""
         if not self._is_enabled:
             return
         totals = dict(zip(members, table[:, RankStatusField.LOCAL_STEPS].tolist(), strict=True))
@@ -140,7 +137,7 @@ class SpeedWeighting:
         unhealthy = unhealthy_ranks(table, members)
         contributing = [rank for rank in members if rank not in unhealthy] or members
         highest = max(counts[rank] for rank in contributing)
-        if is_suspended or min(counts.values()) >= EQUAL_SPEED * highest:
+        if min(counts.values()) >= EQUAL_SPEED * highest:
             self._counted_speeds = {}
             self._weights = {}
             self._lr_scales = {}

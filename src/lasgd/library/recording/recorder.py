@@ -113,13 +113,6 @@ class Recorder(RuntimeComponent):
         # The logging thread and the training thread both write to the folder.
         self._write_lock = threading.Lock()
 
-    @property
-    def model_file(self) -> Path | None:
-        """Where this recorder writes the final model, or None if it is managed."""
-        if self._managed:
-            return None
-        return self.folder / "model.safetensors"
-
     def extend(self, samples: int | None, seconds: float | None) -> None:
         """Reopens a finished run in the folder if this budget exceeds its own.
 
@@ -435,7 +428,7 @@ class Recorder(RuntimeComponent):
         # complete. A failure to write one file does not prevent the others.
         with self._write_lock:
             num_warnings = len(self.warnings.messages)
-            if record.status == "finished" or self._runtime.run_state.end_plan.is_aborted:
+            if record.status == "finished":
                 with self._warn_on_error():
                     self._save_model()
             with self._warn_on_error():

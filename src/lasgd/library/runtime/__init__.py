@@ -25,8 +25,6 @@ The other modules each implement one feature:
     state_dict.py              `Averaging.state_dict` and `Averaging.load_state_dict`
     checkpoint_resharding.py   resuming with another number of ranks
     seeding.py                 different random numbers on each rank
-    shard_detector.py          `weighting="auto"`, which notices that ranks have different data
-    collective_guard.py        an error instead of a hang for a script's unmatched collectives
     launcher_link.py           a rank's reports to `lasgd run`
     stop_signals.py            leaving the run on SIGTERM or Ctrl-C
     fallback_model.py          saves a trained model that no script would save

@@ -21,17 +21,12 @@ from lasgd.library.core.rank_counters import IntervalCallback, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.timeouts import NoProgressTimeout
 from lasgd.library.runtime.checkpoint_resharding import reshard
-from lasgd.library.runtime.collective_guard import CollectiveGuard
 from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.mean_model import MeanModelProvider
-from lasgd.library.runtime.monitoring.usage_checks import (
-    DuplicateBatchDetector,
-    LocalScheduleCheck,
-    UnattachedOptimizerCheck,
-)
+from lasgd.library.runtime.monitoring.usage_checks import UsageChecks
 from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks, clear_state
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
@@ -97,7 +92,7 @@ class RankRuntime:
             on_idle=self.on_idle,
         )
         self._state = AveragingStateSaver(context, self.loop, workers.averager)
-        self._create_usage_checks(plan)
+        self._checks = UsageChecks(plan, context, self.ensure_started)
 
         self._recovery_callbacks: list[Callable[[], None]] = []
         self._replica_callback: Callable[[MeanSnapshot], None] | None = None
@@ -114,16 +109,6 @@ class RankRuntime:
             self.algorithm.averages_gradients,
             self.workers.write_monitor,
         )
-
-    def _create_usage_checks(self, plan: RunPlan) -> None:
-        """Creates the checks for mistakes that would otherwise give a wrong result silently."""
-        self.duplicate_check = DuplicateBatchDetector(
-            plan.role.module, self.counters, self.ensure_started
-        )
-        self._collective_guard = CollectiveGuard(plan, self.workers, self._start_and_wait_end)
-        self._optimizer_check = UnattachedOptimizerCheck(self.workers.optimizers, self.rank)
-        mean_of_ranks = functools.partial(self.context.scalars.reduce, op="mean")
-        self._schedule_check = LocalScheduleCheck(plan.optimizers[0], mean_of_ranks)
 
     def _register_with_process(self) -> None:
         self._pid = os.getpid()
@@ -157,9 +142,7 @@ class RankRuntime:
     @property
     def finished(self) -> bool:
         """Whether the training loop should exit, because the run is over or this rank leaves it."""
-        is_finished = self.loop_state.end is not None or self.counters.is_leaving
-        self._collective_guard.observe_finished(is_finished)
-        return is_finished
+        return self.loop_state.end is not None or self.counters.is_leaving
 
     @property
     def is_running(self) -> bool:
@@ -280,7 +263,7 @@ class RankRuntime:
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
-        return self._collective_guard.watch(self._hooks.iterate(self.loop.batches(loader)))
+        return self._hooks.iterate(self.loop.batches(loader))
 
     def epochs(self, n: int) -> Iterator[int]:
         """Implements `Averaging.epochs`."""
@@ -305,11 +288,7 @@ class RankRuntime:
         self.check_open()
         # Otherwise a loop that catches the errors of optimizer.step() would never end.
         self.poll_workers()
-        self.duplicate_check.observe(batch)
-        if batch is not None:
-            self._optimizer_check.count_batch()
-        if self.workers.shard_detector is not None:
-            self.workers.shard_detector.observe(batch)
+        self._checks.observe(batch)
         self.ensure_started()
 
     def on_idle(self) -> None:
@@ -346,10 +325,7 @@ class RankRuntime:
             self.context.shared_data.step_done(skipped)
         self.mean.restore_final_average()
 
-        self._optimizer_check.step_done()
-        self._schedule_check.step_done()
-        members, _, latest = self.context.peer_stats.headers
-        self.duplicate_check.compare(members, latest)
+        self._checks.step_done()
         self._deliver_replica()
         self.loop.step_done()
 
@@ -469,11 +445,6 @@ class RankRuntime:
             # The script is about to repeat the end of an epoch, whose writes the model has already.
             self.mean.keep_final_average()
         restore_common_seed(self)
-        self._collective_guard.wait_finalized()
-
-    def _start_and_wait_end(self) -> None:
-        self.ensure_started()
-        self.wait_end()
 
     def finish(self) -> None:
         """Implements `Averaging.finish`."""
@@ -509,8 +480,7 @@ class RankRuntime:
 
         atexit.unregister(self._at_exit)
         self._hooks.remove()
-        self.duplicate_check.close()
-        self._collective_guard.close()
+        self._checks.close()
         self.loop.close()
         restore_common_seed(self)
 

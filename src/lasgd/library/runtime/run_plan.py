@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from torch.optim import Optimizer
 
@@ -31,7 +30,7 @@ class RunPlan:
     batch_size: int
     """The samples per step of this member, summed over the ranks of a node."""
     timeout_s: float
-    weighting: str
+    weighting: str | None
     can_weight: bool
     """Whether learning rates can be scaled to weight the ranks by shard."""
     adapts_steps: bool
@@ -40,7 +39,5 @@ class RunPlan:
     """Receives the problems that do not end the run. Any thread may call it."""
     has_other_saver: bool
     """Whether a recorder saves the final model, even if the leader is lost."""
-    model_file: Path | None
-    """Where a recorder writes the final model by itself."""
     low_precision: Sequence[bool] = ()
     """For each parameter group, whether it has 16 bits on any initial rank."""

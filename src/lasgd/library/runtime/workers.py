@@ -14,8 +14,7 @@ from lasgd.library.common.rank_state_file import detail_level
 from lasgd.library.core.communication_controller import fewest_fragments
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.optimizer_rules import Rule, rule_of
-from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
+from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import WARM_UP_STEPS
 from lasgd.library.core.replica_hooks import ReplicaHooks, TensorTest
@@ -44,7 +43,6 @@ from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverri
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.library.runtime.optimizer.projection_probe import ProjectionProbe
 from lasgd.library.runtime.run_plan import RunPlan
-from lasgd.library.runtime.shard_detector import ShardDetector
 
 
 class RankWorkers:
@@ -67,7 +65,6 @@ class RankWorkers:
         self.components: list[RuntimeComponent] = []
         """Everything that is started, finalized and closed with the run, in that order."""
         self.override: HyperparameterOverride | None = None
-        self.shard_detector: ShardDetector | None = None
         self._drift_correction: DriftCorrection | None = None
 
         self.context = self._create_context(batch_sizes, tensors_in_use)
@@ -83,7 +80,7 @@ class RankWorkers:
         self._create_optimizer_probes()
         if self._has_peers:
             self._log_hyperparameters()
-            self._create_weighting()
+            self._create_drift_correction()
 
     # Construction
 
@@ -255,25 +252,12 @@ class RankWorkers:
             is_sparse=lambda: round_format.controller.wire == "sparse",
         )
 
-    def _create_weighting(self) -> None:
-        """Sets up the `weighting` of `attach`, which only members decide on."""
-        plan = self._plan
-        context = self.context
-        if not plan.role.is_member:
-            return
-        if plan.weighting == "shard" and self.override is not None:
-            context.run_state.track_shards(is_active=True)
-            context.replica.counters.request(RankRequestFlags.WEIGHT_BY_SHARD)
-        elif plan.weighting == "auto" and not plan.algorithm.is_synchronous:
-            # Weighting scales the learning rate, which only the user may ask for without a rule.
-            can_weight = plan.can_weight and Rule.UNCHANGED not in map(rule_of, self.optimizers)
-            detector = ShardDetector(context, plan.role.module, can_weight, self.warn)
-            self.shard_detector = detector
-            self.components.append(detector)
+    def _create_drift_correction(self) -> None:
+        weighting = self.context.run_state.shard_weighting
         # The ranks of a node must keep equal gradients, but only its leader knows the drift.
-        weighting = context.run_state.shard_weighting
-        if weighting and plan.can_weight and plan.role.is_alone:
-            self._drift_correction = DriftCorrection(self.optimizers, context.replica, weighting)
+        if weighting is not None and self._plan.role.is_alone:
+            replica = self.context.replica
+            self._drift_correction = DriftCorrection(self.optimizers, replica, weighting)
             self.components.append(self._drift_correction)
 
     def _log_hyperparameters(self) -> None:
@@ -365,6 +349,8 @@ class RankWorkers:
 
 def _create_run_state(plan: RunPlan) -> SharedRunState:
     config = plan.config
+    can_weight = plan.adapts_steps and plan.can_weight
+    is_by_shard = plan.weighting == "shard"
     return SharedRunState(
         plan.group.world_size,
         samples=plan.samples,
@@ -379,7 +365,8 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         model_size=(plan.layout.size, plan.layout.dtype.itemsize),
         is_local=plan.group.is_local,
         members=plan.group.members,
-        weights_by_speed=plan.adapts_steps and plan.can_weight,
+        weights_by_speed=can_weight and not is_by_shard,
+        weights_by_shard=can_weight and is_by_shard,
         has_outer_momentum=plan.algorithm.outer_momentum > 0,
     )
 

@@ -82,6 +82,13 @@ def test_the_leader_reports_and_the_one_concerned_names_its_line(rank, notes):
     ] * notes
 
 
+def test_a_rank_that_is_stalled_in_a_collective_learns_why():
+    run = SimulatedRounds(2)
+    run.rounds(10)
+    exec(compile("run.rounds(40, moving=(0, 1))", "distributed_c10d.py", "exec"))
+    assert "use averaging.all_reduce" in run.notes[0]
+
+
 def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
     monkeypatch.setattr(stall_detector, "MIN_STALL_S", 0.2)
     monkeypatch.setattr(stall_detector, "STEP_TIME_FACTOR", 0.0)

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 import lasgd
 
@@ -42,7 +42,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 inputs = torch.randn(SIZE, 6)
 data = TensorDataset(inputs, inputs.sum(1, keepdim=True), torch.arange(SIZE))
-loader = DataLoader(data, batch_size=8, sampler=DistributedSampler(data))
+loader = DataLoader(data, batch_size=8, sampler=lasgd.ElasticSampler(data))
 model = module = nn.Sequential(nn.Linear(6, 31), nn.BatchNorm1d(31), nn.ReLU(), nn.Linear(31, 1))
 module[1].weight.requires_grad_(False)
 if kind == "ddp":

@@ -38,8 +38,10 @@ def train(
     models = [nn.ParameterList([torch.zeros(3)]) for _ in TARGETS]
     replicas = [Replica(model, RankCounters(1, rank)) for rank, model in enumerate(models)]
     optimizers = [create(model.parameters()) for model in models]
-    weightings = [ShardWeighting(is_active) for _ in TARGETS]
+    weightings = [ShardWeighting() for _ in TARGETS]
     for optimizer, replica, weighting in zip(optimizers, replicas, weightings, strict=True):
+        if not is_active:
+            break
         correction = DriftCorrection([optimizer], replica, weighting)
         replica.hooks = ReplicaHooks(on_mean=correction.add_drift)
     for round_ in range(rounds):
@@ -91,12 +93,11 @@ def test_corrected_sgd_reaches_the_optimum_with_gradients_that_have_almost_vanis
     assert x.grad.abs().max() < 0.3  # 1.5 without the correction
 
 
-def test_the_mean_is_not_biased_if_one_rank_detects_the_difference_before_the_other_is_ready():
+def test_the_mean_is_not_biased_if_one_rank_is_ready_before_the_other():
     def before_round(round_: int, first: RankCounters, second: RankCounters) -> None:
-        first.request(RankRequestFlags.WEIGHT_BY_SHARD, round_ >= 10)
         if round_ < 20:
             second.request(RankRequestFlags.CORRECT_DRIFT, is_wanted=False)
 
-    x = train(False, STEPS["backward"], sgd, 80, before_round)
+    x = train(True, STEPS["backward"], sgd, 80, before_round)
     assert x[:2].tolist() == pytest.approx([0.5, -0.5], abs=0.01)
     assert x.grad.abs().max() < 0.3

@@ -1,6 +1,4 @@
-"""`attach(weighting=...)` scales local steps by speed, and "auto" does so only if the ranks' data
-differs.
-"""
+"""`attach(weighting=...)` scales local steps by speed, and the default warns of unequal speeds."""
 
 from __future__ import annotations
 
@@ -16,10 +14,10 @@ from helpers import LIMIT_S, alone, raise_any, small_model, wait_all
 from scripted_network import ScriptedNetwork
 from training_runs import wait_until
 
-TURNS = 24
+TURNS = 26  # the speeds are compared at step 100, if both ranks have taken 20
 
 
-def train_in_turns(loaders, through_batches=True, **options):
+def train_in_turns(loaders, **options):
     """Rank 0 takes four steps for each step of rank 1.
 
     Returns each rank's last learning rate inside a step.
@@ -35,15 +33,14 @@ def train_in_turns(loaders, through_batches=True, **options):
             model, optimizer, samples=10**9, batch_size=32, group=group, **options
         )
         optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
-        batches = averaging.batches(loaders[r] if through_batches else [None])
-        for index in range(TURNS):
-            for step in range((4, 1)[r]):
-                batch = next(batches) or loaders[r][(4 * index + step) % len(loaders[r])]
+        batches = averaging.batches(loaders[r])
+        for _ in range(TURNS):
+            for _ in range((4, 1)[r]):
+                batch = next(batches)
                 model(batch[0]).square().mean().backward()
                 optimizer.step()
             turn.wait()
-            # enough to send all intervals
-            due = averaging.runtime.run_state.round + (60 if index == TURNS - 2 else 2)
+            due = averaging.runtime.run_state.round + 2
             wait_until(lambda due=due: averaging.runtime.run_state.round >= due, "more rounds")
         turn.wait()
         averaging.stop()
@@ -55,12 +52,9 @@ def train_in_turns(loaders, through_batches=True, **options):
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(2)]))
 
 
-def shard(seed, batches=50, shift=0.0, classes=(0, 10)):
-    generator = torch.Generator().manual_seed(seed)
-    inputs = torch.randn(batches, 32, 4, generator=generator) + shift
-    return list(
-        zip(inputs, torch.randint(*classes, (batches, 32), generator=generator), strict=True)
-    )
+def shard(seed):
+    inputs = torch.randn(50, 32, 4, generator=torch.Generator().manual_seed(seed))
+    return list(zip(inputs, strict=True))
 
 
 WEIGHTED = pytest.approx([0.625, 2.5], rel=0.1)  # counts are whole steps out of about 20
@@ -70,50 +64,22 @@ def test_weighting_by_shard_scales_each_rank_s_learning_rate_by_its_speed():
     assert train_in_turns([shard(0), shard(1)], weighting="shard") == WEIGHTED
 
 
+DATA = TensorDataset(torch.linspace(0, 1, 20_000)[:, None].repeat(1, 4))
+
+
 @pytest.mark.parametrize(
-    ("difference", "through_batches"),
-    [({"classes": (5, 10)}, True), ({"shift": 1.0}, False)],
-    ids=["labels", "inputs"],
+    ("is_shared", "options", "warns"),
+    [(False, {}, True), (False, {"weighting": "samples"}, False), (True, {}, False)],
+    ids=["own data", "switched off", "shared dataset"],
 )
-@pytest.mark.slow
-def test_different_data_at_different_speeds_is_reported_and_weighted(
-    difference, through_batches, caplog
+def test_own_data_at_unequal_speeds_is_reported_unless_the_weighting_is_given(
+    is_shared, options, warns, caplog
 ):
-    assert (
-        train_in_turns([shard(0), shard(1, **difference)], through_batches=through_batches)
-        == WEIGHTED
-    )
-    assert caplog.text.count("the ranks have different data") == 2
-
-
-def test_without_adapted_steps_different_data_is_only_reported(caplog):
-    assert train_in_turns([shard(0), shard(1, shift=1.0)], adapt_steps=False) == [1, 1]
-    assert "adapt_steps=True" in caplog.text
-
-
-SORTED = TensorDataset(torch.linspace(0, 1, 20_000)[:, None].repeat(1, 4))
-
-
-@pytest.mark.parametrize(
-    ("loaders", "options"),
-    [
-        ([shard(0), shard(1)], {}),
-        ([shard(0, batches=1), shard(1, batches=1)], {}),
-        (
-            [
-                DataLoader(SORTED, 32, sampler=lasgd.ElasticSampler(SORTED, shuffle=False))
-                for _ in range(2)
-            ],
-            {},
-        ),
-        ([shard(0), shard(1, shift=1.0)], {"weighting": "samples"}),
-    ],
-    ids=["equal distributions", "tiny shards", "shared dataset", "switched off"],
-)
-@pytest.mark.slow
-def test_nothing_is_reported_or_weighted_for(loaders, options, caplog, equal_speeds):
-    assert train_in_turns(loaders, **options) == [1, 1]
-    assert "different data" not in caplog.text
+    loaders = [shard(0), shard(1)]
+    if is_shared:
+        loaders = [DataLoader(DATA, 32, sampler=lasgd.ElasticSampler(DATA)) for _ in range(2)]
+    train_in_turns(loaders, **options)
+    assert ('pass weighting="shard"' in caplog.text) == warns
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ The checks are independent of each other:
 
     stall_detector.py    a rank takes no local steps
     checksum.py          ranks have received different averages
-    usage_checks.py      the script has a local learning rate schedule, or does not shard its data
+    usage_checks.py      a local learning rate schedule, identical batches, or unequal shards
     round_warnings.py    the link is too slow, or only some ranks write to their weights
     parent_watchdog.py   torchrun was killed
 

@@ -17,7 +17,7 @@ import math
 import threading
 import warnings
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -43,26 +43,17 @@ class ScalarReducer(RuntimeComponent):
     def __init__(self, group: RankGroup, timeout_s: float):
         self._group = group
         self._timeout_s = timeout_s
-        self._round_callbacks: list[Callable[[int], None]] = []
 
         self._lock = threading.Lock()
         self._values: defaultdict[int, dict[int, float]] = defaultdict(dict)  # by key, then by rank
         # This rank's keys, least recently sent first, and whether each has changed since.
         self._turns: dict[int, bool] = {}
-        self._num_received = 0  # distinct pairs of a key and another rank
 
         # GPU tensors on their way to the host, each with its key.
         self._copies: deque[tuple[int, HostCopy]] = deque()
         self._script_keys: set[int] = set()  # the keys that this rank's script has used
         self._needs_final_exchange = False
         self._has_ended = False
-
-    def on_round(self, callback: Callable[[int], None]) -> None:
-        """Registers a callback that the communicator thread calls after each round.
-
-        It gets the number of values received so far, in which updates of a value do not count.
-        """
-        self._round_callbacks.append(callback)
 
     def reduce(self, name: str, value: float | Tensor | None, op: str) -> float:
         """Publishes `value` unless it is None, and reduces the latest values of all ranks."""
@@ -153,12 +144,7 @@ class ScalarReducer(RuntimeComponent):
                 # This rank's own value may have changed since the round began.
                 if not signed_key or rank == self._group.rank:
                     continue
-                by_rank = self._values[abs(int(signed_key))]
-                if rank not in by_rank:
-                    self._num_received += 1
-                by_rank[rank] = value
-        for callback in self._round_callbacks:
-            callback(self._num_received)
+                self._values[abs(int(signed_key))][rank] = value
 
     def set_members(self, members: Sequence[int]) -> None:
         """Sends all values again, because the members are new or may have missed a round."""

@@ -13,7 +13,6 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from types import FrameType
 
 import numpy as np
 
@@ -28,6 +27,12 @@ PAUSE_FACTOR = 2.0
 evaluation."""
 FIRST_STEP_S = 300.0
 """The stall threshold before a rank's first step, which may include compiling the model."""
+
+COLLECTIVE_ADVICE = (
+    "Ranks take different numbers of steps, so they cannot call collectives of torch.distributed "
+    "inside the training loop. For a scalar, use averaging.all_reduce. Move other collectives "
+    "after the loop over the batches, and replace SyncBatchNorm with BatchNorm"
+)
 
 _LIBRARY_PREFIXES = (
     *map(sysconfig.get_path, ("purelib", "platlib", "stdlib")),
@@ -115,16 +120,10 @@ class StallDetector:
         message = f"rank {rank} has taken no local step for {pause_s:.0f} s, since {since}"
         if rank != self._rank:
             return message
-        frame = user_frames(sys._current_frames().get(self._training_thread))[-1]
-        return f"{message}. It is stalled at {format_frame(frame)}"
-
-
-def user_frames(frame: FrameType | None) -> list[traceback.FrameSummary]:
-    """Returns the user's part of the stack of `frame`, or else all of it, outermost call first."""
-    stack = traceback.extract_stack(frame)
-    return [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)] or stack
-
-
-def format_frame(frame: traceback.FrameSummary) -> str:
-    """Returns the file, the line number and the source line of `frame`."""
-    return f"{frame.filename}, line {frame.lineno}: {frame.line}"
+        stack = traceback.extract_stack(sys._current_frames().get(self._training_thread))
+        own = [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)]
+        frame = (own or stack)[-1]
+        message += f". It is stalled at {frame.filename}, line {frame.lineno}: {frame.line}"
+        if any(entry.filename.endswith("distributed_c10d.py") for entry in stack):
+            message += f". {COLLECTIVE_ADVICE}"
+        return message

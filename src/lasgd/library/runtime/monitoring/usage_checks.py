@@ -1,7 +1,8 @@
-"""Detects mistakes in a training script: local schedules, unsharded data, other optimizers."""
+"""Warns of habits from DDP that would silently cost accuracy when the ranks' speeds differ."""
 
 from __future__ import annotations
 
+import functools
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,83 +11,70 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.library.common.errors import ConfigurationError, format_ranks
-from lasgd.library.core.flat_layout import local_tensor
-from lasgd.library.core.model_fingerprint import MAX_SAMPLED_ELEMENTS, sampling_stride
+from lasgd.library.common.errors import format_ranks
 from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.status_header import RankMetricField
+from lasgd.library.core.status_header import RankMetricField, RankStatusField
+from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.monitoring.model_inputs import batch_tensors, register_input_hook
-from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
+from lasgd.library.runtime.run_plan import RunPlan
 
-MIN_SCHEDULE_STEPS = 10
-"""A learning rate that changes in this many consecutive steps is taken to follow a schedule."""
+OBSERVED_STEPS = 20
+"""How many steps are observed before a schedule or a speed counts, as the first ones mislead."""
 
 MAX_LR_DIFFERENCE = 0.05
 """The tolerated difference from the mean of all ranks, relative to the largest rate so far."""
 
-WARN_AFTER_DIFFERENCES = 20
-"""The number of consecutive steps in which that must be exceeded, as the mean arrives late."""
+MAX_SPEED_RATIO = 1.5
+"""Ranks with their own data get a warning if one is this many times as fast as another."""
 
 HASHED_ELEMENTS = 4096
 """The approximate number of elements of each tensor that enter a batch's hash."""
 
-BATCHES_BETWEEN_COMPARISONS = 16
-"""While no attached optimizer steps, the weights are compared after every so many batches."""
 
+class UsageChecks:
+    """All checks of one rank. Only the training thread calls its methods."""
 
-class UnattachedOptimizerCheck:
-    """Raises an error if the model is trained without a step of an attached optimizer.
+    def __init__(self, plan: RunPlan, context: RankContext, begin: Callable[[], None]):
+        """It calls `begin` at the first forward pass of a loop without `Averaging.batches`."""
+        self._context = context
+        self._counters = context.replica.counters
+        self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
+        mean_of_ranks = functools.partial(context.scalars.reduce, op="mean")
+        self._schedule = LocalScheduleCheck(plan.optimizers[0], mean_of_ranks)
+        self._checks_speeds = plan.weighting is None and not plan.algorithm.is_synchronous
 
-    That happens if a script creates a new optimizer during the run. No step boundary would apply
-    the corrections, so each rank would train alone.
-    """
-
-    def __init__(self, optimizers: Sequence[Optimizer], rank: int):
-        self._optimizers = optimizers
-        self._rank = rank
-        self.step_done()
+    def observe(self, batch: Any) -> None:
+        """Observes a batch of `Averaging.batches`."""
+        self._duplicates.observe(batch)
 
     def step_done(self) -> None:
-        """Observes a step of the attached optimizers."""
-        self._batches = 0
-        self._samples: dict[Tensor, Tensor] = {}
-        self._has_changed = False
+        """Observes a local step."""
+        members, _, table = self._context.peer_stats.headers
+        self._duplicates.compare(members, table)
+        self._schedule.step_done()
+        if self._checks_speeds and self._counters.local_steps % OBSERVED_STEPS == 0:
+            self._check_speeds(table)
 
-    def count_batch(self) -> None:
-        """Observes a batch. Synchronizes if many have passed without a step.
+    def close(self) -> None:
+        """Removes the forward hook. Idempotent."""
+        self._duplicates.close()
 
-        Raises ConfigurationError.
-        """
-        self._batches += 1
-        if self._batches % BATCHES_BETWEEN_COMPARISONS:
+    def _check_speeds(self, table: np.ndarray) -> None:
+        """Warns once if the ranks have their own data, and that of some counts much more."""
+        if self._context.run_state.sample_schedule is not None:
+            self._checks_speeds = False
             return
-        # A single change may be a load during a long gradient accumulation.
-        had_changed = self._has_changed
-        self._has_changed = self._have_most_changed()
-        if had_changed and self._has_changed:
-            raise ConfigurationError(
-                f"rank {self._rank}: the weights keep changing, but the optimizer that was passed "
-                f"to lasgd.attach has not stepped for {self._batches - 1} batches, so this rank "
-                "trains alone. Instead of creating another optimizer, change the param_groups of "
-                "the attached one, or finish the run and attach the new one. After an update "
-                "without an optimizer, call averaging.step_boundary()"
-            )
-
-    def _have_most_changed(self) -> bool:
-        """Compares with the previous call. A few parameters may change in every forward pass."""
-        previous = self._samples
-        self._samples = {}
-        num_changed = 0
-        for parameter in optimizer_parameters(self._optimizers):
-            if not parameter.requires_grad or not local_tensor(parameter).numel():
-                continue
-            values = local_tensor(parameter).detach().reshape(-1)
-            stride = sampling_stride(len(values), MAX_SAMPLED_ELEMENTS)
-            sample = values[::stride].to("cpu", copy=True)
-            self._samples[parameter] = sample
-            if not sample.allclose(previous.get(parameter, sample), atol=1e-7, equal_nan=True):
-                num_changed += 1
-        return num_changed > max(1, len(self._samples) / 2)
+        is_measured = table[:, RankStatusField.LOCAL_STEPS] >= OBSERVED_STEPS
+        step_s = table[is_measured, RankStatusField.STEP_S].tolist()
+        if not step_s or not 0 < MAX_SPEED_RATIO * min(step_s) < max(step_s):
+            return
+        self._checks_speeds = False
+        self._context.warn(
+            f"the ranks do not share a lasgd.ElasticSampler, and one is "
+            f"{max(step_s) / min(step_s):.1f} times as fast as another, so its data counts more. "
+            'If they have different kinds of data, pass weighting="shard" to attach. Otherwise, '
+            'weighting="samples" turns this warning off'
+        )
 
 
 class LocalScheduleCheck:
@@ -116,7 +104,7 @@ class LocalScheduleCheck:
         self._max_lr = max(lr, self._max_lr)
 
         # Once it has begun, the rank publishes in every step, or the others would see an old value.
-        follows_schedule = self._consecutive_changes >= MIN_SCHEDULE_STEPS
+        follows_schedule = self._consecutive_changes >= OBSERVED_STEPS
         self._is_publishing |= follows_schedule
         if not self._is_publishing:
             return
@@ -126,7 +114,7 @@ class LocalScheduleCheck:
         else:
             self._consecutive_differences = 0
 
-        if self._consecutive_differences == WARN_AFTER_DIFFERENCES:
+        if self._consecutive_differences == OBSERVED_STEPS:
             self._has_warned = True
             warnings.warn(
                 f"the learning rate is {lr:.3g} on this rank and {mean:.3g} on average. A "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -83,10 +83,6 @@ class NodeRank(Role):
     def trained_tensor(self, averaged: Tensor) -> Tensor:
         """Returns the tensor of `module` for which a tensor of the leader's copy stands."""
         return self.weights.originals.get(id(averaged), averaged)
-
-    def are_synchronous(self, ranks: Iterable[int]) -> bool:
-        """Returns whether all these ranks belong to the node."""
-        return set(ranks) <= set(self.node.ranks)
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects from the other ranks of the node, whose errors quote `reason`."""

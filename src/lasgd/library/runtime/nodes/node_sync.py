@@ -35,7 +35,7 @@ SYNC_PERIOD_S = 0.05
 MAX_SYNC_INTERVAL = 4
 """The maximum number of steps between two status exchanges."""
 
-REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH | RankRequestFlags.ABORT
+REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH
 """The requests that any rank makes for the whole node."""
 
 LAST_ROUNDS = 3

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -78,10 +78,6 @@ class Role:
     def trained_tensor(self, averaged: Tensor) -> Tensor:
         """Returns the tensor of `module` for which a tensor of `averaged` stands."""
         return averaged
-
-    def are_synchronous(self, ranks: Iterable[int]) -> bool:
-        """Returns whether these ranks of torch's default group take the same steps as this one."""
-        return False
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects from the other ranks of the node, whose errors quote `reason`."""

@@ -51,7 +51,7 @@ this per step."""
 class DriftCorrection(RuntimeComponent):
     """Corrects the gradients of SGD and Adam-like optimizers.
 
-    Once it is active, h takes as much memory as their parameters. Only the communicator writes h.
+    h takes as much memory as their parameters. Only the communicator writes h.
     The training thread reads it without a lock, as old and new elements are both valid. On MPS,
     h is on the host, and is copied in every step.
     """
@@ -63,7 +63,7 @@ class DriftCorrection(RuntimeComponent):
         self._replica = replica
         self._weighting = weighting
         self._states: dict[Tensor, tuple[Tensor, float]] = {}  # h and lr of each parameter
-        self._first_step: int | None = None  # the first one with weighting, which allocates h
+        self._first_step: int | None = None  # the one that allocates h
         hook: Any = torch.compiler.disable(self._before_step)
         self._handles = [optimizer.register_step_pre_hook(hook) for optimizer in optimizers]
 
@@ -103,8 +103,6 @@ class DriftCorrection(RuntimeComponent):
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         lr_scale = self._weighting.scale(self._replica.counters.rank)
-        if lr_scale is None:  # the weighting is not active
-            return None
 
         def correct_after(closure: Callable[[], Any]) -> Any:
             loss = closure()
