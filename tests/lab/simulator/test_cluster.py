@@ -169,7 +169,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
             return
         yield from registry.find("lasgd").communicate(replica, run_state)
 
-    replicas = timed(3)
+    replicas = [idle_replica(rank, keeps_mean=True) for rank in range(3)]
     run_state = SharedRunState(3, 10**9)
     ranks = [SimulatedRank(r, iter([1.0] * 5), Idle()) for r in replicas]
     cluster = SimulatedCluster(
