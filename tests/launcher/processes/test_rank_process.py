@@ -84,7 +84,7 @@ def test_ctrl_c_while_a_rank_s_python_starts_ends_it_without_a_traceback(tmp_pat
         log=tmp_path / "log.txt",
     )
     with ProcessSupervisor({0: command}) as ranks:
-        outcome = ranks.wait_ended(60)
+        outcome = ranks.wait_ended()
     assert outcome.ended[0].code == -signal.SIGINT
     assert (tmp_path / "log.txt").read_text() == ""
     assert signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, ())

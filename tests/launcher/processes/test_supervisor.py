@@ -45,7 +45,7 @@ def send_twice(number: signal.Signals) -> None:
 @pytest.mark.parametrize("number", STOP_SIGNALS[1:])
 def test_a_signal_that_is_no_ctrl_c_often_comes_twice_and_counts_once(supervisor, number):
     send_twice(number)
-    assert supervisor.wait_ended(30).ended[0].code == 130
+    assert supervisor.wait_ended().ended[0].code == 130
 
 
 @pytest.mark.processes
@@ -54,10 +54,10 @@ def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_
 ):
     with ProcessSupervisor({0: command}, forwards_sigterm=True) as supervisor:
         send_twice(signal.SIGTERM)
-        assert not supervisor.wait_ended(30).interrupted
+        assert not supervisor.wait_ended().interrupted
 
 
 @pytest.mark.processes
 def test_a_second_ctrl_c_kills(supervisor):
     send_twice(signal.SIGINT)
-    assert supervisor.wait_ended(30).ended[0].code == -signal.SIGKILL
+    assert supervisor.wait_ended().ended[0].code == -signal.SIGKILL

@@ -93,12 +93,12 @@ def main(argv: list[str]) -> None:
     try:
         _run_program(argv)
     except SystemExit as exit_request:
-        if isinstance(exit_request.code, str):
-            print(exit_request.code, file=sys.stderr)
-        code = _exit_code(exit_request)
-        if code == 0:
+        if exit_request.code in (None, 0):
             raise
-        exit_immediately(code)
+        if isinstance(exit_request.code, int):
+            exit_immediately(exit_request.code)
+        print(exit_request.code, file=sys.stderr)
+        exit_immediately(1)
     except BaseException as error:
         record_error(error.with_traceback(_program_frames(error)))
         exit_immediately(1)
@@ -136,15 +136,6 @@ def _run_program(argv: list[str]) -> None:
     else:  # a module of lasgd, which needs no entry in `sys.path`
         sys.argv = list(argv)
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-
-
-def _exit_code(exit_request: SystemExit) -> int:
-    """Returns the code with which Python would exit."""
-    if exit_request.code is None:
-        return 0
-    if isinstance(exit_request.code, int):
-        return exit_request.code
-    return 1
 
 
 def _program_frames(error: BaseException) -> TracebackType | None:

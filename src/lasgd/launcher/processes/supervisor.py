@@ -132,14 +132,11 @@ class ProcessSupervisor:
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
 
-    def wait_ended(
-        self, timeout_s: float | None = None, callbacks: Sequence[Callable[[], None]] = ()
-    ) -> SupervisorResult:
+    def wait_ended(self, callbacks: Sequence[Callable[[], None]] = ()) -> SupervisorResult:
         """Waits until all ranks have exited and returns their statuses.
 
-        The `callbacks` are called after each `on_poll`. Raises TimeoutError after `timeout_s`.
+        The `callbacks` are called after each `on_poll`.
         """
-        start_s = time.perf_counter()
         first_failure_s: float | None = None
         while self._running:
             self._handle_exits()
@@ -160,10 +157,6 @@ class ProcessSupervisor:
                 # A PeerError is usually a consequence of another failure, which may follow shortly.
                 if time.perf_counter() - first_failure_s >= ROOT_CAUSE_TIMEOUT_S:
                     break
-            if timeout_s is not None and time.perf_counter() - start_s > timeout_s:
-                raise TimeoutError(
-                    f"ranks {sorted(self._running)} are still running after {timeout_s} s"
-                )
             if self._running:
                 self._on_poll()
                 for callback in callbacks:
