@@ -106,7 +106,7 @@ def test_the_lighthouse_is_not_needed_once_all_machines_have_failed_and_disconne
     assert run.registry.is_needed
     run.report("b", "failed", 1)
     run.disconnect("b")
-    assert not run.registry.is_needed and run.registry.status.summary
+    assert run.wait(0).summary and not run.registry.is_needed
     assert run.membership.exited == {0, 1}
 
 
@@ -248,7 +248,7 @@ def test_names_are_unique_and_a_command_that_is_repeated_keeps_its_name():
     server = Server()
     server.report(1, place="a")
     server.report(2, "laptop")
-    server.report(1, state="left", reason="it has failed")
+    server.report(1, place="a", state="left", reason="it has failed")
     server.report(3, place="b")
     server.report(4, place="a")
     assert server.events_at(0) == [
