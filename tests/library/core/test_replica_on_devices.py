@@ -28,6 +28,7 @@ from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
+from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from simulated_devices import on_devices
 
@@ -75,7 +76,7 @@ class Rank:
             averages_on_host=on_host,
             sends_from_device=True,
         )
-        self.replica.write_rounds.start_detecting()
+        self.detector = self.replica.writes.detector = WriteDetector(self.replica.layout)
         self.replica.hand_over_all()
         run_state = SharedRunState(1, 100, wire=wire)
         self.averager = CompressingAverager(LoopbackGroup(), self.replica, run_state)
@@ -83,14 +84,14 @@ class Rank:
 
     @torch.no_grad()
     def step(self) -> None:
-        self.replica.writes.check()
+        self.detector.check()
         for slot in self.replica.layout.slots:
             change = torch.rand(slot.shape, generator=self.generator).div_(64).to(slot.dtype)
             slot.values().add_(change.pin_memory().to(slot.device, non_blocking=True))
         self.replica.counters.local_steps += 1
         self.replica.merge()
         self.replica.hand_over()
-        self.replica.writes.accept()
+        self.detector.accept()
         if self.random.random() < 0.2:
             self.states.append(self.replica.wait_state(1.0))
 

@@ -1,6 +1,4 @@
-"""Which changes of a model count as external writes, and what the ranks conclude from their
-reports.
-"""
+"""Which changes of a model count as external writes, and when the model is copied."""
 
 from __future__ import annotations
 
@@ -8,11 +6,15 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.library.core import model_fingerprint
+from lasgd.library.core import write_detector
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
 from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorReport
+from lasgd.library.core.update_scales import AgreedScales
 from lasgd.library.core.write_detector import WriteDetector
+
+
+def written(detector: WriteDetector) -> list[str]:
+    return [slot.name for slots in detector.pop_writes() for slot in slots]
 
 
 def detected(write, dtype: torch.dtype = torch.float32) -> list[str]:
@@ -20,7 +22,7 @@ def detected(write, dtype: torch.dtype = torch.float32) -> list[str]:
     detector = WriteDetector(FlatLayout(model))
     write(model.weight.data)
     detector.check()
-    return detector.wait_pending()
+    return written(detector)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
@@ -47,14 +49,14 @@ def test_writes_that_keep_the_sum_and_the_diagonal_are_detected(size, is_transpo
     detector = WriteDetector(FlatLayout(model))
     values.copy_((values + values.T) / 2)
     detector.check()
-    assert detector.wait_pending() == ["weight"]
+    assert written(detector) == ["weight"]
 
 
 @pytest.mark.parametrize(("is_sparse", "noticed_rows"), [(False, 3), (True, 1)])
 def test_only_a_large_table_with_sparse_gradients_is_measured_in_part(
     monkeypatch, is_sparse, noticed_rows
 ):
-    monkeypatch.setattr(model_fingerprint, "MAX_MEASURED_ELEMENTS", 4000)
+    monkeypatch.setattr(write_detector, "MAX_SUMMED_ELEMENTS", 4000)
     model = nn.Embedding(3000, 4, sparse=is_sparse)
     detector = WriteDetector(FlatLayout(model))
     noticed = 0
@@ -63,31 +65,6 @@ def test_only_a_large_table_with_sparse_gradients_is_measured_in_part(
         noticed += len(detector.wait_changed())
         detector.accept()
     assert noticed == noticed_rows
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bool])
-@pytest.mark.parametrize("shape", [(2, 3), (200, 301)])
-def test_moving_a_single_one_within_a_mask_is_detected(dtype, shape):
-    model = nn.Linear(*reversed(shape))
-    model.register_buffer("mask", (torch.arange(model.weight.numel()) % 2).view(shape).to(dtype))
-    detector = WriteDetector(FlatLayout(model))
-    for row in (0, -1):
-        model.mask[row, -2:] = model.mask[row, -2:].flip(0)
-        assert [slot.name for slot in detector.wait_changed()] == ["mask"]
-        detector.accept()
-
-
-def test_on_a_device_only_a_changed_version_counter_makes_the_result_be_read():
-    model = nn.Linear(3, 2)
-    detector = WriteDetector(FlatLayout(model))
-    detector._is_on_cpu = False
-    detector.accept()
-    model.bias.data.zero_()
-    detector.check()
-    assert detector.wait_unreported() == []
-    nn.init.ones_(model.weight)
-    detector.check()
-    assert detector.wait_unreported() == ["weight", "bias"]
 
 
 def test_a_perturbation_that_is_undone_up_to_rounding_is_no_write():
@@ -99,47 +76,37 @@ def test_becoming_nan_is_no_write_because_the_rank_recovers_from_the_mean():
     assert detected(lambda weight: weight[0].fill_(float("nan"))) == []
 
 
-def test_running_statistics_need_no_full_comparison_and_hide_no_write(monkeypatch):
+def test_a_rollback_from_nan_is_a_write():
+    model = nn.Linear(300, 200)
+    model.weight.data.fill_(float("nan"))
+    detector = WriteDetector(FlatLayout(model))
+    model.weight.data.fill_(1.0)
+    detector.check()
+    assert written(detector) == ["weight"]
+
+
+def test_the_statistics_of_normalization_layers_are_no_writes_and_hide_none():
     model = nn.BatchNorm1d(4)
     detector = WriteDetector(FlatLayout(model))
-    for step in range(4):
-        if step == 3:
-            monkeypatch.delattr(WriteDetector, "_compare")
-        model(torch.randn(8, 4))
-        detector.check()
-        detector.count_step()
-    monkeypatch.undo()
     model(torch.randn(8, 4))
     model.bias.data.add_(1)
     detector.check()
-    assert detector.wait_pending() == ["bias"]
+    assert written(detector) == ["bias"]
 
 
-def survey(*reports: TensorReport) -> SurveyResult:
-    names = ["a", "b"]
-    mean = torch.stack([report.encode(names, torch.float32) for report in reports]).mean(0)
-    return SurveyResult.decode(mean, names, UNIFORM)
-
-
-def test_initial_weights_are_sent_only_if_some_rank_has_others():
-    loaded = TensorReport(initialized=["a"], digest=6)
-    different = TensorReport(initialized=["a"], digest=7)
-    assert survey(loaded, loaded, loaded).written == {}
-    assert survey(loaded, loaded, different).written == {"a": 1.0}
-    assert survey(loaded, TensorReport()).written == {"a": 0.5}
-
-
-def test_one_rank_that_writes_repeatedly_ends_the_amplification_for_all():
-    assert survey(TensorReport(["b"], ["b"]), TensorReport()).treatment.unamplified == {"b"}
+def test_a_large_bfloat16_tensor_is_summed_without_being_converted_whole():
+    limit = write_detector.MAX_CONVERTED_ELEMENTS
+    layout = FlatLayout(nn.ParameterList([torch.ones(3 * limit + 5, dtype=torch.bfloat16)]))
+    with torch.profiler.profile(profile_memory=True) as profile:
+        WriteDetector(layout)
+    assert max(event.self_cpu_memory_usage for event in profile.events()) <= 4 * limit
 
 
 def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ignored():
-    reports = (
-        TensorReport(exponents={"a": 9.0, "b": 2.0}),
-        TensorReport(exponents={"a": 11.0}),
-        TensorReport(),
-    )
-    assert survey(*reports).treatment.exponents == {"a": 10}
+    reports = torch.tensor([[1.0, 9.0, 1.0, 2.0], [1.0, 11.0, 0.0, 0.0], [0.0, 0.0, 0.0, 0.0]])
+    scales = AgreedScales()
+    scales.record(reports.mean(0), ["a", "b"])
+    assert scales.exponents == {"a": 10}
 
 
 def copied_fragments(rounds_by_step: list[int]) -> list[int]:

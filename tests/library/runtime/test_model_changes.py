@@ -167,7 +167,7 @@ def test_an_extension_keeps_the_pending_corrections():
     sent = replica.snapshot(replica.fragments[0])
     replica.correct(replica.fragments[0], sent, AllReduceResult(sent.values + 1))
     corrected = replica.fragments[0].size
-    replica.extend({"0.weight": True, "0.bias": True})
+    replica.extend(["0.weight", "0.bias"])
     replica.merge()
     before[-HEAD:][:corrected] += 1
     torch.testing.assert_close(values(model), before)
@@ -197,7 +197,7 @@ def test_a_checkpoint_from_after_unfreezing_resumes_in_a_script_that_starts_froz
 
 @pytest.mark.slow
 @pytest.mark.parametrize("container", [list, dict])
-def test_of_several_models_a_fixed_teacher_is_not_averaged_and_a_moving_average_is(container):
+def test_of_several_models_a_teacher_and_a_moving_average_are_not_averaged_and_end_equal(container):
     parts = [[small_model(3 * rank + k) for k in range(3)] for rank in range(2)]
     models = parts if container is list else [dict(zip("abc", each, strict=True)) for each in parts]
     fixed, initial = values(parts[0][1]), values(parts[0][2])
@@ -210,10 +210,10 @@ def test_of_several_models_a_fixed_teacher_is_not_averaged_and_a_moving_average_
             for target, source in zip(average.parameters(), student.parameters(), strict=True):
                 target.data.lerp_(source.data, 0.01)
 
-        train_until(averaging, 300, student, optimizer, after_step)
+        train_until(averaging, 30, student, optimizer, after_step)
 
     averagings = run_two(models, lambda model: adamw(model[0 if container is list else "a"]), loop)
-    assert averagings[0].runtime.replica.layout.size == 2 * len(fixed)
+    assert averagings[0].runtime.replica.layout.size == len(fixed)
     assert torch.equal(values(parts[1][1]), fixed)
     assert torch.equal(values(parts[0][2]), values(parts[1][2]))
     assert not torch.equal(values(parts[0][2]), initial)

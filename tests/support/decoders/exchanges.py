@@ -26,9 +26,8 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import decode, encode
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.tensor_survey import UNIFORM, SurveyResult, TensorReport, TreatmentState
+from lasgd.library.core.update_scales import MAX_EXPONENT, AgreedScales
 from lasgd.library.recording.rank_reports import RankReport, rank_record
 from lasgd.library.run_folder import timeline
 from lasgd.library.runtime.membership.broadcast import (
@@ -38,7 +37,6 @@ from lasgd.library.runtime.membership.broadcast import (
     wait_broadcast,
     wait_resized,
 )
-from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.initial_sync import compare_details
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.state_dict import wait_loaded_states
@@ -136,48 +134,20 @@ def buffer_shape_seeds() -> list[bytes]:
 
 
 @contextlib.contextmanager
-def filled_buffers() -> Process:
-    """The messages are the other rank's report, and the exchanges of a broadcast."""
-    model = torch.nn.Linear(1, 1)
-    layout = FlatLayout(model)
+def scales() -> Process:
+    """The input has the bytes of the mean of two tensors' scales, which a peer can set freely."""
 
     def process(data: bytes) -> None:
-        buffers = FilledBuffers(group_of(data), model, layout, timeout_s=0.0, warn=assert_printable)
-        buffers._copies = {"table": torch.zeros(3)}
-        buffers.wait_broadcast(report_timeout_s=0.0)
-        assert not buffers.needs_broadcast
+        mean = torch.frombuffer(bytearray(data[:16].ljust(16, b"\0")), dtype=torch.float32)
+        agreed = AgreedScales()
+        agreed.record(mean, ("weight", "bias"))
+        assert all(abs(exponent) <= MAX_EXPONENT for exponent in agreed.exponents.values())
 
     yield process
 
 
-def filled_buffer_seeds() -> list[bytes]:
-    listing = Pieces([torch.ones(3)]).listing
-    shapes = {"table": "[3] float32"}
-    return [sequence([True, shapes], listing, b"\0"), sequence([False, shapes], b"", b"\x80")]
-
-
-SURVEYED = ("weight", "bias")
-
-
-@contextlib.contextmanager
-def surveys() -> Process:
-    """The input has the bytes of a survey's mean, which a peer can set to any floats."""
-    size = TensorReport().encode(SURVEYED, torch.float32).nbytes
-
-    def process(data: bytes) -> None:
-        mean = torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.float32)
-        result = SurveyResult.decode(mean, SURVEYED, UNIFORM)
-        decode(
-            encode(result.treatment.state_dict()), "rank 1", "the treatment", schema=TreatmentState
-        )
-        assert set(result.written) <= set(SURVEYED)
-
-    yield process
-
-
-def survey_seeds() -> list[bytes]:
-    report = TensorReport(["weight"], ["weight"], ["bias"], digest=5, exponents={"bias": 9.5})
-    return [report.encode(SURVEYED, torch.float32).numpy().tobytes()]
+def scale_seeds() -> list[bytes]:
+    return [torch.tensor([0.0, 0.0, 1.0, 9.5]).numpy().tobytes()]
 
 
 @contextlib.contextmanager
@@ -352,8 +322,7 @@ TARGETS = [
     Target("settings", settings, settings_seeds),
     Target("weights", weights, weights_seeds),
     Target("buffer_shapes", buffer_shapes, buffer_shape_seeds),
-    Target("filled_buffers", filled_buffers, filled_buffer_seeds),
-    Target("surveys", surveys, survey_seeds),
+    Target("scales", scales, scale_seeds),
     Target("checkpoint_files", checkpoint_files, checkpoint_file_seeds),
     Target("checkpoint_selection", checkpoint_selection, checkpoint_selection_seeds),
     Target("gathered_values", gathered_values, gathered_value_seeds),

@@ -8,7 +8,6 @@ Read the modules in this order:
 
     lasgd.py             the algorithm of this library
     common.py            the final average and other parts that several algorithms use
-    external_writes.py   how LASGD averages changes that no optimizer has made
     registry.py          the names of the algorithms, and what each supports
 
 The other modules are baselines, and topology.py has the graphs for those that gossip:

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from lasgd.library.algorithms.external_writes import survey
 from lasgd.library.core.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
@@ -62,12 +61,6 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
         return
     replica.freeze()
 
-    # Pending external writes are averaged first. A few sparse rounds would send only a part of a
-    # write, and an exact average would dilute it with the ranks that were not there to make it.
-    needs_survey = run_state.end_plan.flush_cycles or run_state.surveys.awaits_writes
-    if replica.writes is not None and needs_survey:
-        yield from survey(replica, run_state)
-
     yield from _sparse_cycles(replica, run_state)
 
     for fragment in replica.fragments:
@@ -85,7 +78,7 @@ def _sparse_cycles(replica: Replica, run_state: SharedRunState) -> Requests:
     """Sends the largest part of the remaining progress, if an exact average would take too long."""
     fragments = replica.fragments * run_state.end_plan.flush_cycles  # empty if there is enough time
     for fragment in fragments:
-        sent = replica.snapshot(fragment, treatment=run_state.surveys.treatment)
+        sent = replica.snapshot(fragment, exponents=run_state.scales.exponents)
         sent = weighted_by_speed(sent, replica, run_state)
         outcome = yield AllReduceMean(sent)
         if isinstance(outcome, FailedResponse):

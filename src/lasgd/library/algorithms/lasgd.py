@@ -36,7 +36,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from lasgd.library.algorithms.common import background_final_average, weighted_by_speed
-from lasgd.library.algorithms.external_writes import survey, wait_for_writes
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import (
     AllReduceMean,
@@ -121,15 +120,8 @@ def communicate(
         if isinstance(response, StopResponse):
             return
 
-        # The first two cases are rare. An external write is a change of x_i that no optimizer
-        # has made, such as loading weights, and must not be amplified (external_writes.py).
-        if run_state.surveys.is_due:
-            # A survey is a round in which the ranks agree on the tensors that need special
-            # handling: those that were written, and those that must be rescaled for compression.
-            yield from survey(replica, run_state)
-        elif run_state.surveys.awaits_writes:
-            # One rank has written. Rounds carry no weights until the others have had time to.
-            yield from wait_for_writes(replica, run_state)
+        if run_state.scales.are_outdated:  # which is rare
+            yield from agree_on_scales(replica, run_state)
         else:
             yield from average_fragment(replica, run_state, settings)
 
@@ -142,18 +134,17 @@ def average_fragment(
     """Runs one round on the next fragment: snapshot, average and correct."""
     fragment = replica.next_fragment(run_state.fragments)
 
-    # The treatment is what the surveys have found: which tensors are rescaled, and which get no
-    # outer momentum or boost.
-    treatment = run_state.surveys.treatment
     # The steps during a round that was held up are sent a round later, and are not amplified.
     withholds_update = run_state.backlog.steps_of(replica.counters) > 0
-    if run_state.backlog.is_being_averaged:
-        treatment = replace(treatment, has_momentum=False)
+    amplifies = not run_state.backlog.is_being_averaged
+    # Outer momentum would also amplify the masks or clamps that a script keeps applying.
+    momentum = 0.0 if run_state.writes.are_recurring else settings.outer_momentum
 
     # This does not wait for a new copy, so a straggler delays no round. It sends an older copy or
     # m' instead, which is safe because the correction is relative to what was sent. A rank that has
     # diverged sends weight 0, and recovers from the other ranks' mean.
-    sent = replica.snapshot_of_copy(fragment, settings.outer_momentum, treatment, withholds_update)
+    exponents = run_state.scales.exponents
+    sent = replica.snapshot_of_copy(fragment, momentum * amplifies, exponents, withholds_update)
     sent = weighted_by_speed(sent, replica, run_state)
     if any(beta for _, beta in sent.momenta):  # otherwise every step reaches the mean in full
         decay = run_state.round_format.decay(run_state.codec, run_state.pace.steps_per_round)
@@ -178,15 +169,30 @@ def average_fragment(
         fragment,
         sent,
         outcome,
-        momentum=settings.outer_momentum,
-        boost=_current_boost(run_state, settings) if treatment.has_momentum else 0.0,
-        treatment=treatment,
+        momentum=momentum,
+        boost=_current_boost(run_state, settings),
         updating_share=run_state.round_format.updating_share,
+        amplifies=amplifies,
     )
+
+    # After a script has written to x_i, as by loading weights, all ranks take the leader's values
+    # (core/external_writes.py).
+    if run_state.writes.leader is not None:
+        replica.writes.resolve(run_state.writes)
+
+
+def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Runs a round that finds the parameters whose updates compression would otherwise lose."""
+    outcome = yield AllReduceMean(replica.scales_contribution())
+    run_state.agree(outcome)
+    if not isinstance(outcome, FailedResponse):
+        run_state.scales.record(outcome.values, replica.layout.slot_names)
 
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
     """Returns kappa for the current members of the run."""
+    if run_state.writes.are_recurring:
+        return 0.0
     if run_state.membership.some_lack_mean:
         # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength
         # of 0 resets them everywhere, so they need not be transferred.

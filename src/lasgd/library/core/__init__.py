@@ -10,7 +10,7 @@ The other modules serve those, and can be read by topic:
 
     parts of a replica   fragment_store, fragment_cycle, copy_schedule, replica_hooks,
                          replica_checkpoint, flat_gradients
-    run state parts      run_budget, run_membership, round_pace, round_format, survey_plan,
+    run state parts      run_budget, run_membership, round_pace, round_format, write_plan,
                          milestones, end_plan, run_state_schema
     the flat vector      flat_layout, fragment_views, fragment_state
     GPUs                 stream_fences, offloaded_views, model_reader
@@ -21,7 +21,6 @@ The other modules serve those, and can be read by topic:
                          communication_controller, update_scales
     faults               replica_health, replica_recovery, membership_transition
     data                 ranges, sample_schedule, sample_cursor
-    external writes      write_detector, write_reporter, write_rounds, tensor_survey,
-                         write_constraint, model_fingerprint, masks
+    external writes      external_writes, write_detector
     analysis             replica_distance, stability_analysis
 """

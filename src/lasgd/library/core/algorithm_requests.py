@@ -56,8 +56,7 @@ class RoundPurpose(Enum):
     """
 
     ORDINARY = "a fragment of the weights, or the gradients"
-    RESET = "a range of the weights whose mean replaces the latest one"
-    STATUS = "no weights, but a survey or nothing"
+    STATUS = "no weights, but the scales of the updates"
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -108,9 +108,7 @@ class Block(NamedTuple):
         return values[self.begin :].as_strided((self.tiles, *self.tile_shape), strides)
 
 
-def find_blocks(
-    fragment: ModelFragment, max_elements: int, excluded: Container[str] = ()
-) -> list[Block]:
+def find_blocks(fragment: ModelFragment, max_elements: int) -> list[Block]:
     """Returns blocks that cover a fragment's weight matrices, ordered by the shape of their tiles.
 
     The order of the tiles does not depend on `max_elements`. The rows of a convolution are its
@@ -120,9 +118,9 @@ def find_blocks(
     for rows in fragment.rows:
         row_size = (rows.end - rows.begin) // rows.n_rows
         slot = rows.slot
-        if slot.section is Section.BUFFER or not slot.is_optimized:
+        if slot.section is Section.BUFFER:
             continue
-        if row_size < MIN_COLUMNS or slot.name in excluded:
+        if row_size < MIN_COLUMNS:
             continue
         # Long rows are split into the fewest tiles of about equal width.
         columns = math.ceil(row_size / math.ceil(row_size / MAX_COLUMNS))
@@ -220,16 +218,13 @@ class BoostPreconditioner:
         self,
         fragments: Sequence[ModelFragment],
         device: torch.device,
-        excluded: Container[str] = (),
     ):
-        """The tensors named in `excluded` get no boost."""
         self._fragments = fragments
-        self._excluded = excluded
         self._limits = CPU_LIMITS if device.type == "cpu" else GPU_LIMITS
         self._batches: list[list[list[Block]]] = []  # by fragment
         self._flips: list[SignFlipCounter] = []
         for fragment in fragments:
-            blocks = find_blocks(fragment, self._limits.batch, excluded)
+            blocks = find_blocks(fragment, self._limits.batch)
             self._batches.append(_split_into_batches(blocks, self._limits.batch))
             self._flips.append(SignFlipCounter(sum(block.tiles for block in blocks), device))
 

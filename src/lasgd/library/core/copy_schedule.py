@@ -19,10 +19,8 @@ class CopySchedule:
     """
 
     def __init__(self) -> None:
-        self.wants_all_since: int | None = None
-        """The local step since which the communicator needs all fragments, if it does."""
-        self.handed_step = 0
-        """The local step of the latest hand-over."""
+        self.wants_all = False
+        """Whether the communicator needs all fragments, for the final average."""
         self._rounds = 0  # the snapshots so far; only the communicator writes it
         self._step = -1
         self._due = 0
@@ -34,20 +32,14 @@ class CopySchedule:
     # Communicator thread
 
     def count_round(self) -> None:
-        """Counts the snapshot of an ordinary round, which ends a request for all fragments."""
+        """Counts the snapshot of an ordinary round."""
         self._rounds += 1
-        self.wants_all_since = None
 
-    def request_all(self, step: int) -> None:
-        """Asks for copies of all fragments, from local step `step` to the next ordinary round."""
-        if self.wants_all_since is None:
-            self.wants_all_since = step
+    def request_all(self) -> None:
+        """Asks for copies of all fragments from now on."""
+        self.wants_all = True
 
     # Training thread
-
-    def record_hand_over(self, step: int) -> None:
-        """Records that copies have been made after `step` local steps."""
-        self.handed_step = step
 
     def fragments_due(self, step: int) -> int:
         """Returns how many upcoming fragments to copy at the boundary after `step` local steps."""

@@ -109,7 +109,8 @@ class EndPlan:
 
 def _is_model_lost(table: np.ndarray) -> bool:
     # Diverged and returning ranks contribute nothing, but their weights are still finite.
-    return not has_mean(table) and not has_health(table, Health.DIVERGED, Health.RETURNING)
+    is_usable = has_health(table, Health.DIVERGED, Health.WRITTEN, Health.RETURNING)
+    return not has_mean(table) and not is_usable
 
 
 def _have_all_finished(table: np.ndarray) -> bool:

@@ -1,8 +1,8 @@
 """Maps a model's averaged tensors to one flat vector, and partitions that vector into fragments.
 
-The vector holds the trainable parameters and then the buffers. Those are the floating-point ones,
-and boolean masks in the shape of a parameter. Buffers that contain infinity, such as attention
-masks, are excluded, and so are the singular vectors of spectral normalization.
+The vector holds the trainable parameters and then the floating-point buffers. Buffers that are more
+precise than the vector or contain infinity, such as attention masks, are excluded, and so are the
+singular vectors of spectral normalization.
 
 Offsets depend neither on a tensor's memory format nor on its precision, so they are equal on all
 ranks. Fragment boundaries fall between rows (indices of the first dimension), because a range of
@@ -30,8 +30,6 @@ from torch.nn.parameter import is_lazy
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.precision import common_dtype_name
-from lasgd.library.core.float64_buffers import keep_if_rounded
-from lasgd.library.core.masks import is_mask, replace_mask
 
 MAX_FINITE = 1e30
 """Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of
@@ -72,9 +70,6 @@ class TensorSlot:
     dtype: torch.dtype
     device: torch.device
     is_contiguous: bool
-    masks: set[str]  # the layout's, which both threads change
-    # False for a parameter that the script updates itself, such as an EMA
-    is_optimized: bool = True
 
     def tensor(self) -> Tensor:
         """Returns the parameter or buffer. Raises ConfigurationError if it has been removed."""
@@ -121,30 +116,11 @@ class TensorSlot:
                 self.owner._buffers[self.key] = buffer.clone()
 
     def view_in(self, vector: Tensor) -> Tensor:
-        """Returns this tensor's part of a flat `vector`, shaped like the model's.
-
-        A complex one is a copy. So is a mask, which has the model's values where ranks differ, and
-        a buffer that is more precise than the vector.
-        """
+        """Returns this tensor's part of a flat `vector` in its shape, as a view unless complex."""
         values = vector[self.begin : self.end].view(self.shape)
         if self.tensor().is_complex():
             return torch.complex(*values.unbind(-1))
-        if self.is_mask:
-            mask = self.values().to(values, copy=True)
-            replace_mask(mask, values, scratch=torch.empty_like(mask))
-            return mask
-        if self.is_rounded_in(vector):
-            return keep_if_rounded(self.values(), values)
         return values
-
-    def is_rounded_in(self, vector: Tensor) -> bool:
-        """Returns whether this is a float64 buffer, and the flat `vector` has less precision."""
-        return self.dtype == torch.float64 and vector.dtype != torch.float64
-
-    @property
-    def is_mask(self) -> bool:
-        """Whether the tensor is known to be a buffer of zeros and ones (masks.py)."""
-        return self.dtype == torch.bool or self.name in self.masks
 
     @property
     def is_local(self) -> bool:
@@ -233,7 +209,7 @@ class FlatLayout:
         """
         self.local = local_names(model)
         """The names of the tensors of which every rank keeps its own values."""
-        self._parameters, self._buffers = _model_tensors(model, self.local)
+        self._parameters, buffers = _model_tensors(model, self.local)
         parameters = self._parameters
         if not includes_frozen:
             parameters = _trained_parameters(parameters, optimized)
@@ -243,17 +219,17 @@ class FlatLayout:
             )
         has_double = any(p.tensor.dtype in (torch.float64, torch.complex128) for p in parameters)
         self.dtype = torch.float64 if has_double else torch.float32
-        self.masks: set[str] = set()
-        """The buffers that are known to be masks. Both threads add and remove single names."""
+        # A timestamp in a float64 buffer would be rounded.
+        self._buffers = [b for b in buffers if b.tensor.element_size() <= self.dtype.itemsize]
         self._initial_shapes: dict[str, torch.Size] = {}
         self._initial_names = {p.name for p in parameters}
         self._previous: FlatLayout | None = None
-        self._place({})
+        self._place(())
 
-    def _place(self, added: Mapping[str, bool]) -> None:
-        self.added = dict(added)
-        """The parameters that were added after the start, and whether an optimizer trains each."""
-        names = self._initial_names | added.keys()
+    def _place(self, added: Iterable[str]) -> None:
+        self.added = sorted(added)
+        """The names of the parameters that were added after the start."""
+        names = self._initial_names.union(self.added)
         parameters = []
         for parameter in self._parameters:
             if parameter.name in names:
@@ -297,8 +273,6 @@ class FlatLayout:
                     dtype=values.dtype,
                     device=values.device,
                     is_contiguous=values.is_contiguous(),
-                    masks=self.masks,
-                    is_optimized=self.added.get(name, True),
                 )
                 slots.append(slot)
                 offset = slot.end
@@ -309,13 +283,7 @@ class FlatLayout:
             return Section.EXACT
         return Section.LOW_PRECISION
 
-    def find_masks(self) -> None:
-        """Adds the buffers that are masks by now to `masks`. Training thread only. Synchronizes."""
-        for slot in self.slots:
-            if slot.section is Section.BUFFER and is_mask(slot.values()):
-                self.masks.add(slot.name)
-
-    def with_added(self, added: Mapping[str, bool]) -> FlatLayout:
+    def with_added(self, added: Iterable[str]) -> FlatLayout:
         """Returns a layout with the parameters `added`, besides those averaged from the start."""
         layout = copy.copy(self)
         layout._previous = self
@@ -483,7 +451,6 @@ def _model_tensors(
     parameters = []
     buffers = []
     seen = set()
-    masked_shapes = {parameter.shape for parameter in model.parameters() if parameter.numel() > 1}
     for prefix, owner in model.named_modules():
         transient = owner._non_persistent_buffers_set
         persistent = {key: b for key, b in owner._buffers.items() if key not in transient}
@@ -496,16 +463,9 @@ def _model_tensors(
             seen.add(memory_key(tensor))
             if key not in persistent:
                 parameters.append(_ModelTensor(name, owner, key, tensor))
-            elif _can_average(tensor, masked_shapes) and not _is_singular_vector(owner, key):
+            elif _can_average(tensor) and not _is_singular_vector(owner, key):
                 buffers.append(_ModelTensor(name, owner, key, tensor))
     return parameters, buffers
-
-
-def _can_average(buffer: Tensor, masked_shapes: Container[torch.Size]) -> bool:
-    if buffer.dtype == torch.bool:
-        # Others are mostly constant attention masks, which would cost memory and traffic.
-        return buffer.shape in masked_shapes
-    return buffer.is_floating_point() and not _has_infinity(buffer)
 
 
 def _is_singular_vector(owner: nn.Module, key: str) -> bool:
@@ -614,5 +574,7 @@ def _common_device(tensors: list[_ModelTensor]) -> torch.device:
     return devices.pop()
 
 
-def _has_infinity(buffer: Tensor) -> bool:
-    return not buffer.is_meta and bool((buffer.detach().abs() > MAX_FINITE).any())
+def _can_average(buffer: Tensor) -> bool:
+    if not buffer.is_floating_point():
+        return False
+    return buffer.is_meta or not (buffer.detach().abs() > MAX_FINITE).any()

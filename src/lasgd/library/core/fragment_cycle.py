@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor
@@ -53,7 +53,7 @@ class FragmentCycle:
             self._repartition(fragments)
         self._index = index
 
-    def extend(self, added: Mapping[str, bool]) -> None:
+    def extend(self, added: Iterable[str]) -> None:
         """Switches to a layout with the `added` parameters, and begins a new cycle."""
         old_names = set(self._store.layout.slot_names)
         layout = self._store.layout.with_added(added)

@@ -18,8 +18,8 @@ correction then overwrites it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum
 
 import torch
@@ -28,7 +28,6 @@ from torch import Tensor
 from lasgd.library.common.errors import InternalError
 from lasgd.library.core.flat_layout import ModelFragment
 from lasgd.library.core.fragment_views import FragmentViews, add_to_buffers
-from lasgd.library.core.write_constraint import WriteConstraint
 
 
 class ResidualState(Enum):
@@ -79,11 +78,8 @@ class FragmentState:
     """True while the rank is recovering and has not yet received the other ranks' mean of this
     fragment."""
     lacks_mean: bool = False
-    """True from an extension of the layout to the next mean, while ranks have no common reference
-    for quantization."""
-    constraints: list[tuple[WriteConstraint, Tensor]] = field(default_factory=list)
-    """After `absorb_model`, the constraints that corrections must keep, each with its view of the
-    residual."""
+    """True from an extension of the layout or a write to the next mean, while ranks have no common
+    reference for quantization."""
 
     @property
     def is_pending(self) -> bool:
@@ -143,41 +139,21 @@ class FragmentState:
         self._add_residual()
         self.sent_step = step
 
-    def absorb_model(self, constrained: Container[str]) -> None:
-        """Stores z in the residual, so that x is no longer needed.
-
-        The parameters that are named in `constrained` keep their zeros and their bounds from now
-        on.
-        """
+    def absorb_model(self) -> None:
+        """Stores z in the residual, so that x is no longer needed."""
         if self.state is ResidualState.REPLACEMENT:
             return
         for group in self.views.groups:
-            is_buffer = bool(group.floors)
             for index, (rows, residual) in enumerate(zip(group.rows, group.residual, strict=True)):
-                is_plain = not is_buffer and rows.slot.name not in constrained
-                if is_plain and rows.live().device == residual.device:
-                    if self.state is ResidualState.EMPTY:
-                        residual.copy_(rows.live())
-                    else:
-                        residual.add_(rows.live())
-                    continue
-                # The send buffer may be in use, so each tensor gets a temporary copy.
-                values = rows.live().to(residual, copy=True)
-                if not is_buffer:
-                    if rows.slot.name in constrained:
-                        constraint = WriteConstraint(rows.slot.values(), values)
-                        self.constraints.append((constraint, residual))
-                    if self.state is not ResidualState.EMPTY:
-                        values.add_(residual)
-                elif self.state is ResidualState.CORRECTION:
+                values = rows.live().to(residual.device)
+                if group.floors and self.state is ResidualState.CORRECTION:
+                    values = values.to(residual, copy=True)
                     add_to_buffers([values], [residual], [group.floors[index].to(residual)])
+                elif not group.floors and self.state is not ResidualState.EMPTY:
+                    residual.add_(values)
+                    continue
                 residual.copy_(values)
-        self._apply_constraints()
         self.move("replace")
-
-    def _apply_constraints(self) -> None:
-        for constraint, residual in self.constraints:
-            constraint.apply(residual)
 
     @torch.no_grad()
     def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
@@ -236,9 +212,7 @@ class FragmentState:
         Without `has_buffers`, buffers get none.
         """
         views = self.views
-        if has_buffers:
-            views.cancel_rounding_errors(mean)
-        elif not self.is_pending:
+        if not has_buffers and not self.is_pending:
             # This memory may hold a copy of x or an applied correction.
             views.residual_buffers.zero_()
         end = len(mean) if has_buffers else views.parameter_end
@@ -249,7 +223,6 @@ class FragmentState:
         elif self.state is ResidualState.REPLACEMENT:
             # In this order, a rank that is alone gets no rounding error.
             residual.sub_(sent.sub_(mean[:end]))
-            self._apply_constraints()
         else:
             residual.add_(mean[:end]).sub_(sent)
         if has_buffers and views.buffer_groups:
@@ -258,7 +231,6 @@ class FragmentState:
 
     def replace(self, mean: Tensor) -> None:
         """Stores `mean` in the residual, so that the next merge overwrites the model with it."""
-        self.constraints.clear()  # which were those of the values that it replaces
         self.views.residual.copy_(mean)
         self.move("replace")
 

@@ -92,7 +92,7 @@ class FragmentStore:
 
     @property
     def lacks_mean(self) -> bool:
-        """True after a change of the layout, until every fragment has been averaged."""
+        """True after a new layout or `forget_mean`, until every fragment has been averaged."""
         return any(entry.lacks_mean for entry in self.states)
 
     # Flat vectors
@@ -179,6 +179,13 @@ class FragmentStore:
         # From now on, the residual's memory may not be free for a copy after a merge.
         if entry.state is ResidualState.REMAINDER:
             self._has_remainders = True
+
+    def forget_mean(self) -> None:
+        """Declares the latest mean unknown and different between ranks, for one cycle."""
+        assert self.latest_mean is not None
+        self.latest_mean.relocate(self.latest_mean.values)
+        for entry in self.states:
+            entry.lacks_mean = True
 
     def freeze(self) -> None:
         """Disables merges and hand-overs for the rest of the run."""

@@ -17,8 +17,9 @@ from lasgd.library.core.flat_layout import (
     TensorRowRange,
     TensorSlot,
 )
-from lasgd.library.core.float64_buffers import keep_if_rounded
-from lasgd.library.core.masks import correct_mask, replace_mask
+
+MEAN_TOLERANCE = 1e-6
+"""The rounding error of a float32 mean of equal values."""
 
 
 class ForeachGroup(NamedTuple):
@@ -29,11 +30,6 @@ class ForeachGroup(NamedTuple):
     sent: list[Tensor]
     residual: list[Tensor]
     floors: list[Tensor]  # for `add_to_buffers`; empty for parameters
-
-    @property
-    def is_rounded(self) -> bool:
-        """Whether the tensors are more precise than the flat buffers (float64_buffers.py)."""
-        return self.rows[0].slot.is_rounded_in(self.sent[0])
 
     def tensors(self) -> list[Tensor]:
         """Returns views of the model's tensors in this group.
@@ -100,14 +96,20 @@ class FragmentViews:
         """Memory for a copy of the floors, on the send buffer's device. Communicator only."""
         return torch.empty_like(self.sent_buffers)
 
-    def parameter_parts(self, names: Container[str]) -> list[slice]:
-        """Returns the positions of the named parameters within the fragment."""
-        begin = self.fragment.begin
-        parts = []
-        for rows in self.fragment.rows:
-            if rows.slot.name in names and rows.slot.section is not Section.BUFFER:
-                parts.append(slice(rows.begin - begin, rows.end - begin))
-        return parts
+    def zero_residual(self, names: Container[str]) -> None:
+        """Zeroes the residual of the named tensors."""
+        for group in self.groups:
+            for rows, residual in zip(group.rows, group.residual, strict=True):
+                if rows.slot.name in names:
+                    residual.zero_()
+
+    def round_ones(self, mean: Tensor) -> None:
+        """Removes the rounding error from a weighted `mean` of ones in the buffers, in place.
+
+        Pruning compares its masks with 1.
+        """
+        buffers = mean[self.parameter_end :]
+        buffers.masked_fill_((buffers - 1).abs_() < MEAN_TOLERANCE, 1.0)
 
     def read_model(self, groups: Sequence[ForeachGroup]) -> None:
         """Copies the model's tensors in `groups` into the send buffer. Training thread only."""
@@ -119,16 +121,6 @@ class FragmentViews:
         for group in self.groups:
             targets = group.residual if copies is None else group.views_in(copies)
             torch._foreach_copy_(targets, group.tensors())
-
-    def cancel_rounding_errors(self, mean: Tensor) -> None:
-        """Makes m - s zero in float64 buffers wherever it is a rounding error of the `mean`."""
-        begin = self.fragment.begin
-        for group in self.buffer_groups:
-            if not group.is_rounded:
-                continue
-            for rows in group.rows:
-                part = slice(rows.begin - begin, rows.end - begin)
-                self.sent[part] = keep_if_rounded(mean[part], self.sent[part])
 
     def set_floors(self, mean: Tensor) -> None:
         """Derives the floors for `add_to_buffers` from the `mean` of the fragment's buffers."""
@@ -181,8 +173,6 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
     tensors = group.tensors()
     residuals = group.residual
     floors = group.floors
-    if group.section is Section.BUFFER:
-        skipped = _write_masks(group, replace, skipped or set())
     if skipped:
         is_written = [rows.slot not in skipped for rows in group.rows]
         tensors = list(compress(tensors, is_written))
@@ -192,8 +182,6 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
         return
 
     if replace:
-        if group.is_rounded:
-            residuals = list(map(keep_if_rounded, tensors, residuals))
         torch._foreach_copy_(tensors, residuals)
     elif group.section is Section.BUFFER:
         add_to_buffers(tensors, residuals, floors)
@@ -207,17 +195,6 @@ def _write_group(group: ForeachGroup, replace: bool, skipped: set[TensorSlot] | 
         torch._foreach_add_(residuals, tensors)
         torch._foreach_copy_(tensors, residuals)
         torch._foreach_sub_(residuals, tensors)
-
-
-def _write_masks(group: ForeachGroup, replace: bool, skipped: set[TensorSlot]) -> set[TensorSlot]:
-    """Applies the residual to a group's masks. Returns them together with the `skipped` tensors."""
-    write = replace_mask if replace else correct_mask
-    masks = set()
-    for rows, residual, floors in zip(group.rows, group.residual, group.floors, strict=True):
-        if rows.slot.is_mask and rows.slot not in skipped:
-            write(rows.live(), residual, scratch=floors)
-            masks.add(rows.slot)
-    return skipped | masks
 
 
 def add_to_buffers(buffers: list[Tensor], corrections: list[Tensor], floors: list[Tensor]) -> None:

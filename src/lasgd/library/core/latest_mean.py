@@ -7,7 +7,7 @@ boost and divergence detection are inactive while m' is unknown.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -90,14 +90,12 @@ class LatestMean:
         *,
         strength: float,
         momentum: float,
-        excluded: Container[str] = (),
     ) -> Tensor:
         """Adds the boost to the new and the previous mean, and returns the new one. Needs no lock.
 
         `mean` is modified in place unless simulated ranks share it. A `strength` of 0 resets the
         boost's history, so that ranks that missed rounds compute the same boost as the others
-        afterwards. The tensors named in `excluded` get no boost. They may change only together with
-        `overwrite`.
+        afterwards.
         """
         if not strength or not self.is_known(views):
             self._boost = None
@@ -110,7 +108,7 @@ class LatestMean:
             return mean
 
         if self._boost is None:
-            self._boost = BoostPreconditioner(self._fragments, mean.device, excluded)
+            self._boost = BoostPreconditioner(self._fragments, mean.device)
         if shared is not None:
             mean = mean.clone()
         self._boost.add(views.fragment, mean, previous, strength=strength, momentum=momentum)
@@ -139,11 +137,6 @@ class LatestMean:
         if self._previous is None:
             self._values[views.fragment.begin : views.fragment.end].copy_(mean)
         self._known.add(views.fragment.index)
-
-    def overwrite(self, begin: int, mean: Tensor) -> None:
-        """Replaces the elements from offset `begin` on. This does not count as an update."""
-        self._values[begin : begin + mean.numel()].copy_(mean)
-        self._boost = None
 
     def of(self, fragment: ModelFragment) -> Tensor:
         """Returns a view of a fragment's latest mean, including its buffers."""

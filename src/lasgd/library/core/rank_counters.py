@@ -27,15 +27,13 @@ class RankRequestFlags(IntFlag):
     FINISH = 16  # end the run as if its budget were used
     # add parameters to the flat vector after this round, because this rank has unfrozen them
     EXTEND = 64
-    FULL_PRECISION = 128  # do not quantize, because the latest mean lacks such parameters
+    FULL_PRECISION = 128  # do not quantize, because the ranks have no common latest mean
     # let the other ranks carry the outer momentum, because this rank sends the latest mean
     NO_UPDATE = 256
-    SURVEY = 512  # agree on the scales at which the updates of each tensor are compressed
+    RESCALE = 512  # agree on the scales at which the updates of each tensor are compressed
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
-    WRITES = 2048  # pause averaging, because the script has written to this rank's weights
-    RESET = 4096  # average the written tensors now. It takes effect only if all ranks set it
-    UPDATES_FROZEN = 8192  # average a frozen module that changes. Only if all ranks set it
-    BROADCAST_BUFFERS = 16384  # after this round, because its first forward pass has filled some
+    WRITES = 2048  # take this rank's weights or undo its write, because its script has made one
+    RECURRING_WRITES = 4096  # amplify nothing, because this rank's script keeps writing
 
 
 @dataclass(slots=True)

@@ -23,7 +23,7 @@ The two threads share these tensors, under the lock of the replica's `FragmentSt
     data                       written by                               needs the lock
     copies of x                training thread                          yes
     r and its states           communicator corrects, training applies  yes
-    reported external writes   training adds, communicator subtracts    yes
+    pending external writes    both                                     yes
     latest mean                communicator                             for checkpoints
     send and staging buffers   communicator                             no
 
@@ -43,7 +43,7 @@ they do nothing. They enclose the accesses to shared tensors:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -53,10 +53,16 @@ from torch import Tensor, nn
 
 from lasgd.library.common import devices
 from lasgd.library.core import replica_checkpoint
-from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, FailedResponse
+from lasgd.library.core.algorithm_requests import (
+    AllReduceInput,
+    AllReduceResult,
+    FailedResponse,
+    RoundPurpose,
+)
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
+from lasgd.library.core.external_writes import ExternalWrites
 from lasgd.library.core.flat_gradients import read_gradients, write_gradients
-from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, TensorSlot
+from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, Section
 from lasgd.library.core.fragment_cycle import FragmentCycle
 from lasgd.library.core.fragment_state import FragmentState, ResidualState
 from lasgd.library.core.fragment_store import FragmentStore
@@ -68,9 +74,7 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_hooks import NO_HOOKS, ReplicaHooks
 from lasgd.library.core.replica_recovery import Recovery
 from lasgd.library.core.stream_fences import create_fences
-from lasgd.library.core.tensor_survey import UNIFORM, TensorTreatment
-from lasgd.library.core.write_detector import WriteDetector
-from lasgd.library.core.write_rounds import WriteRounds
+from lasgd.library.core.update_scales import UpdateScales, scaled_ranges
 
 Outcome = AllReduceResult | FailedResponse
 Momenta = list[tuple[int, float]]
@@ -111,18 +115,17 @@ class Replica:
         self.sends_from_device = sends_from_device
         self.initial_layout = layout
         """The layout of checkpoints, which does not grow when parameters are unfrozen."""
-        self.resumed_additions: Mapping[str, bool] = {}
-        """The parameters that a resumed run had added to that layout."""
         self.deferred_merges = 0
         """The number of merges that were postponed because the communicator held the lock."""
 
         self.fences = create_fences(layout.device, averages_on_host)
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
-        self.recovery = Recovery(self.store, counters, hooks)
+        self.recovery = Recovery(self.store, hooks)
         self.reader = ModelReader(self.fences)
         self._cycle = FragmentCycle(self.store, self.recovery, self.reader, fragments)
         self._copy_schedule = CopySchedule()
-        self.write_rounds = WriteRounds(self.store, self.recovery, self._copy_schedule, counters)
+        self.writes = ExternalWrites(self.store, self.recovery, counters)
+        self._scales = UpdateScales()
         self.fences.after_training()  # orders the communicator's first read after all of this
 
     def replace_hooks(self, **hooks: Any) -> None:
@@ -140,7 +143,7 @@ class Replica:
         self,
         fragment: ModelFragment,
         momentum: float = 0.0,
-        treatment: TensorTreatment = UNIFORM,
+        exponents: Mapping[str, int] | None = None,
         withholds_update: bool = False,
     ) -> AllReduceInput:
         """Returns the snapshot s of a fragment, when its round begins. It never waits for a copy.
@@ -151,21 +154,19 @@ class Replica:
             it has none                      s = m', the latest mean, with `has_update` False
             the rank is recovering           s = 0, with weight 0
 
-        `momentum` and `treatment` are as in `correct`. With `withholds_update`, no copy is usable.
-        The result is valid until the next snapshot.
+        `momentum` is as in `correct`, and `exponents` are the agreed scales (update_scales.py).
+        With `withholds_update`, or after an external write, no copy is usable. The result is valid
+        until the next snapshot.
         """
         store = self.store
         self._copy_schedule.count_round()
-        # An ordinary round ends any wait for external writes (write_rounds.py).
-        self.counters.request(RankRequestFlags.RESET, is_wanted=False)
         with self.fences.side_stream():
             store.separate_copies_if_needed()  # here, because a step boundary must not allocate
             entry = store.states[fragment.index]
             with store.lock:
                 self.fences.before_communicator_access()
-                self.write_rounds.read_writes(treatment)
-                # Outer momentum would amplify an external write, so separate rounds average it.
-                has_copy = entry.is_readable and not self.write_rounds.has_writes
+                self.writes.report()
+                has_copy = entry.is_readable and not self.writes.is_holding
                 if withholds_update and self.latest_mean is not None:
                     has_copy = False
                     # The steps of a backlog are longer than usual, which is no divergence.
@@ -174,8 +175,9 @@ class Replica:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()
 
-            self.write_rounds.restart_return_if_written()
-            is_usable = has_copy and self._check_copy(entry, treatment)
+            if self.writes.spoils_return:
+                self.recovery.start(Health.JOINING)
+            is_usable = has_copy and self._check_copy(entry, exponents or {})
             if not is_usable:
                 latest = store.latest_mean_of(fragment)
                 entry.read_mean(latest, self.counters.local_steps)  # s <- m'
@@ -183,17 +185,19 @@ class Replica:
             # A recovering rank sends zeros instead of either (`_create_input`). It counts as having
             # an update, so that it resumes with the same outer momentum as the others.
             has_update = is_usable or self.is_recovering
-            return self._create_input(entry.views, momentum, treatment, has_update)
+            return self._create_input(entry.views, momentum, exponents, has_update)
 
     @torch.no_grad()
     def snapshot(
-        self, fragment: ModelFragment, momentum: float = 0.0, treatment: TensorTreatment = UNIFORM
+        self,
+        fragment: ModelFragment,
+        momentum: float = 0.0,
+        exponents: Mapping[str, int] | None = None,
     ) -> AllReduceInput:
         """Like `snapshot_of_copy`, but reads x. Training thread only, unless `is_released`.
 
         The final average and the blocking baselines use it.
         """
-        self.write_rounds.restart_return_if_written()
         entry = self.store.states[fragment.index]
         if not self.is_released:
             self.fences.after_training()  # orders the read of x after the latest step
@@ -204,30 +208,40 @@ class Replica:
                 self.fences.after_communicator_access()
             if not self.is_recovering:
                 self.recovery.check_snapshot(entry, self.store.is_finite(entry.views.sent))
-            return self._create_input(entry.views, momentum, treatment, has_update=True)
+            return self._create_input(entry.views, momentum, exponents, has_update=True)
 
     def empty_contribution(self) -> AllReduceInput:
         """Returns an input without elements, for rounds that send only the status header."""
         return AllReduceInput(self.store.residual[:0], weight=float(not self.is_recovering))
 
-    def _check_copy(self, entry: FragmentState, treatment: TensorTreatment) -> bool:
+    def scales_contribution(self) -> AllReduceInput:
+        """Returns the measured scales of this rank's updates, for a round that agrees on them."""
+        self.counters.request(RankRequestFlags.RESCALE, is_wanted=False)
+        self.counters.request(RankRequestFlags.NO_UPDATE, is_wanted=False)
+        values = self._scales.encode(self.layout.slot_names, self.layout.dtype)
+        return AllReduceInput(values, weight=1.0, purpose=RoundPurpose.STATUS)
+
+    def _check_copy(self, entry: FragmentState, exponents: Mapping[str, int]) -> bool:
         """Starts a recovery if the snapshot has diverged. Returns False if it must not be used."""
         if self.is_recovering:  # its values are not sent anyway
             return True
         is_finite = self.store.is_finite(entry.views.sent)
-        if not is_finite and self._may_roll_back(entry):
+        # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
+        script_may_write = self.writes.detector is not None and not self.is_released
+        if not is_finite and script_may_write and self.recovery.may_roll_back(entry.sent_step):
             return False
         self.recovery.check_snapshot(entry, is_finite)
-        self.write_rounds.measure_scales(entry.views, treatment)
+        latest = self.latest_mean
+        if latest is not None and self._scales.measure_if_due(entry.views, latest):
+            self.counters.request(RankRequestFlags.RESCALE, self._scales.differs_from(exponents))
         return True
 
-    def _may_roll_back(self, entry: FragmentState) -> bool:
-        # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
-        script_may_write = self.writes is not None and not self.is_released
-        return script_may_write and self.recovery.may_roll_back(entry.sent_step)
-
     def _create_input(
-        self, views: FragmentViews, momentum: float, treatment: TensorTreatment, has_update: bool
+        self,
+        views: FragmentViews,
+        momentum: float,
+        exponents: Mapping[str, int] | None,
+        has_update: bool,
     ) -> AllReduceInput:
         """Describes the snapshot in the send buffer. Call it on the side stream."""
         is_recovering = self.is_recovering
@@ -242,8 +256,8 @@ class Replica:
             weight=float(not is_recovering),
             begin=views.fragment.begin,
             buffers=views.sent_buffers.numel(),
-            momenta=treatment.momenta(views.fragment, momentum, self.hooks.momentum_limit),
-            scales=treatment.scales(views.fragment),
+            momenta=_momenta(views.fragment, momentum, self.hooks.momentum_limit),
+            scales=scaled_ranges(views.fragment.rows, exponents or {}, views.fragment.begin),
             has_update=has_update,
             extra_gain=self.hooks.extra_gain(),
         )
@@ -258,8 +272,8 @@ class Replica:
         outcome: Outcome,
         momentum: float = 0.0,
         boost: float = 0.0,
-        treatment: TensorTreatment = UNIFORM,
         updating_share: float = 1.0,
+        amplifies: bool = True,
     ) -> None:
         """Turns a round's mean m into a pending correction, which the next `merge` applies.
 
@@ -275,15 +289,14 @@ class Replica:
             momentum: The outer momentum beta.
             boost: The strength of an extra step that shifts both m and m' first
                 (boost_preconditioner.py). It must be equal on all ranks.
-            treatment: The exceptions for single tensors on which the ranks have agreed. It names
-                those that get no outer momentum and no boost.
             updating_share: The fraction of the contributing ranks that sent an update. Only
                 they add outer momentum, with beta / updating_share, so that the mean gets beta.
+            amplifies: If False, this round has neither outer momentum nor a boost.
         """
         if isinstance(outcome, FailedResponse):
             return
         if outcome.values is None:  # all ranks had weight 0, or this one cannot decode the mean yet
-            self.recovery.cancel_if_diverged()
+            self.recovery.cancel_if_usable()
             return
         entry = self.store.states[fragment.index]
         views = entry.views
@@ -293,17 +306,19 @@ class Replica:
 
         with self.fences.side_stream():
             received = self._to_residual_device(outcome.values)
-            momenta = treatment.momenta(fragment, momentum, self.hooks.momentum_limit)
+            if views.buffer_groups:
+                views.round_ones(received)
+            momenta = _momenta(fragment, momentum * amplifies, self.hooks.momentum_limit)
             if sent.weight:
                 self._report_mean(views, received, momenta, outcome.is_sparse)
-            mean = self._apply_boost(views, received, outcome, boost, momentum, treatment)
+            mean = self._apply_boost(views, received, outcome, boost * amplifies, momentum)
 
             with self.store.lock:
                 self.fences.before_communicator_access()
-                if sent.weight:
-                    if written := self.write_rounds.cancel_corrections(views, mean):
-                        treatment = replace(treatment, unamplified=treatment.unamplified | written)
-                        momenta = treatment.momenta(fragment, momentum, self.hooks.momentum_limit)
+                self.writes.collect()
+                if self.writes.is_holding:  # m is a mean of the weights before the write
+                    momenta = []
+                elif sent.weight:
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
                 else:
                     self._recover_fragment(entry, mean, momentum)
@@ -337,15 +352,13 @@ class Replica:
         outcome: AllReduceResult,
         boost: float,
         momentum: float,
-        treatment: TensorTreatment,
     ) -> Tensor:
         """Adds the boost to both m and m', and returns m. Sparse rounds get none."""
         if outcome.is_sparse:
             boost = 0.0
         if self.latest_mean is not None:
-            excluded = treatment.unamplified
             mean = self.latest_mean.apply_boost(
-                views, mean, outcome.shared, strength=boost, momentum=momentum, excluded=excluded
+                views, mean, outcome.shared, strength=boost, momentum=momentum
             )
         # The boost's float64 kernels are slow. They must finish before the correction is published,
         # or the next merge would make the training stream wait for them.
@@ -392,28 +405,28 @@ class Replica:
         if not self._acquire_for_merge():  # which takes the lock that `finally` releases
             return
         try:
+            self.writes.collect()
             if not self._may_merge():
                 return
+            self.fences.before_training_access()
+            self.writes.drop_outdated_corrections()
             replaces_model = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
             pending = [entry for entry in store.states if entry.is_pending]
-
-            self.fences.before_training_access()
-            self.write_rounds.drop_outdated_corrections()
-            if replaces_model:
-                self._replace_model(pending)  # x <- r, which holds the other ranks' mean
-            else:
-                self._apply(pending)  # x <- x + r ;  r <- 0
+            self._apply(pending)  # x <- x + r ;  r <- 0, or x <- r after a recovery
+            if replaces_model:  # any external writes are gone with the old weights
+                self.writes.pending.clear()
             # Copies with their own memory are renewed now, because there may be no latest mean to
             # send in their place. Those in the memory of r are left to `hand_over`.
             if store.copies is not None:
                 self._copy(pending)
             self.fences.after_training_access()
 
-            # Both branches can end a recovery: a returning rank gets ordinary corrections.
+            # Any merge can end a recovery, because a returning rank gets ordinary corrections.
+            must_reset = replaces_model and self.recovery.reason is not Health.WRITTEN
             self.recovery.finish()
         finally:
             store.lock.release()
-        if replaces_model:
+        if must_reset:
             self.hooks.on_recovery()
 
     def _acquire_for_merge(self) -> bool:
@@ -432,7 +445,7 @@ class Replica:
             return False
         if self.is_recovering:  # a part of the mean would mix good weights with bad ones
             return False
-        if self.write_rounds.blocks_merge():
+        if self.writes.spoils_return:
             return False
         return self.hooks.may_merge(self.pending)
 
@@ -442,13 +455,6 @@ class Replica:
             self.hooks.on_apply(entry.views.fragment)
             self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
             self.store.apply(entry, skips=self.hooks.tensors_in_use())
-
-    def _replace_model(self, entries: Iterable[FragmentState]) -> None:
-        """Overwrites the whole model with the means that a recovery has collected."""
-        self._apply(entries)
-        if self.writes is not None:
-            self.writes.discard()  # earlier external writes are gone with the old weights
-            self.writes.accept()  # and this overwrite must not count as one
 
     # 4. Hand over
 
@@ -463,7 +469,8 @@ class Replica:
         try:
             step = self.counters.local_steps
             count = self._copy_schedule.fragments_due(step)
-            if self._copy_schedule.wants_all_since is not None or self.is_recovering:
+            self.writes.collect()
+            if self._copy_schedule.wants_all or self.is_recovering or self.writes.pending:
                 count = ALL_FRAGMENTS
             due = [store.states[index] for index in self._cycle.upcoming(count)]
             # A copy with its own memory is current if `merge` has just renewed it.
@@ -489,22 +496,14 @@ class Replica:
 
     def request_all_copies(self) -> None:
         """Makes step boundaries hand over the whole model, until the next ordinary round."""
-        self._copy_schedule.request_all(self.counters.local_steps)
+        self._copy_schedule.request_all()
 
     def _copy(self, entries: Iterable[FragmentState]) -> None:
         """Copies these fragments of x. Call it under the lock."""
-        writes = self.writes
-        if writes is not None and writes.holds_copies:
-            return
         self.fences.before_training_access()
         step = self.counters.local_steps
-        self._copy_schedule.record_hand_over(step)
         for entry in entries:
             entry.copy_model(step)
-        if writes is not None:
-            # If the merge was deferred, corrections of overwritten weights are still pending.
-            self.write_rounds.drop_outdated_corrections()
-            writes.publish()  # so the communicator never sees a write without its report
         self.fences.after_training_access()
 
     # 5. Final average. algorithms/common.py and runtime/run_ending.py call, in this order:
@@ -521,21 +520,19 @@ class Replica:
         """Stops applying corrections to the model, because the final average will overwrite it."""
         with self.store.lock:
             self.store.freeze()
+            self.writes.end()
 
     @torch.no_grad()
     def release(self) -> None:
         """Stores all of z in the residual after the last local step. x is not read afterwards."""
-        writes = self.writes
-        repeated = () if writes is None else writes.repeated
         with self.store.lock:
             if self.is_released:
                 return
             self.fences.before_direct_access()
-            self.write_rounds.drop_outdated_corrections()
+            self.writes.collect()
+            self.writes.drop_outdated_corrections()
             for entry in self.store.states:
-                entry.absorb_model(constrained=repeated)
-            if writes is not None:
-                writes.publish()
+                entry.absorb_model()
             self.fences.after_training_access()
             self.store.mark_released()
 
@@ -567,6 +564,7 @@ class Replica:
         with self.fences.side_stream(), self.store.lock:
             self.fences.before_communicator_access()
             entry.replace(outcome.values)
+            entry.views.round_ones(entry.views.residual)
             entry.await_mean(False)
             self.fences.after_communicator_access()
 
@@ -581,13 +579,7 @@ class Replica:
 
     @torch.no_grad()
     def apply_final_average(self) -> None:
-        """Overwrites the model with the adopted means, which are bit-identical on all ranks.
-
-        The exception is a buffer of zeros and ones, such as a pruning mask (masks.py). Where ranks
-        differ in it, each keeps its own values instead of a fraction.
-        """
-        if self.writes is not None:
-            self.layout.find_masks()  # the script may have pruned for the first time just now
+        """Overwrites the model with the adopted means, which are bit-identical on all ranks."""
         with self.store.lock:
             self.fences.before_training_access()
             for entry in self.store.states:
@@ -596,7 +588,7 @@ class Replica:
             self.fences.after_training_access()
             if self.is_frozen:
                 self.fences.wait_training_access()  # because the residual is about to be freed
-            was_unhealthy = not self.recovery.is_healthy
+            was_unhealthy = self.recovery.reason not in (Health.HEALTHY, Health.WRITTEN)
             self.recovery.finish()
         if was_unhealthy:
             self.hooks.on_recovery()
@@ -615,9 +607,12 @@ class Replica:
         self.resume_from(position)
         self.recovery.start(health)
 
-    def extend(self, added: Mapping[str, bool]) -> None:
+    def extend(self, added: Iterable[str]) -> None:
         """Sets the parameters that are averaged besides the initial ones (`FlatLayout.added`)."""
+        previous = set(self.layout.slot_names)
         self._cycle.extend(added)
+        with self.store.lock:  # ranks may have loaded or trained them differently
+            self.writes.add(previous.symmetric_difference(self.layout.slot_names))
 
     # Direct access and checkpoints, on the training thread
 
@@ -626,14 +621,6 @@ class Replica:
         if flat is None:
             flat = torch.empty(self.layout.size, dtype=self.layout.dtype)
         return self.store.read_model(flat)
-
-    @torch.no_grad()
-    def restore(self, slots: Iterable[TensorSlot], flat: Tensor) -> None:
-        """Overwrites these tensors with their values in an earlier result of `parameters`."""
-        for slot in slots:
-            slot.values().copy_(flat[slot.begin : slot.end].view(slot.shape))
-        for fragment in self.fragments:
-            self.hooks.on_apply(fragment)
 
     def wait_state(
         self, timeout_s: float, copies: devices.HostCopies | None = None, has_mean: bool = True
@@ -653,7 +640,6 @@ class Replica:
     def load_state(self, state: dict[str, Any]) -> None:
         """Restores `wait_state` before the first round. All ranks need the same latest mean."""
         replica_checkpoint.load_state(self.store, state)
-        self.resumed_additions = state.get("added", {})
         self.renew_copies()
         if state.get("is_recovering"):
             self.recovery.start(Health.DIVERGED)
@@ -698,11 +684,6 @@ class Replica:
         return self.store.latest_mean
 
     @property
-    def writes(self) -> WriteDetector | None:
-        """The detector of changes of the model that no optimizer has made, if there is one."""
-        return self.write_rounds.detector
-
-    @property
     def is_frozen(self) -> bool:
         """True once merges are disabled because the final average will overwrite the model."""
         return self.store.is_frozen
@@ -729,3 +710,17 @@ class Replica:
         It is HEALTHY once all means have arrived, which is one merge earlier than `is_healthy`.
         """
         return self.recovery.reason if self.is_recovering else Health.HEALTHY
+
+
+def _momenta(fragment: ModelFragment, momentum: float, limit: Callable[[Tensor], float]) -> Momenta:
+    """Gives each parameter of a fragment the round's `momentum`, but at most its own `limit`."""
+    runs: Momenta = []
+    for rows in fragment.rows if momentum else ():
+        if rows.slot.section is Section.BUFFER:
+            continue
+        beta = min(momentum, limit(rows.slot.tensor()))
+        # Neighbours with the same momentum form one run, which takes fewer kernels.
+        if runs and runs[-1][1] == beta:
+            runs.pop()
+        runs.append((rows.end - fragment.begin, beta))
+    return runs

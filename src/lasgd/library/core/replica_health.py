@@ -27,8 +27,9 @@ class Health(IntEnum):
     HEALTHY = 0
     NOT_FINITE = 1  # the replica holds NaN or Inf
     DIVERGED = 2  # its distance from the mean has grown abruptly
-    JOINING = 3  # it is new to the run and copies the mean
-    RETURNING = 4  # it missed rounds and keeps the progress that it made meanwhile
+    WRITTEN = 3  # its script or the leader's has written to the weights (external_writes.py)
+    JOINING = 4  # it is new to the run and copies the mean
+    RETURNING = 5  # it missed rounds and keeps the progress that it made meanwhile
 
     @property
     def is_joining(self) -> bool:
@@ -42,6 +43,7 @@ class Health(IntEnum):
             Health.HEALTHY: "was healthy",
             Health.NOT_FINITE: "held NaN or Inf",
             Health.DIVERGED: "diverged from the mean",
+            Health.WRITTEN: "took the leader's weights",
             Health.JOINING: "joined",
             Health.RETURNING: "rejoined",
         }[self]

@@ -9,12 +9,10 @@ or returns catches up in the same way. replica_health.py has the reasons and the
 
 from __future__ import annotations
 
-import math
 from functools import partial
 
 from lasgd.library.core.fragment_state import FragmentState
 from lasgd.library.core.fragment_store import FragmentStore
-from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica_health import DivergenceDetector, Health
 from lasgd.library.core.replica_hooks import ReplicaHooks
 
@@ -22,16 +20,13 @@ from lasgd.library.core.replica_hooks import ReplicaHooks
 class Recovery:
     """The health of one replica. The communicator starts a recovery, and a merge finishes it."""
 
-    def __init__(self, store: FragmentStore, counters: RankCounters, hooks: ReplicaHooks):
+    def __init__(self, store: FragmentStore, hooks: ReplicaHooks):
         self._store = store
-        self._counters = counters
         self._hooks = hooks
         self.reason = Health.HEALTHY
         """The reason for the current recovery, until the mean has been applied to the model."""
         self.latest_reason = Health.DIVERGED
         """The reason for the latest recovery, also after it has finished."""
-        self.joined_step = -math.inf
-        """The local step at which this rank joined a run that was under way."""
         self.divergence = DivergenceDetector()
         self._stage: object = 0
         self._first_invalid_step: int | None = None  # of a copy with NaN or Inf
@@ -80,9 +75,9 @@ class Recovery:
 
     def start(self, reason: Health) -> None:
         """Starts or restarts a recovery, or cancels it if `reason` is HEALTHY. Takes the lock."""
-        self.forget_history()
-        if reason is Health.JOINING:
-            self.joined_step = self._counters.local_steps
+        # Earlier drift and NaN say nothing about weights that are being reset.
+        self.divergence.reset()
+        self._first_invalid_step = None
         is_needed = reason is not Health.HEALTHY
         with self._store.lock:
             self.reason = reason
@@ -91,16 +86,11 @@ class Recovery:
             for entry in self._store.states:
                 entry.await_mean(is_needed)
 
-    def cancel_if_diverged(self) -> None:
-        """Lets a rank that has diverged, but is finite, continue with its own weights."""
-        if self.reason is Health.DIVERGED:
+    def cancel_if_usable(self) -> None:
+        """Lets a finite rank continue with its own weights, because no rank has better ones."""
+        if self.reason in (Health.DIVERGED, Health.WRITTEN):
             self.start(Health.HEALTHY)
 
     def finish(self) -> None:
         """Records that the mean has been applied to the model. Call it under the lock."""
         self.reason = Health.HEALTHY
-
-    def forget_history(self) -> None:
-        """Forgets earlier drift and NaN, which say nothing about weights that are being reset."""
-        self.divergence.reset()
-        self._first_invalid_step = None

@@ -46,13 +46,11 @@ class RunMembership:
         self.leaving: frozenset[int] = frozenset()
         """The members that have taken their last step, and are still sending their progress."""
         self.some_lack_mean = False
-        """True while some members lack the latest mean, after missed rounds or new parameters."""
+        """True while some members lack the latest mean, as after missed rounds or a write."""
         self.change_due = False
         """True if the group must be reconfigured before the next round, as ranks join or leave."""
         self.extension_due = False
         """True if unfrozen parameters must be added to the flat vector before the next round."""
-        self.num_updating_frozen = 0
-        """How many members update a frozen module that is not averaged yet."""
         self.changes: list[MembershipChange] = []
         self.health_incidents: list[HealthIncident] = []
         self.departed_samples = 0
@@ -85,15 +83,15 @@ class RunMembership:
         """Finds the members that are recovering, and whether any lacks the latest mean."""
         unhealthy = unhealthy_ranks(table, self.members)
         for rank, health in unhealthy.items():
-            if rank not in self.unhealthy:
+            if rank not in self.unhealthy and health is not Health.WRITTEN:
                 self.health_incidents.append(HealthIncident(rank, round_, health))
         self.unhealthy = frozenset(unhealthy)
 
         has_missed_rounds = any(health.is_joining for health in unhealthy.values())
-        has_new_parameters = is_requested(table, RankRequestFlags.FULL_PRECISION)
-        self.some_lack_mean = has_missed_rounds or has_new_parameters
+        has_new_mean = is_requested(table, RankRequestFlags.FULL_PRECISION)
+        self.some_lack_mean = has_missed_rounds or has_new_mean
 
-    def plan_changes(self, table: np.ndarray, has_ended: bool, has_steps_left: bool) -> None:
+    def plan_changes(self, table: np.ndarray, has_ended: bool) -> None:
         """Decides what changes before the next round. Nothing does once the run `has_ended`."""
         if has_ended:
             self.leaving = frozenset()
@@ -101,12 +99,7 @@ class RunMembership:
             self.change_due = False
             return
         self.leaving = self._find_leaving(table)
-        # A script may load all weights as it unfreezes some. Those are added once every rank has
-        # done so, or their first mean would mix loaded values with old ones. That takes
-        # steps, which ranks without samples would never make.
-        awaits_writes = has_steps_left and is_requested(table, RankRequestFlags.WRITES)
-        self.extension_due = is_requested(table, RankRequestFlags.EXTEND) and not awaits_writes
-        self.num_updating_frozen = int(flags_by_rank(table, RankRequestFlags.UPDATES_FROZEN).sum())
+        self.extension_due = is_requested(table, RankRequestFlags.EXTEND)
         # Without a mean, a membership change makes a returning rank the source for the others.
         needs_source = not has_mean(table) and has_health(table, Health.RETURNING)
         self.change_due = needs_source or is_requested(table, RankRequestFlags.CHANGE)

@@ -17,7 +17,8 @@ progress, and leaves each decision to one of its parts:
     backlog        whether a round was held up for many steps          backlog.py
     pace           when the next round is due                          round_pace.py
     round_format   its codec, and which ranks reduce it                round_format.py
-    surveys        whether it agrees on external writes instead        survey_plan.py
+    scales         which parameters are rescaled for compression       update_scales.py
+    writes         what follows from writes to the weights             write_plan.py
     milestones     when to save a checkpoint or evaluate               milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
 
@@ -66,7 +67,8 @@ from lasgd.library.core.status_header import (
     full_row,
 )
 from lasgd.library.core.status_table import is_requested
-from lasgd.library.core.survey_plan import SurveyPlan
+from lasgd.library.core.update_scales import AgreedScales
+from lasgd.library.core.write_plan import WritePlan
 
 __all__ = ["PARTS", "EndReason", "SharedRunState"]
 
@@ -77,7 +79,8 @@ PARTS = (
     "membership",
     "speeds",
     "backlog",
-    "surveys",
+    "scales",
+    "writes",
     "end_plan",
 )
 """The attributes that hold the parts. `load_state_dict` loads `end_plan` last, because other
@@ -165,7 +168,8 @@ class SharedRunState:
             may_compress=wire != "fp32",
             is_local=is_local or world_size == 1,
         )
-        self.surveys = SurveyPlan()
+        self.scales = AgreedScales()
+        self.writes = WritePlan()
         self.milestones = Milestones(self.budget, checkpoints, evaluations, checkpoint_every_s)
         self.end_plan = EndPlan()
 
@@ -227,17 +231,15 @@ class SharedRunState:
 
         # Then decide what follows from that.
         self.milestones.update(self.samples, self.elapsed_s)
-        self._plan_survey(table)
+        self._plan_writes_and_scales(table)
         self._plan_end(table)
-        self.membership.plan_changes(
-            table, has_ended=self.end is not None, has_steps_left=self.progress < 1
-        )
+        self.membership.plan_changes(table, has_ended=self.end is not None)
         if self.end is None and is_requested(table, RankRequestFlags.LEAVING):
             self.round_format.plan_departure(self.pace.step_s)
 
     def _cycle_share(self, table: np.ndarray) -> float | None:
         """Returns the part of the model that the latest round has averaged, or None if sparse."""
-        if self.surveys.is_due or self.surveys.awaits_writes:
+        if self.scales.are_outdated:
             return 0.0
         if self.wire == "sparse":
             return None
@@ -292,14 +294,18 @@ class SharedRunState:
         may_pause = not (is_measuring or is_urgent)
         self.pace.update(step_s, round_s, milestone_s, may_pause)
 
-    def _plan_survey(self, table: np.ndarray) -> None:
-        # Ranks that are recovering or lack the latest mean need ordinary rounds first.
+    def _plan_writes_and_scales(self, table: np.ndarray) -> None:
         membership = self.membership
-        if membership.unhealthy or membership.some_lack_mean:
-            self.surveys.resume_ordinary_rounds()
-        else:
-            is_compressed = self.round_format.controller.codec is not None
-            self.surveys.update(table, is_compressed)
+        self.writes.update(table, self.members)
+        if self.writes.has_leader_written:
+            # Rounds in fp32 carry the leader's weights to the others.
+            membership.some_lack_mean = True
+            self.round_format.plan_mean_transfer(has_senders=False, has_ended=False)
+        # Ranks that are recovering, lack the latest mean or have written need ordinary rounds.
+        is_busy = membership.unhealthy or membership.some_lack_mean
+        is_compressed = self.round_format.controller.codec is not None
+        may_rescale = is_compressed and not is_busy and self.writes.leader is None
+        self.scales.are_outdated = may_rescale and is_requested(table, RankRequestFlags.RESCALE)
 
     def _plan_end(self, table: np.ndarray) -> None:
         # A decided end is final. Unfrozen parameters delay the end, because the final average must
@@ -439,13 +445,15 @@ class SharedRunState:
     def local_scaling(self, counters: RankCounters) -> LocalScaling:
         """Returns what the hyperparameters of a rank's local steps depend on. Thread-safe."""
         rank = counters.rank
+        is_amplified = not self.writes.are_recurring
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(rank)
-            return LocalScaling(self.world_size, lr_scale, is_by_shard=True)
+            return LocalScaling(self.world_size, lr_scale, is_by_shard=True, is_amplified=is_amplified)
         if self.backlog.steps_of(counters):
             return LocalScaling(1, is_averaged=False)
         is_sparse = self.round_format.controller.wire == "sparse"
-        return LocalScaling(self.effective_ranks, self.speeds.lr_scale(rank), is_sparse)
+        lr_scale = self.speeds.lr_scale(rank)
+        return LocalScaling(self.effective_ranks, lr_scale, is_sparse, is_amplified=is_amplified)
 
     # Resuming, joining and membership changes
 
@@ -470,7 +478,7 @@ class SharedRunState:
         self.round_format.set_members(is_local=is_local or len(members) == 1)
         self.membership.set_members(members, some_lack_mean, self.round)
         self._header = None  # it has one row per member
-        self.surveys.resume_ordinary_rounds()
+        self.scales.are_outdated = False
         # After a loss, ranks may have different parts of the final model, so only an exact final
         # average makes them equal.
         self.end_plan.cancel_flush()

@@ -10,7 +10,7 @@ from lasgd.library.common.protocol import Amount, Count, Rank, Seconds, require
 from lasgd.library.core.communication_controller import ControllerState, find_controller_defect
 from lasgd.library.core.end_plan import EndReason
 from lasgd.library.core.sample_schedule import SampleSchedule, ScheduleState
-from lasgd.library.core.tensor_survey import TreatmentState
+from lasgd.library.core.update_scales import MAX_EXPONENT
 
 # It may be negative, like the SAMPLES column of the status header.
 _SampleCount = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -46,7 +46,8 @@ class RunStateDict(TypedDict):
     backlog: tuple[Annotated[float, Meta(ge=1, le=1e9)], Annotated[float, Meta(ge=0, le=1)]]
     unhealthy: list[Rank]
     leaving: list[Rank]
-    treatment: TreatmentState
+    exponents: dict[str, Annotated[int, Meta(ge=-MAX_EXPONENT, le=MAX_EXPONENT)]]
+    has_recurring_writes: bool
     sample_schedule: ScheduleState | None
     end: str | None
 

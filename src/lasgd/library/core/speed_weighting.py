@@ -79,6 +79,8 @@ class LocalScaling(NamedTuple):
     """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
     beta_exponent: float | None = None
     """If it is given, Adam has the user's betas to this power, in place of the local ones."""
+    is_amplified: bool = True
+    """If False, the run has given up outer momentum, so local steps have their full length."""
 
 
 class SpeedWeighting:

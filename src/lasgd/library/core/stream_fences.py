@@ -116,7 +116,7 @@ class _EventFences(StreamFences):
         self._training_access_event.record(devices.current_stream(self.device))
 
     def before_communicator_access(self) -> None:
-        # The host must wait in any case, for the counts of external writes.
+        # The host must wait in any case, for the results of the write detector.
         devices.wait_event(self._training_access_event)
 
     def after_communicator_access(self) -> None:

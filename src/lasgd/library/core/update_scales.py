@@ -3,25 +3,70 @@
 A codec compresses blocks of the flat vector, which span several small tensors. It sends a block's
 largest elements, or rounds relative to them, so a parameter with much smaller updates than its
 neighbours would never be sent. The ranks therefore agree on a power of two for such a parameter, by
-which its updates are multiplied while they are compressed.
+which its updates are multiplied while they are compressed. Each rank measures its `UpdateScales`,
+and asks for a round that averages them if they are far from the `AgreedScales`.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from lasgd.library.core.flat_layout import TensorRowRange
 from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.tensor_survey import MIN_EXPONENT
+from lasgd.library.core.latest_mean import LatestMean
+
+MIN_EXPONENT = 4
+MAX_EXPONENT = 60
+"""The range of the magnitudes of the exponents. Updates that differ less are not rescaled."""
 
 MAX_CYCLES_BETWEEN_MEASUREMENTS = 64
 MAX_SAMPLE_SIZE = 1 << 14
 """At most this many evenly spaced elements of each tensor are measured, which limits the temporary
 memory."""
+
+
+class AgreedScales:
+    """The scales of all ranks. It is a part of `SharedRunState`."""
+
+    def __init__(self) -> None:
+        self.exponents: Mapping[str, int] = {}
+        """The power of two by which each named parameter's update is multiplied."""
+        self.are_outdated = False
+        """Whether the next round agrees on new exponents."""
+
+    def record(self, mean: Tensor, names: Sequence[str]) -> None:
+        """Adopts the `mean` of the ranks' `UpdateScales.encode(names)`."""
+        mean = mean.nan_to_num(0.0, 0.0, 0.0)  # a faulty peer must not crash this rank
+        exponents = dict(self.exponents)
+        for name, (share, total) in zip(names, mean.view(-1, 2).tolist(), strict=True):
+            if share:  # of the ranks that have measured the tensor
+                exponents[name] = round(min(max(total / share, -MAX_EXPONENT), MAX_EXPONENT))
+        self.exponents = {name: n for name, n in exponents.items() if abs(n) >= MIN_EXPONENT}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this part's entries of a `RunStateDict`."""
+        return {"exponents": dict(self.exponents)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads this part's entries of a `RunStateDict`."""
+        self.exponents = dict(state["exponents"])
+
+
+def scaled_ranges(
+    ranges: Iterable[TensorRowRange], exponents: Mapping[str, int], begin: int
+) -> list[tuple[int, int, float]]:
+    """Returns the offsets from `begin`, and the factor, of those `ranges` that are rescaled."""
+    return [
+        (rows.begin - begin, rows.end - begin, 2.0 ** exponents[rows.slot.name])
+        for rows in ranges
+        if rows.slot.name in exponents
+    ]
 
 
 class UpdateScales:
@@ -35,8 +80,8 @@ class UpdateScales:
         self._sizes: dict[str, tuple[float, int]] = {}
         self._snapshots: dict[int, int] = {}  # by the offset of the fragment
 
-    def measure_if_due(self, views: FragmentViews, mean: Tensor) -> bool:
-        """Measures how far the snapshot in `views` is from the latest `mean`, if that is due.
+    def measure_if_due(self, views: FragmentViews, latest: LatestMean) -> bool:
+        """Measures how far the snapshot in `views` is from the `latest` mean, if that is due.
 
         Returns whether it has measured.
         """
@@ -52,6 +97,7 @@ class UpdateScales:
             return False
         parts = [_sample(rows.begin - begin, rows.end - begin) for rows in ranges]
         lengths = [len(range(part.start, part.stop, part.step)) for part in parts]
+        mean = latest.of(views.fragment)
         # These few operations on all samples save a GPU several kernels for each tensor.
         differences = torch.cat([views.sent[part] for part in parts])
         differences.sub_(torch.cat([mean[part] for part in parts]))
@@ -73,6 +119,12 @@ class UpdateScales:
             rms for (rms, _), total in zip(ordered, totals, strict=True) if 2 * total >= totals[-1]
         )
         return {name: math.log2(typical / rms) for name, (rms, _) in self._sizes.items()}
+
+    def encode(self, names: Sequence[str], dtype: torch.dtype) -> Tensor:
+        """Returns for each named tensor whether it has been measured, and its exponent, flat."""
+        exponents = self.exponents()
+        pairs = [(name in exponents, exponents.get(name, 0.0)) for name in names]
+        return torch.tensor(pairs, dtype=dtype).view(-1)
 
     def differs_from(self, agreed: Mapping[str, int]) -> bool:
         """Returns whether the measured exponent of some parameter is far from the `agreed` one."""

@@ -14,8 +14,6 @@ from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot, real_view
-from lasgd.library.core.float64_buffers import keep_if_rounded
-from lasgd.library.core.masks import is_binary
 from lasgd.library.core.ranges import union
 
 MAX_ROUNDS_APART = 20
@@ -322,11 +320,5 @@ def _unflatten(
     """Returns a copy of the state dict `template`, with the averaged tensors of `vector` (D,)."""
     state = dict(template)
     for name, slot in _averaged_slots(template, model, layout).items():
-        if slot.section is Section.BUFFER and is_binary(template[name]):
-            continue  # it may be a mask, whose mean would be fractional
-        if slot.is_rounded_in(vector):  # the precise values are the saved ones, not the model's
-            mean = vector[slot.begin : slot.end].view(slot.shape)
-            state[name] = keep_if_rounded(template[name], mean)
-        else:
-            state[name] = slot.view_in(vector).to(template[name].dtype, copy=True)
+        state[name] = slot.view_in(vector).to(template[name].dtype, copy=True)
     return state

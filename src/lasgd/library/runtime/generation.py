@@ -105,7 +105,7 @@ class GenerationAveraging:
 
         holder = nn.Module()
         holder._parameters.update(parameters)  # type: ignore[arg-type]
-        self._writes = WriteDetector(FlatLayout(holder, includes_frozen=True))
+        self._writes = WriteDetector(FlatLayout(holder, includes_frozen=True), settings.unwatched)
         holder._buffers.update(statistics)
         layout = FlatLayout(holder, includes_frozen=True)
         momentum = 0.0
@@ -246,9 +246,8 @@ class GenerationAveraging:
         """Implements `WriteObserver.check`."""
         with self._recording_errors():
             self._writes.check()
-            if names := self._writes.wait_unreported():
-                self._writes.publish()
-                self.written += [name for name in names if name not in self._settings.unwatched]
+            for slots in self._writes.pop_writes():
+                self.written += [slot.name for slot in slots]
 
     def _before_step(self) -> None:
         self.check()
@@ -260,7 +259,6 @@ class GenerationAveraging:
             return
         with self._recording_errors():
             self._steps.step_done(time.perf_counter(), skipped)
-            self._writes.count_step()
         self.accept()
 
     def _scaling(self) -> LocalScaling:

@@ -75,7 +75,7 @@ class MeanModelProvider:
             self._final_vector = None
 
     def _warn_unless_swapped_back(self) -> None:
-        if names := self._workers.overwritten_parameters():
+        if names := self._workers.write_monitor.changed_parameters():
             self._workers.warn(
                 f"{names[0]!r} was written after the last step, and the final average overwrites "
                 "it. Call averaging.finish() before changing the trained weights"
@@ -106,7 +106,9 @@ class MeanModelProvider:
         # The script may have swapped in other weights, which must neither be averaged nor
         # overwritten yet.
         swapped = None
-        if self._role.is_alone and self._workers.write_monitor.changed_parameters():
+        is_unwatched = self._context.run_state.writes.are_recurring
+        may_differ = is_unwatched or self._workers.write_monitor.changed_parameters()
+        if self._role.is_alone and may_differ:
             swapped = self._state_of(self._model, None)
         self._ending.wait_finished(reads_model=swapped is None)
         if self._ends_with_average:
@@ -133,8 +135,7 @@ class MeanModelProvider:
 
         def is_over() -> bool:
             context.replica.reader.serve()
-            # After external writes, rounds wait for this thread to take a step.
-            return communicator.ended.is_set() or context.run_state.surveys.awaits_writes
+            return communicator.ended.is_set()
 
         # If the algorithm averages within a step, no mean can arrive while this thread waits.
         timeout_s = 0 if algorithm.communicate is None else context.timeout_s

@@ -307,7 +307,7 @@ class RankRuntime:
             self.start()
             self.counters.skip_step_duration()  # its forward and backward passes are over
         workers.sync.wait_before_step()
-        workers.write_monitor.before_step(workers.communicator.has_begun)
+        workers.write_monitor.before_step()
         workers.steps.gradient_done()
 
     def _after_step(self, skipped: int) -> None:
@@ -320,7 +320,6 @@ class RankRuntime:
         # The algorithm applies the pending corrections, and hands over the next fragments.
         workers.steps.step_done(time.perf_counter(), skipped)
         workers.write_monitor.step_done()
-        workers.update_unamplified()
         if self.context.shared_data is not None:
             self.context.shared_data.step_done(skipped)
         self.mean.restore_final_average()
@@ -367,18 +366,7 @@ class RankRuntime:
 
     def start_state_dict(self, buffers: bool) -> Callable[[], dict[str, Any]]:
         """Takes the state without waiting for a GPU. Any thread may call the result to get it."""
-        get_state = self._state.start_state_dict(buffers)
-        if self.ending.has_finished:
-            return get_state
-        # The saved model also has the writes that only the next step would detect.
-        get_changed = self.workers.write_monitor.start_changed()
-
-        def wait_state() -> dict[str, Any]:
-            state = get_state()
-            state["written"] += get_changed()
-            return state
-
-        return wait_state
+        return self._state.start_state_dict(buffers)
 
     def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
         """Implements `Averaging.reshard_checkpoint`."""

@@ -90,7 +90,7 @@ class RunEnding:
         self._communicator.has_loop_ended.set()
 
     def _warn_of_late_writes(self) -> None:
-        if names := self._workers.overwritten_parameters():
+        if names := self._workers.write_monitor.changed_parameters():
             self._workers.warn(
                 f"{names[0]!r} was written after the final average had begun, which overwrites it. "
                 "Call averaging.finish() before changing the trained weights"
@@ -145,19 +145,12 @@ class RunEnding:
         replica = self._replica
         if self._run_state.has_final_average:
             replica.apply_final_average()
-            self._warn_of_late_parameters()
+            self._workers.write_monitor.warn_at_end()
             self._wait_equal_buffers()
         elif self._plan.role.is_alone and replica.is_released and replica.is_healthy:
             # Without a final average, these are the rank's own weights with their last corrections.
             replica.apply_final_average()
         self._workers.sync.wait_ended()
-
-    def _warn_of_late_parameters(self) -> None:
-        if names := list(self._workers.trained_parameters.find(is_last=True)):
-            self._workers.warn(
-                f"{names[0]!r} differs between ranks. It was not averaged, because some rank "
-                "changed it too late in the run or never"
-            )
 
     def _wait_equal_buffers(self) -> None:
         plan = self._plan
@@ -167,13 +160,13 @@ class RunEnding:
             has_stepped = self._counters.local_steps > 0
             layout = self._replica.layout
             model = plan.role.averaged
-            masks = wait_equal_buffers(plan.group, model, layout, has_stepped, plan.timeout_s)
-            if masks:
+            timeout_s = plan.config.start_timeout_s  # frozen parameters may take long to compare
+            if names := wait_equal_buffers(plan.group, model, layout, has_stepped, timeout_s):
                 self._workers.warn(
-                    f"ranks have ended with different values of the mask {masks[0]!r}, and the "
-                    "final model has those of one rank, which can cost accuracy. Ranks agree on a "
-                    "mask during the run if it is a floating-point buffer, or a boolean one in the "
-                    "shape of a parameter, and if it does not change every few steps"
+                    f"the buffer {names[0]!r} cannot be averaged, so the ranks have trained with "
+                    "different values, and the final model has those of one rank. That is harmless "
+                    "for statistics. Fill a constant before lasgd.attach, and give a mask a "
+                    "floating-point type"
                 )
 
     def _warn_of_unused_budget(self) -> None:

@@ -69,7 +69,7 @@ class AveragingState(TypedDict):
     is_within_epoch: bool
     position: _Position
     layout: Label
-    added: dict[str, bool]
+    added: list[str]
     is_recovering: bool
     written: list[str]
     residual: NotRequired[Tensor]
@@ -103,7 +103,7 @@ class AveragingStateSaver:
         state = self._progress_state()
         # These are the script's writes to the weights that no round has handled yet.
         writes = self._replica.writes
-        get_written = list if writes is None else writes.start_pending()
+        written = sorted(writes.pending.copy()) if writes.is_holding else []
 
         def wait_state() -> dict[str, Any]:
             copies.wait()
@@ -112,7 +112,7 @@ class AveragingStateSaver:
                 if isinstance(value, Tensor) and value.numel() != initial_layout.size:
                     converted = value.new_empty(initial_layout.size)
                     tensors[name] = initial_layout.convert(value, layout.of(value), converted)
-            return {**state, "written": get_written(), **tensors}
+            return {**state, "written": written, **tensors}
 
         return wait_state
 
@@ -174,9 +174,9 @@ class AveragingStateSaver:
         state = self._wait_common_mean(state)
         self._replica.load_state(state)
         writes = self._replica.writes
-        if writes is not None:
-            writes.accept()  # loading the model is not an external write
-            writes.mark(state.get("written", ()))
+        if writes.detector is not None:
+            writes.detector.accept()  # loading the model is not an external write
+            writes.pending.update(state.get("written", ()))
 
         self._loop.load_state(state | agreed)
         elapsed_s = agreed["elapsed_s"]

@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from torch import Tensor
-from torch.optim import Optimizer
 
 from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import detail_level
@@ -30,7 +29,6 @@ from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.engine.step_driver import StepDriver
 from lasgd.library.runtime.engine.write_monitor import WriteMonitor
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.frozen_weights import FrozenWeightServer
 from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -41,7 +39,6 @@ from lasgd.library.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
-from lasgd.library.runtime.optimizer.projection_probe import ProjectionProbe
 from lasgd.library.runtime.run_plan import RunPlan
 
 
@@ -69,7 +66,6 @@ class RankWorkers:
 
         self.context = self._create_context(batch_sizes, tensors_in_use)
         self.sync = plan.role.create_sync(self.context, reset_optimizers)
-        self._unamplified = self.context.run_state.surveys.treatment.unamplified
         self._create_rounds()
         self._create_step_components()
         # Components that are added from here on do nothing at step boundaries.
@@ -144,12 +140,8 @@ class RankWorkers:
             plan.role.model,
             self.optimizers,
             replica,
-            context.run_state,
             context.lifecycle,
             extends=plan.algorithm.supports_fragments and plan.role.is_alone,
-        )
-        self._filled_buffers = FilledBuffers(
-            plan.group, plan.role.averaged, plan.layout, plan.config.start_timeout_s, self.warn
         )
         membership = MembershipManager(
             plan.group,
@@ -160,7 +152,6 @@ class RankWorkers:
             on_members=self._set_members,
             on_layout=self._set_layout,
             find_unfrozen=self.trained_parameters.find,
-            buffers=self._filled_buffers,
         )
         self.rounds = RoundExecutor(context, self.averager, membership)
         self.communicator = Communicator(context, self.rounds, membership)
@@ -182,9 +173,6 @@ class RankWorkers:
         leave = self.sync.request_leave if group.is_elastic else None
         self.components.append(ParentWatchdog(context.replica.counters, group.rank, leave))
         self.components.append(self.trained_parameters)
-        if self.write_monitor.checks_steps and self._has_peers:
-            self._filled_buffers.record_initial_values()
-            self.components.append(self._filled_buffers)
         if group.rendezvous.messenger:
             self.components.append(self._create_weight_server())
         self.components.append(self.sync)
@@ -241,16 +229,6 @@ class RankWorkers:
                 continue
             probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
             self.components.append(probe)
-            if self.write_monitor.checks_steps:
-                self.components.append(self._create_projection_probe(optimizer))
-
-    def _create_projection_probe(self, optimizer: Optimizer) -> ProjectionProbe:
-        round_format = self.context.run_state.round_format
-        return ProjectionProbe(
-            optimizer,
-            report=self.write_monitor.mark_repeated,
-            is_sparse=lambda: round_format.controller.wire == "sparse",
-        )
 
     def _create_drift_correction(self) -> None:
         weighting = self.context.run_state.shard_weighting
@@ -301,20 +279,6 @@ class RankWorkers:
             group.links(),
             per_node,
         )
-
-    def update_unamplified(self) -> None:
-        """Tells the override which parameters are now averaged without outer momentum."""
-        names = self.sync.loop_state.surveys.treatment.unamplified
-        if self.override is None or names == self._unamplified:
-            return
-        self._unamplified = names
-        parameters = self._plan.role.module.named_parameters()
-        self.override.set_unamplified(parameter for name, parameter in parameters if name in names)
-
-    def overwritten_parameters(self) -> list[str]:
-        """Returns the parameters that were written since the last step, unless they always are."""
-        repeated = self.sync.loop_state.surveys.treatment.repeated
-        return self.write_monitor.changed_parameters(repeated)
 
     # Called by the workers
 

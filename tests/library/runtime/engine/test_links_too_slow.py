@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-from types import SimpleNamespace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -69,8 +67,7 @@ def progress_at_warning(
     generator = np.random.default_rng(seed)
     options = {"fragments": "auto", "min_fragments": 4, "wire": "auto", "model_size": (10**8, 4)}
     state = SharedRunState(len(speeds), None, seconds=run_s, **options)
-    lifecycle: Any = SimpleNamespace(where="rank 0")
-    warnings = RoundWarnings(0, state, lifecycle)
+    warnings = RoundWarnings(0, state)
     caplog.set_level(logging.WARNING, "lasgd")
     caplog.clear()
     elapsed_s = 0.0

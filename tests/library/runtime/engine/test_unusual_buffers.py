@@ -94,75 +94,15 @@ def test_constants_in_a_float64_buffer_keep_their_precision(wire):
         assert torch.equal(model.table, timestamps)
 
 
-def test_running_statistics_in_a_float64_buffer_are_averaged():
-    def forward(model: nn.Module, rank: int, step: int) -> None:
-        model.table.mul_(0.5).add_(1.0 + rank)
-
-    model, _ = train(with_buffer(torch.zeros(2, dtype=torch.float64)), forward)
-    assert model.table.tolist() == pytest.approx([3.0, 3.0], abs=0.5)
-
-
 @pytest.mark.parametrize(
     "initial",
-    [torch.zeros(0), torch.zeros(1), torch.zeros(8, dtype=torch.long)],
-    ids=["empty", "resized", "integers"],
+    [torch.zeros(0), torch.zeros(8, dtype=torch.long), torch.zeros(8, dtype=torch.bool)],
+    ids=["resized", "integers", "booleans"],
 )
-def test_all_ranks_train_with_the_buffer_of_the_rank_that_has_filled_it_first(initial):
-    used = {}
-
+def test_a_buffer_that_cannot_be_averaged_ends_as_that_of_the_leader_with_a_warning(initial):
     def forward(model: nn.Module, rank: int, step: int) -> None:
         if step == 0:
             model.table = torch.arange(8).add(rank).to(initial.dtype)
-        used[rank] = model.table.tolist()
 
-    train(with_buffer(initial), forward, step_s=(0.8, 0.3, 0.6))
-    assert used == {rank: list(range(1, 9)) for rank in range(3)}
-
-
-def test_a_rank_that_joins_and_fills_a_buffer_gets_the_values_of_the_others():
-    used = {}
-
-    def forward(model: nn.Module, rank: int, step: int) -> None:
-        if step == 0:
-            model.table = torch.arange(8.0) + rank
-        used[rank] = model.table.tolist()
-
-    join = Fault("join", at_s=6.0, machines=(2,))
-    train(with_buffer(torch.zeros(0)), forward, step_s=(0.3, 0.6), faults=[join], steps=60)
-    assert used == {rank: list(range(8)) for rank in range(3)}
-
-
-def test_ranks_that_return_get_the_buffer_on_which_the_others_have_agreed_meanwhile():
-    used = {}
-
-    def forward(model: nn.Module, rank: int, step: int) -> None:
-        if step == 0:
-            model.table = torch.arange(8.0) + rank
-        used[rank] = model.table.tolist()
-
-    # Ranks 1 and 2 have agreed by then, and rank 0 has not.
-    partition = Fault("partition", at_s=7.0, machines=(1, 2), duration_s=30.0)
-    train(with_buffer(torch.zeros(0)), forward, (2.0, 0.5, 0.7), faults=[partition], steps=80)
-    assert used[0] == used[1] == used[2]
-
-
-@pytest.mark.parametrize("second_write", [1, 4])
-def test_a_broadcast_does_not_undo_a_later_write_to_a_filled_buffer(second_write):
-    used = {}
-
-    def forward(model: nn.Module, rank: int, step: int) -> None:
-        if step == 0:
-            model.table = torch.arange(8.0) + rank
-        if step == second_write:
-            model.table.fill_(9.0)
-        used[rank] = model.table.tolist()
-
-    train(with_buffer(torch.zeros(0)), forward)
-    assert used == {rank: [9.0] * 8 for rank in range(2)}
-
-
-def test_ranks_that_give_a_buffer_different_shapes_get_a_warning():
-    def forward(model: nn.Module, rank: int, step: int) -> None:
-        model.table = torch.arange(6.0).view(2 + rank, -1)
-
-    train(with_buffer(torch.zeros(0)), forward, warning="'table' another shape on each rank")
+    model, _ = train(with_buffer(initial), forward, warning="'table' cannot be averaged")
+    assert torch.equal(model.table, torch.arange(8).to(initial.dtype))

@@ -328,8 +328,7 @@ def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypat
         # The output layer is in the last fragment. Its updates are so large that they are rescaled
         # for compression.
         is_rescaled = (
-            self._run_state.surveys.treatment.exponents
-            and begin == self._replica.fragments[-1].begin
+            self._run_state.scales.exponents and begin == self._replica.fragments[-1].begin
         )
         if self._group.rank in behind - failed and self._run_state.round >= 10 and is_rescaled:
             failed.add(self._group.rank)

@@ -84,7 +84,7 @@ class Averager:
         sent = request.sent
         if sent.values.numel():
             # The all-reduce works in place, but the correction needs the sent values afterwards.
-            # A survey may be larger than any fragment.
+            # The scales of a tiny model may be larger than any fragment.
             capacity = max(self._replica.store.max_fragment_size, sent.values.numel())
             vector = self._buffer.view_like(sent.values, capacity).copy_(sent.values)
         else:

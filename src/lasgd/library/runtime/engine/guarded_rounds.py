@@ -17,8 +17,8 @@ from lasgd.library.core.algorithm_requests import (
     FailedResponse,
     RoundPurpose,
 )
-from lasgd.library.core.model_fingerprint import sampling_stride
 from lasgd.library.core.update_limits import PeakLimit, SustainedLimit
+from lasgd.library.core.write_detector import sampling_stride
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor

@@ -41,7 +41,7 @@ class RoundExecutor:
         # link. A fragment count of 0 means that the duration does not describe it.
         self._round_s = 0.0
         self._round_fragments = 0
-        self._warnings = RoundWarnings(context.group.rank, context.run_state, context.lifecycle)
+        self._warnings = RoundWarnings(context.group.rank, context.run_state)
 
     def schedule(self, delay_s: float) -> float:
         """Returns the `time.perf_counter()` of the next round, `delay_s` after the previous one."""

@@ -22,8 +22,7 @@ runtime/workers.py lists them:
 
     Communicator              begins its rounds at the first gradient
     ParentWatchdog            checks that torchrun is still alive
-    TrainedParameterMonitor   looks for frozen parameters that have begun to change
-    FilledBuffers             looks for buffers that the first forward pass has filled
+    TrainedParameterMonitor   looks for frozen parameters that are now trained
     FrozenWeightServer        sends frozen weights to joining ranks
     LoopSync                  keeps the ranks of a multi-GPU node in step
     BlockingRounds, DDPGradientSync and P2PWorker answer the requests of the baselines

@@ -10,5 +10,5 @@ same model and run state. Start with `manager`, which describes one membership c
 - `departure` decides when a rank may leave.
 - `trained_parameters` finds unfrozen parameters, which the manager then adds to the averaged ones.
 - At the end, `final_rounds` completes the final average despite lost ranks, and `final_buffers`
-  equalizes the buffers that are not averaged.
+  equalizes the tensors that are not averaged.
 """

@@ -1,7 +1,7 @@
-"""Makes the buffers that are not averaged equal on all ranks at the end of a run, as DDP does.
+"""Makes the tensors that are not averaged equal on all ranks at the end of a run, as DDP does.
 
-These are integer and boolean buffers, buffers that began with infinity or changed their shape, such
-as those of quantization observers, and masks in which the ranks differ.
+These are integer, boolean and float64 buffers, buffers that began with infinity or changed their
+shape, and parameters that no optimizer trains, such as a moving average of the weights.
 """
 
 from __future__ import annotations
@@ -11,35 +11,29 @@ from torch import nn
 
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.masks import is_mask
-from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized
-from lasgd.library.runtime.membership.initial_sync import unique_state
+from lasgd.library.runtime.membership.broadcast import Pieces, wait_broadcast, wait_resized
+from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
 
 
 @torch.no_grad()
 def wait_equal_buffers(
     group: RankGroup, model: nn.Module, layout: FlatLayout, has_trained: bool, timeout_s: float
 ) -> list[str]:
-    """Overwrites the model's buffers with those of the lowest rank that has trained.
+    """Overwrites those tensors with the values of the lowest rank that has trained.
 
-    Returns the names of the masks with which this rank has trained, and which that changed.
-    Only what differs is sent, which excludes the buffers in the final average. Collective. Raises
-    PeerError.
+    Returns the names of the buffers with which this rank has trained, and which that has changed,
+    except for scalars such as counters. Only what differs is sent. Collective. Raises PeerError.
     """
-    names = {name for name, _ in model.named_buffers()}
-    state = unique_state(model, layout.local)
-    buffers = [tensor for name, tensor in state.items() if name in names]
-    if not buffers or group.world_size == 1:
+    tensors = sent_to_joining_ranks(model, layout)
+    if not tensors or group.world_size == 1:
         return []
-    own_masks = {}
-    for name, tensor in state.items():
-        if has_trained and name in names and is_mask(tensor):
-            own_masks[name] = tensor.to("cpu", copy=True)
+    buffers = {name: each for name, each in model.named_buffers() if has_trained and each.dim()}
+    digests = {name: Pieces([buffer]).summary for name, buffer in buffers.items()}
 
     def synchronize() -> None:
-        source = wait_resized(group, buffers, has_trained, timeout_s)
+        source = wait_resized(group, tensors, has_trained, timeout_s)
         if source is not None:  # otherwise no rank has trained
-            wait_broadcast(group, buffers, timeout_s, source, what="the final buffers")
+            wait_broadcast(group, tensors, timeout_s, source, what="the final buffers")
 
     group.wait_retrying(synchronize, timeout_s)
-    return [name for name, mask in own_masks.items() if not torch.equal(mask, state[name].cpu())]
+    return [name for name, buffer in buffers.items() if Pieces([buffer]).summary != digests[name]]

@@ -20,8 +20,9 @@ docs/explanation/membership.md describes the behavior that users see.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from itertools import compress
 from typing import Annotated, NamedTuple
 
 import torch
@@ -54,9 +55,7 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.round_format import MAX_DEPARTURE_S
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.run_state_schema import RunStateDict, check_run_state
-from lasgd.library.core.status_table import is_requested
 from lasgd.library.runtime.membership.departure import Departure
-from lasgd.library.runtime.membership.filled_buffers import FilledBuffers
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
 from lasgd.library.runtime.membership.forwarding import wait_scattered
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
@@ -79,8 +78,8 @@ class MemberReport(NamedTuple):
     run_state_bytes: Annotated[int, Meta(ge=1, le=MAX_JSON_BYTES)]  # the size of its run state
     final_offset: Count  # the number of elements of the final average that it has
     bytes_per_s: Amount  # the rate of its fastest link
-    added: dict[str, bool]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
-    lacks_mean: bool  # whether some of those have not been averaged yet
+    added: list[str]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
+    lacks_mean: bool  # whether its latest mean may differ from that of the others
 
 
 class MembershipManager:
@@ -99,8 +98,7 @@ class MembershipManager:
         *,
         on_members: Callable[[Sequence[int]], None] = lambda members: None,
         on_layout: Callable[[FlatLayout], None] = lambda layout: None,
-        find_unfrozen: Callable[[], dict[str, bool]] = dict,
-        buffers: FilledBuffers | None = None,
+        find_unfrozen: Callable[[], list[str]] = list,
     ):
         """Creates the manager of one rank.
 
@@ -112,9 +110,7 @@ class MembershipManager:
             mean_transfer: Keeps rounds compressed while a rank catches up. None in an fp32 run.
             on_members: Called with the new members after each change, before the next round.
             on_layout: Called with the new layout after the averaged parameters have changed.
-            find_unfrozen: Returns the parameters that this rank wants to add to the layout, in the
-                form of `FlatLayout.added`.
-            buffers: Broadcasts the buffers that are not averaged, when some rank asks for that.
+            find_unfrozen: Returns the parameters that this rank wants to add to the layout.
         """
         self._group = group
         self._rendezvous = group.rendezvous
@@ -125,7 +121,6 @@ class MembershipManager:
         self._on_members = on_members
         self._on_layout = on_layout
         self._find_unfrozen = find_unfrozen
-        self._buffers = buffers
         self._departure = Departure(replica, run_state)
         self._final_rounds = FinalRounds(group, replica, self.wait_reconfigured)
 
@@ -134,8 +129,7 @@ class MembershipManager:
         self._steps_at_round = 0
         self._samples_in_mean = 0
 
-        self._unfrozen: dict[str, bool] = {}  # what the latest header has asked to add
-        self._is_broadcast_due = False
+        self._unfrozen: list[str] = []  # what the latest header has asked to add
         self._ended_between_rounds = False
 
         if not group.is_joining:  # the initial members have synchronized their models in `attach`
@@ -176,8 +170,6 @@ class MembershipManager:
         self._unfrozen = self._find_unfrozen()
         counters.request(RankRequestFlags.EXTEND, bool(self._unfrozen))
         counters.request(RankRequestFlags.FULL_PRECISION, self._replica.store.lacks_mean)
-        if self._buffers is not None:
-            counters.request(RankRequestFlags.BROADCAST_BUFFERS, self._buffers.needs_broadcast)
         # Ranks hear from the lighthouse at different times. Acting on that directly would make
         # them leave the generation after different rounds.
         is_change_due = self._rendezvous.is_change_requested or self._departure.is_due
@@ -187,9 +179,6 @@ class MembershipManager:
         replica = self._replica
         self._departure.count_round(request.sent, mean)
         self._generation = self._rendezvous.generation
-        if mean.header is not None:
-            table = mean.header.numpy()
-            self._is_broadcast_due = is_requested(table, RankRequestFlags.BROADCAST_BUFFERS)
 
         # A returning rank still trains alone until the latest mean has been transferred to it.
         is_alone = replica.health is Health.RETURNING and mean.values is None
@@ -207,8 +196,6 @@ class MembershipManager:
         run_state = self._run_state
         if self._group.is_connected and run_state.membership.extension_due:
             self._wait_extended()
-        if self._is_broadcast_due:
-            self._wait_buffers_broadcast()
 
         if run_state.membership.change_due and self._departure.is_due:
             self._depart(f"the link is too slow to carry it within {MAX_DEPARTURE_S:g} s")
@@ -277,9 +264,9 @@ class MembershipManager:
             final_offsets = [report.final_offset for report in reports]
         self._final_rounds.set_offsets(final_offsets)
 
-        # Ranks that have added parameters may have no common mean of them yet.
-        has_additions = any(report.added for report in reports)
-        some_lack_mean = transition.some_lack_mean or has_additions
+        # Ranks that have added parameters or written to them may have no common mean yet.
+        has_new_mean = any(report.added or report.lacks_mean for report in reports)
+        some_lack_mean = transition.some_lack_mean or has_new_mean
         run_state.set_members(group.members, some_lack_mean, group.is_local)
         if self._mean_transfer is not None:
             senders, receivers = _plan_mean_transfer(reports, source, transition)
@@ -357,8 +344,6 @@ class MembershipManager:
         counters = self._replica.counters
         self._run_state.load_state_dict(state)
         self._departure.restart()
-        if self._buffers is not None:
-            self._buffers.discard_agreement()
         # The durable checkpoint is the minimum over all ranks, which this rank must not hold back.
         counters.record_checkpoint(self._run_state.checkpoint)
         is_new = not self._generation
@@ -376,45 +361,28 @@ class MembershipManager:
         self._run_state.depart()
         self._group.leave()
 
-    # Filled buffers and unfrozen parameters, on which all members also agree between two rounds
-
-    def _wait_buffers_broadcast(self) -> None:
-        """Collective. After a failure, the ranks that still need the broadcast ask again."""
-        self._is_broadcast_due = False
-        if self._buffers is None or not self._group.is_connected:
-            return
-        try:
-            self._buffers.wait_broadcast(self._timeout_s)
-        except PeerError as error:
-            self._group.handle_failure(error)
+    # Unfrozen parameters, on which all members also agree between two rounds
 
     def _wait_extended(self) -> None:
         """Adds the parameters that any rank has unfrozen to the layout. Collective."""
         layout = self._replica.layout
-        own_votes = []
-        for name in layout.frozen:
-            is_unfrozen = name in self._unfrozen
-            is_optimized = self._unfrozen.get(name, False)
-            own_votes.append([is_unfrozen, is_optimized])
+        own_votes = [name in self._unfrozen for name in layout.frozen]
         votes = torch.tensor(own_votes, dtype=torch.float64)
 
         try:
-            self._group.wait_all_reduce(votes.view(-1), torch.empty(0), self._timeout_s)
+            self._group.wait_all_reduce(votes, torch.empty(0), self._timeout_s)
         except PeerError as error:
             self._group.handle_failure(error)
             return  # the membership change that follows gives all members the same layout
 
-        added = dict(layout.added)
-        for name, (unfrozen, optimized) in zip(layout.frozen, votes.tolist(), strict=True):
-            if unfrozen:
-                added[name] = optimized > 0
+        added = sorted([*layout.added, *compress(layout.frozen, votes.tolist())])
         if self._mean_transfer is not None:
             # No rank has a mean of the new parameters to send, so rounds have to use fp32.
             self._mean_transfer.begin(senders=[], receivers={})
         self._extend(added)
         self._run_state.membership.finish_extension()
 
-    def _extend(self, added: Mapping[str, bool]) -> None:
+    def _extend(self, added: list[str]) -> None:
         if added != self._replica.layout.added:
             self._replica.extend(added)
             self._departure.restart()

@@ -42,6 +42,7 @@ from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, add_up
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.update_scales import scaled_ranges
 from lasgd.library.runtime.membership.broadcast import Pieces, split_digests
 
 MIN_PIECE_BYTES = 2**14
@@ -143,7 +144,10 @@ class MeanTransfer:
 
         self._is_receiving = receives
         self._awaits_replay = receives
-        self._scales = self._current_scales()
+        # No rounds are replayed if one of them has changed the scales.
+        layout = self._replica.layout
+        exponents = self._run_state.scales.exponents
+        self._scales = scaled_ranges(layout.rows_within(0, layout.size), exponents, begin=0)
         self._channel = f"mean/{group.rendezvous.generation}"
         with self._replica.fences.side_stream():
             is_returning = receives and self._replica.health is Health.RETURNING
@@ -161,15 +165,6 @@ class MeanTransfer:
                 self._progress = TransferProgress(label, latest.nbytes)
             else:
                 self._send_digests()
-
-    def _current_scales(self) -> list[tuple[int, int, float]]:
-        # Only a survey changes the scales, and no rounds are replayed if one of them was a survey.
-        exponents = self._run_state.surveys.treatment.exponents
-        scales = []
-        for slot in self._replica.layout.slots:
-            if slot.name in exponents:
-                scales.append((slot.begin, slot.end, 2.0 ** exponents[slot.name]))
-        return scales
 
     def remember(self, begin: int, elements: int, codes: Tensor) -> None:
         """Keeps the gathered `codes` of the current sparse round, for ranks that may miss it."""

@@ -1,4 +1,4 @@
-"""Warns if the link is too slow for the run, or if only some ranks write to their weights."""
+"""Warns if the link is too slow for the run."""
 
 from __future__ import annotations
 
@@ -6,11 +6,9 @@ import logging
 
 import numpy as np
 
-from lasgd.library.common.errors import format_count
 from lasgd.library.core.averaging_benefit import expected_speedup
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_table import combined_speed
-from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 
 MIN_SPEEDUP = 0.9
 MIN_TRANSFER_S = 30.0
@@ -24,38 +22,19 @@ for this many rounds in a row, or for this fraction of the budget, or at the end
 
 
 class RoundWarnings:
-    """Logs each problem that the run state shows once. Runs on the communicator thread."""
+    """Logs that warning once. Runs on the communicator thread."""
 
-    def __init__(self, rank: int, run_state: SharedRunState, lifecycle: RunLifecycle):
+    def __init__(self, rank: int, run_state: SharedRunState):
         self._rank = rank
         self._run_state = run_state
-        self._lifecycle = lifecycle
         self._has_reported_link = False
         # The round and the progress at which the link has last looked fast enough.
         self._last_sufficient = (0, 0.0)
-        self._reported_writes: set[str] = set()
 
     def check(self, table: np.ndarray) -> None:
         """Checks the run state after a round, whose status is `table`."""
         if not self._has_reported_link:
             self._warn_if_link_too_slow(table)
-        self._warn_of_partial_writes()
-
-    def _warn_of_partial_writes(self) -> None:
-        partial_writes = self._run_state.surveys.partial_writes
-        names = [name for name in partial_writes if name not in self._reported_writes]
-        if not names:
-            return
-        self._reported_writes.update(names)
-        tensors = repr(names[0])
-        if len(names) > 1:
-            tensors += f" and {format_count(len(names) - 1, 'other tensor')}"
-        self._warn_on_lowest_rank(
-            f"{self._lifecycle.where}: only some ranks have written to {tensors} outside "
-            "of optimizer.step(). Parameters continue from the mean of all ranks. If the write is "
-            "meant for the whole run, make it on every rank at the same point of training, such as "
-            "the end of an epoch"
-        )
 
     def _warn_if_link_too_slow(self, table: np.ndarray) -> None:
         state = self._run_state

@@ -210,8 +210,8 @@ class NodeSync(LoopSync):
         self._replica.merge()
         self._may_merge = lambda fragment: False
         self._replica.hand_over()
-        if self._replica.writes is not None:
-            self._replica.writes.accept()
+        if self._replica.writes.detector is not None:
+            self._replica.writes.detector.accept()
 
     def _wait_current_tensors(self, timeout_s: float) -> Container[str] | None:
         """Returns the averaged tensors that hold the latest local step, or None if all do."""

@@ -51,9 +51,9 @@ most this share."""
 TEMPORARY = "lasgd_temporary"
 """The key that marks a parameter group which exists only during a step."""
 
-_ORDINARY = (1.0, False, False)
+_ORDINARY = (1.0, False)
 """The kind of a parameter that steps with its group's values. A kind consists of the factor of the
-learning rate, whether the parameter is unamplified, and whether it is a table with rare rows."""
+learning rate, and whether the parameter is a table with rare rows."""
 
 
 class HyperparameterOverride(RuntimeComponent):
@@ -62,10 +62,9 @@ class HyperparameterOverride(RuntimeComponent):
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`. An
     optimizer without a rule (core/optimizer_rules.py) steps with those values too.
 
-    Some parameters need other values than their group: those that are not averaged, that get no
-    outer momentum, that do not always have a gradient, or whose rows rarely do. They form groups of
-    their own during the step, but only if the optimizer is one of `torch.optim`. Other optimizers
-    may keep state in their groups.
+    Some parameters need other values than their group: those that are not averaged, that do not
+    always have a gradient, or whose rows rarely do. They form groups of their own during the step,
+    but only if the optimizer is one of `torch.optim`. Others may keep state in their groups.
     """
 
     def __init__(
@@ -99,7 +98,6 @@ class HyperparameterOverride(RuntimeComponent):
 
         # The exceptional parameters, by id. Those with a scale of None keep the user's values.
         self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))
-        self._unamplified: set[int] = set()
         self._tables: set[int] = set()
         # The recent numbers of steps between a parameter's gradients. The last is still growing.
         self._intervals: dict[int, deque[int]] = {}
@@ -183,18 +181,6 @@ class HyperparameterOverride(RuntimeComponent):
             changes.append(f"boost {boost:g}")
         return f"{type(optimizer).__name__} with {', '.join(changes)}"
 
-    def set_unamplified(self, parameters: Iterable[Tensor]) -> None:
-        """Gives a full step size to the parameters that no longer get outer momentum."""
-        self._unamplified = set(map(id, parameters))
-        for optimizer, index in self._group_momenta:
-            if is_from_torch(optimizer):
-                continue
-            # This optimizer's groups cannot be split, so the whole group loses its outer momentum.
-            # The impossible count makes the next step update `_momenta`.
-            group = optimizer.param_groups[index]
-            if not self._unamplified.isdisjoint(map(id, group["params"])):
-                self._group_momenta[optimizer, index] = 0.0, -1
-
     def close(self) -> None:
         """Removes the optimizer hooks. It is safe to call this more than once."""
         for handle in self._handles:
@@ -243,7 +229,7 @@ class HyperparameterOverride(RuntimeComponent):
         self._bypassed_steps = 0
         self._restore(optimizer)  # a step that has raised has run no post hook
         originals = self._originals[optimizer] = []
-        has_exceptions = bool(self._lr_scales or self._unamplified or self._tables)
+        has_exceptions = bool(self._lr_scales or self._tables)
         # The tuple is a copy, because `_split_group` appends groups.
         for index, group in enumerate(tuple(optimizer.param_groups)):
             momentum = self._group_momentum(optimizer, index)
@@ -271,6 +257,8 @@ class HyperparameterOverride(RuntimeComponent):
             return {}
         if rule_of(optimizer) is Rule.UNCHANGED and not scaling.is_by_shard:
             return {}
+        if not scaling.is_amplified:
+            momentum = 0.0
         values = self._local_values(optimizer, group, momentum)
         if scaling.beta_exponent is not None and "betas" in values:
             values["betas"] = tuple(beta**scaling.beta_exponent for beta in group["betas"])
@@ -286,17 +274,15 @@ class HyperparameterOverride(RuntimeComponent):
         self, optimizer: Optimizer, group: dict[str, Any], overrides: Hyperparameters
     ) -> list[Tensor]:
         """Adds temporary groups for the exceptional parameters, and returns the ordinary ones."""
-        by_kind: dict[tuple[float | None, bool, bool], list[Tensor]] = {}
+        by_kind: dict[tuple[float | None, bool], list[Tensor]] = {}
         for parameter in group["params"]:
             key = id(parameter)
-            kind = self._lr_scales.get(key, 1.0), key in self._unamplified, key in self._tables
+            kind = self._lr_scales.get(key, 1.0), key in self._tables
             by_kind.setdefault(kind, []).append(parameter)
         ordinary = by_kind.pop(_ORDINARY, [])
 
-        for (lr_scale, is_unamplified, is_table), parameters in by_kind.items():
+        for (lr_scale, is_table), parameters in by_kind.items():
             values = overrides
-            if is_unamplified:
-                values = self._weighted_values(optimizer, group, momentum=0.0)
             if is_table:
                 values = rare_row_hyperparameters(values, self._ranks)
             if lr_scale is None:  # these parameters are not averaged
