@@ -162,7 +162,7 @@ class Ranks:
         while any(asked is not None for asked in self.pending):
             self.round()
         for replica in self.replicas:
-            replica.apply_final_average()
+            replica.final.apply()
 
     def close(self) -> None:
         for rank, asked in enumerate(self.pending):
@@ -182,7 +182,7 @@ class Ranks:
         try:
             self.pending[rank] = self._communicate[rank].send(answer)
             if isinstance(self.pending[rank], WaitLastStep):
-                self.replicas[rank].release()
+                self.replicas[rank].final.release()
                 self.pending[rank] = self._communicate[rank].send(None)
         except StopIteration:
             self.pending[rank] = None

@@ -78,7 +78,7 @@ def test_a_rank_that_has_missed_rounds_works_out_the_same_boost_as_the_others(he
     ranks = descend(ranks_with("auto"), 9)
     joiner = ranks.replicas[1]
     joiner.store.latest_mean = descend(ranks_with("auto"), known).replicas[1].latest_mean
-    joiner.rejoin(joiner.cycle_position, health)
+    joiner.cycle.rejoin(joiner.cycle.position, health)
     for rounds in (2, 8):
         common_mean(descend(ranks, rounds).replicas)
 

@@ -277,7 +277,7 @@ def test_local_steps_that_finish_after_the_end_of_the_run_are_discarded():
     finish()
     ranks.deliver()
     for replica in ranks.replicas:
-        replica.apply_final_average()
+        replica.final.apply()
     assert [vector(m).item() for m in ranks.models] == [2.0, 2.0]
 
 

@@ -595,8 +595,8 @@ def test_an_adopted_average_is_applied_bit_for_bit_and_the_next_snapshot_is_of_t
     fragment = replica.next_fragment(1)
     replica.snapshot(fragment)
     mean = torch.tensor([1 / 3, 2 / 3, 1.0])
-    replica.adopt(fragment, AllReduceResult(mean, torch.empty(0)))
-    replica.apply_final_average()
+    replica.final.adopt(fragment, AllReduceResult(mean, torch.empty(0)))
+    replica.final.apply()
     assert torch.equal(model.x, mean)
     with torch.no_grad():
         model.x += 1  # a local step

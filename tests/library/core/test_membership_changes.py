@@ -146,7 +146,7 @@ def values(replica: Replica) -> list[float]:
 def test_a_returning_rank_has_the_others_mean_and_what_it_has_learnt_alone(replica):
     average(replica, 1.0)
     learn(replica, 0.5)
-    replica.rejoin(replica.cycle_position, Health.RETURNING)
+    replica.cycle.rejoin(replica.cycle.position, Health.RETURNING)
     assert average(replica, 10.0).tolist() == [0.0] * 3, "it contributes nothing to the first mean"
     assert values(replica) == [10.5] * 3
     assert average(replica, 10.1).tolist() == [10.5] * 3, "and then what it has learnt"
@@ -154,7 +154,7 @@ def test_a_returning_rank_has_the_others_mean_and_what_it_has_learnt_alone(repli
 
 def test_what_it_learns_while_it_comes_back_is_kept_too(replica):
     average(replica, 1.0)
-    replica.rejoin(replica.cycle_position, Health.RETURNING)
+    replica.cycle.rejoin(replica.cycle.position, Health.RETURNING)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 0.25)
@@ -168,7 +168,7 @@ def test_a_joining_rank_has_the_mean_and_a_clean_optimizer(replica):
     recovered = []
     replica.hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
     learn(replica, 7.0)
-    replica.rejoin(replica.cycle_position, Health.JOINING)
+    replica.cycle.rejoin(replica.cycle.position, Health.JOINING)
     assert replica.health is Health.JOINING
     average(replica, 3.0)
     assert values(replica) == [3.0] * 3
@@ -179,7 +179,7 @@ def test_a_joining_rank_has_the_mean_and_a_clean_optimizer(replica):
 @pytest.mark.parametrize("health", [Health.RETURNING, Health.JOINING])
 def test_the_jump_of_the_mean_is_no_momentum(health, replica):
     average(replica, 0.0)
-    replica.rejoin(replica.cycle_position, health)
+    replica.cycle.rejoin(replica.cycle.position, health)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 100.0)), momentum=0.9)
@@ -190,7 +190,7 @@ def test_the_jump_of_the_mean_is_no_momentum(health, replica):
 def test_what_a_rank_has_learnt_alone_counts_once_although_the_mean_has_momentum(replica):
     average(replica, 1.0)
     learn(replica, 8.0)
-    replica.rejoin(replica.cycle_position, Health.RETURNING)
+    replica.cycle.rejoin(replica.cycle.position, Health.RETURNING)
     fragment = replica.next_fragment(1)
     sent = replica.snapshot(fragment)
     learn(replica, 8.0)
@@ -202,8 +202,8 @@ def test_what_a_rank_has_learnt_alone_counts_once_although_the_mean_has_momentum
 
 def test_members_that_missed_the_end_get_the_mean_that_others_have_adopted(replica):
     [fragment] = replica.fragments
-    replica.freeze()
+    replica.final.freeze()
     replica.snapshot(fragment)
-    replica.adopt(fragment, AllReduceResult(torch.tensor([1.0, 2.0, 3.0])))
+    replica.final.adopt(fragment, AllReduceResult(torch.tensor([1.0, 2.0, 3.0])))
     learn(replica, 5.0)
-    assert replica.adopted_mean(fragment).values.tolist() == [1.0, 2.0, 3.0]
+    assert replica.final.adopted_mean(fragment).values.tolist() == [1.0, 2.0, 3.0]

@@ -114,10 +114,12 @@ class Rank:
         self.maybe_step()
 
     def finish(self) -> torch.Tensor:
-        self.replica.release()
+        self.replica.final.release()
         for fragment in self.replica.fragments:
-            self.replica.adopt(fragment, self.wait_mean(self.replica.snapshot(fragment), True))
-        self.replica.apply_final_average()
+            self.replica.final.adopt(
+                fragment, self.wait_mean(self.replica.snapshot(fragment), True)
+            )
+        self.replica.final.apply()
         return self.replica.parameters()
 
 

@@ -167,7 +167,7 @@ def test_an_extension_keeps_the_pending_corrections():
     sent = replica.snapshot(replica.fragments[0])
     replica.correct(replica.fragments[0], sent, AllReduceResult(sent.values + 1))
     corrected = replica.fragments[0].size
-    replica.extend(["0.weight", "0.bias"])
+    replica.cycle.extend(["0.weight", "0.bias"])
     replica.merge()
     before[-HEAD:][:corrected] += 1
     torch.testing.assert_close(values(model), before)

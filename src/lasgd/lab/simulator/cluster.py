@@ -133,7 +133,7 @@ class SimulatedCluster:
         self.clock.run()
         self._check_deadlock()
         for rank in self.ranks:
-            rank.replica.apply_final_average()
+            rank.replica.final.apply()
             rank.bytes_sent += self._all_reduce_bytes_sent
         # These refer to the cluster, and the cycle would keep all replicas alive until the next
         # garbage collection.
@@ -233,7 +233,7 @@ class SimulatedCluster:
                 self._schedule_round(coroutine, request)
                 return PENDING
             case requests.WaitLastStep():
-                coroutine.rank.replica.release()
+                coroutine.rank.replica.final.release()
                 return None
             case AllReduceMean():
                 return self._join(coroutine, request)

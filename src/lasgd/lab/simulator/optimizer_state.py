@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from torch.optim import Optimizer
@@ -40,4 +41,4 @@ def adapt_optimizers(
     override = HyperparameterOverride(
         optimizers, scaling, algorithm.outer_momentum, algorithm.boost
     )
-    replica.replace_hooks(extra_gain=override.extra_gain)
+    replica.hooks = replace(replica.hooks, extra_gain=override.extra_gain)

@@ -47,7 +47,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
         x <- mean_j (x_j + r_j) ;  r <- 0          x: parameters, r: pending corrections
 
-    The result is only stored. `replica.apply_final_average()` then applies all fragments at once.
+    The result is only stored. `replica.final.apply()` then applies all fragments at once.
 
     All ranks start it after the same round, and local steps that finish meanwhile are discarded. It
     is skipped after an early stop or divergence, and a failure leaves the model as it is. A rank
@@ -59,7 +59,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     """
     if not run_state.has_final_average:
         return
-    replica.freeze()
+    replica.final.freeze()
 
     yield from _sparse_cycles(replica, run_state)
 
@@ -71,7 +71,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
         if outcome.values is None:  # every rank has weight 0
             run_state.diverge()
             return
-        replica.adopt(fragment, outcome)
+        replica.final.adopt(fragment, outcome)
 
 
 def _sparse_cycles(replica: Replica, run_state: SharedRunState) -> Requests:
@@ -92,7 +92,7 @@ def background_final_average(replica: Replica, run_state: SharedRunState) -> Req
         # This thread must not read the model, so it needs the last local step from the training
         # thread. The wait is bounded; if it times out, the latest copies are averaged instead.
         yield WaitLastStep()
-        replica.release_copies()
+        replica.final.release_copies()
     yield from final_average(replica, run_state)
 
 

@@ -56,8 +56,8 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     if run_state.round:
         # The run is resumed from replicas that may differ, but theta must be equal on all ranks.
         outcome = yield AllReduceMean(replica.snapshot(fragment))
-        replica.adopt(fragment, outcome)
-        replica.apply_final_average()
+        replica.final.adopt(fragment, outcome)
+        replica.final.apply()
     theta = replica.snapshot(fragment).values.clone()
     velocity = theta.clone().zero_()
     yield StepOptimizer()
@@ -77,6 +77,6 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
                 # Buffers take no outer step. They have no gradient, and the first forward pass has
                 # made them differ between the ranks' theta.
                 theta[-sent.buffers :] = outcome.values[-sent.buffers :]
-            replica.adopt(fragment, AllReduceResult(theta))
-            replica.apply_final_average()
+            replica.final.adopt(fragment, AllReduceResult(theta))
+            replica.final.apply()
         steps = run_state.local_steps_between_rounds

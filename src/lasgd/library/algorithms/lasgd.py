@@ -183,7 +183,7 @@ def average_fragment(
 
 def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
     """Runs a round that finds the parameters whose updates compression would otherwise lose."""
-    outcome = yield AllReduceMean(replica.scales_contribution())
+    outcome = yield AllReduceMean(replica.scales.contribution(replica.layout))
     run_state.agree(outcome)
     if not isinstance(outcome, FailedResponse):
         run_state.scales.record(outcome.values, replica.layout.slot_names)

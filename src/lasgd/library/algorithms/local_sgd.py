@@ -28,5 +28,5 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
         outcome = yield AllReduceMean(sent)
         run_state.agree(outcome)
         # No step was taken during the round, so the mean can simply overwrite the model.
-        replica.adopt(fragment, outcome)
-        replica.apply_final_average()
+        replica.final.adopt(fragment, outcome)
+        replica.final.apply()

@@ -76,8 +76,8 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         replica.counters.count_exchange()
         server_model = message.values
         version = message.tag
-        replica.adopt(fragment, AllReduceResult(server_model))
-        replica.apply_final_average()
+        replica.final.adopt(fragment, AllReduceResult(server_model))
+        replica.final.apply()
         steps = run_state.local_steps_between_rounds
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)

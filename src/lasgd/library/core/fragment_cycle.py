@@ -7,9 +7,11 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
+from lasgd.library.core.external_writes import ExternalWrites
 from lasgd.library.core.flat_layout import FlatLayout, ModelFragment
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.model_reader import ModelReader
+from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_recovery import Recovery
 
 READ_TIMEOUT_S = 3600.0
@@ -21,11 +23,17 @@ class FragmentCycle:
     """Chooses the fragment of each round, and repartitions the store between two rounds."""
 
     def __init__(
-        self, store: FragmentStore, recovery: Recovery, reader: ModelReader, fragments: int
+        self,
+        store: FragmentStore,
+        recovery: Recovery,
+        writes: ExternalWrites,
+        reader: ModelReader,
+        fragments: int,
     ):
         self._store = store
         self._reader = reader
         self._recovery = recovery
+        self._writes = writes
         self._requested_fragments = fragments  # a small model may yield fewer
         self._index = len(store.fragments) - 1  # so that the first round takes fragment 0
 
@@ -53,6 +61,14 @@ class FragmentCycle:
             self._repartition(fragments)
         self._index = index
 
+    def rejoin(self, position: tuple[int, int], health: Health) -> None:
+        """Continues from another member's `position`, and only receives means for a cycle.
+
+        A RETURNING rank keeps the progress that it made meanwhile. A JOINING one copies the mean.
+        """
+        self.resume_from(position)
+        self._recovery.start(health)
+
     def extend(self, added: Iterable[str]) -> None:
         """Switches to a layout with the `added` parameters, and begins a new cycle."""
         old_names = set(self._store.layout.slot_names)
@@ -61,6 +77,8 @@ class FragmentCycle:
         on_host = self._reader.wait_on_host(list(tensors.values()), READ_TIMEOUT_S)
         values = dict(zip(tensors, on_host, strict=True))
         self._repartition(self._requested_fragments, layout, values)
+        with self._store.lock:  # ranks may have loaded or trained them differently
+            self._writes.add(old_names.symmetric_difference(layout.slot_names))
         self._index = len(self._store.fragments) - 1
 
     @torch.no_grad()

@@ -95,6 +95,11 @@ class FragmentStore:
         """True after a new layout or `forget_mean`, until every fragment has been averaged."""
         return any(entry.lacks_mean for entry in self.states)
 
+    @property
+    def pending(self) -> list[ModelFragment]:
+        """The fragments that have a correction which is not applied yet."""
+        return [entry.views.fragment for entry in self.states if entry.is_pending]
+
     # Flat vectors
 
     def allocate(self, size: int, dtype: torch.dtype, is_shared: bool = True) -> Tensor:

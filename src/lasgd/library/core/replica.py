@@ -44,7 +44,6 @@ they do nothing. They enclose the accesses to shared tensors:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -57,10 +56,10 @@ from lasgd.library.core.algorithm_requests import (
     AllReduceInput,
     AllReduceResult,
     FailedResponse,
-    RoundPurpose,
 )
 from lasgd.library.core.copy_schedule import ALL_FRAGMENTS, CopySchedule
 from lasgd.library.core.external_writes import ExternalWrites
+from lasgd.library.core.final_average import FinalAverage
 from lasgd.library.core.flat_gradients import read_gradients, write_gradients
 from lasgd.library.core.flat_layout import FlatLayout, ModelFragment, Section
 from lasgd.library.core.fragment_cycle import FragmentCycle
@@ -85,6 +84,15 @@ class Replica:
     """Takes snapshots of one rank's model for averaging, and stores and applies the corrections.
 
     Ordinary training uses four methods: `snapshot_of_copy`, `correct`, `merge` and `hand_over`.
+    Everything else is the job of a part:
+
+        store           the shared memory and its lock               fragment_store.py
+        cycle           which fragment is next                       fragment_cycle.py
+        copy_schedule   which fragments are handed over              copy_schedule.py
+        scales          how large each parameter's updates are       update_scales.py
+        recovery        divergence, joining and returning            replica_recovery.py
+        writes          loads, masks and clamps by the script        external_writes.py
+        final           the final average                            final_average.py
 
     Args:
         model: The module, or a layout that says which of its tensors are averaged.
@@ -122,21 +130,18 @@ class Replica:
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
         self.recovery = Recovery(self.store, hooks)
         self.reader = ModelReader(self.fences)
-        self._cycle = FragmentCycle(self.store, self.recovery, self.reader, fragments)
-        self._copy_schedule = CopySchedule()
         self.writes = ExternalWrites(self.store, self.recovery, counters)
-        self._scales = UpdateScales()
+        self.cycle = FragmentCycle(self.store, self.recovery, self.writes, self.reader, fragments)
+        self.copy_schedule = CopySchedule()
+        self.scales = UpdateScales(counters)
+        self.final = FinalAverage(self.store, self.recovery, self.writes, hooks)
         self.fences.after_training()  # orders the communicator's first read after all of this
-
-    def replace_hooks(self, **hooks: Any) -> None:
-        """Replaces some of the `ReplicaHooks` that rounds call. Call it before the first round."""
-        self.hooks = replace(self.hooks, **hooks)
 
     # 1. Snapshot
 
     def next_fragment(self, fragments: int) -> ModelFragment:
         """Returns the next fragment. A new count of `fragments` applies from the next cycle on."""
-        return self._cycle.advance(fragments)
+        return self.cycle.advance(fragments)
 
     @torch.no_grad()
     def snapshot_of_copy(
@@ -159,7 +164,7 @@ class Replica:
         until the next snapshot.
         """
         store = self.store
-        self._copy_schedule.count_round()
+        self.copy_schedule.count_round()
         with self.fences.side_stream():
             store.separate_copies_if_needed()  # here, because a step boundary must not allocate
             entry = store.states[fragment.index]
@@ -194,12 +199,12 @@ class Replica:
         momentum: float = 0.0,
         exponents: Mapping[str, int] | None = None,
     ) -> AllReduceInput:
-        """Like `snapshot_of_copy`, but reads x. Training thread only, unless `is_released`.
+        """Like `snapshot_of_copy`, but reads x. Training thread only, unless x has been released.
 
         The final average and the blocking baselines use it.
         """
         entry = self.store.states[fragment.index]
-        if not self.is_released:
+        if not self.store.is_released:
             self.fences.after_training()  # orders the read of x after the latest step
         with self.fences.side_stream():
             with self.store.lock:
@@ -214,26 +219,18 @@ class Replica:
         """Returns an input without elements, for rounds that send only the status header."""
         return AllReduceInput(self.store.residual[:0], weight=float(not self.is_recovering))
 
-    def scales_contribution(self) -> AllReduceInput:
-        """Returns the measured scales of this rank's updates, for a round that agrees on them."""
-        self.counters.request(RankRequestFlags.RESCALE, is_wanted=False)
-        self.counters.request(RankRequestFlags.NO_UPDATE, is_wanted=False)
-        values = self._scales.encode(self.layout.slot_names, self.layout.dtype)
-        return AllReduceInput(values, weight=1.0, purpose=RoundPurpose.STATUS)
-
     def _check_copy(self, entry: FragmentState, exponents: Mapping[str, int]) -> bool:
         """Starts a recovery if the snapshot has diverged. Returns False if it must not be used."""
         if self.is_recovering:  # its values are not sent anyway
             return True
         is_finite = self.store.is_finite(entry.views.sent)
         # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
-        script_may_write = self.writes.detector is not None and not self.is_released
+        script_may_write = self.writes.detector is not None and not self.store.is_released
         if not is_finite and script_may_write and self.recovery.may_roll_back(entry.sent_step):
             return False
         self.recovery.check_snapshot(entry, is_finite)
-        latest = self.latest_mean
-        if latest is not None and self._scales.measure_if_due(entry.views, latest):
-            self.counters.request(RankRequestFlags.RESCALE, self._scales.differs_from(exponents))
+        if self.latest_mean is not None:
+            self.scales.measure_if_due(entry.views, self.latest_mean, exponents)
         return True
 
     def _create_input(
@@ -305,7 +302,9 @@ class Replica:
         entry.record_averaged()
 
         with self.fences.side_stream():
-            received = self._to_residual_device(outcome.values)
+            received = outcome.values
+            if not self.sends_from_device:
+                received = self.store.from_host(received)
             if views.buffer_groups:
                 views.round_ones(received)
             momenta = _momenta(fragment, momentum * amplifies, self.hooks.momentum_limit)
@@ -321,18 +320,13 @@ class Replica:
                 elif sent.weight:
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
                 else:
-                    self._recover_fragment(entry, mean, momentum)
+                    self.recovery.store_mean(entry, mean, momentum)
                 if latest is not None:
                     own = self._own_momenta(momenta, sent, outcome, updating_share)
                     latest.add_momentum(views, mean, own)  # r <- r + beta (m - m') ;  m' <- m
                 self.fences.after_communicator_access()
             if received is not outcome.values:
                 self.fences.wait_side_stream()  # the next round overwrites the source of that copy
-
-    def _to_residual_device(self, mean: Tensor) -> Tensor:
-        if self.sends_from_device:
-            return mean
-        return self.store.from_host(mean)
 
     def _report_mean(
         self, views: FragmentViews, mean: Tensor, momenta: Momenta, is_sparse: bool
@@ -366,16 +360,6 @@ class Replica:
             self.fences.wait_side_stream()
         return mean
 
-    def _recover_fragment(self, entry: FragmentState, mean: Tensor, momentum: float) -> None:
-        """Stores the other ranks' mean on a recovering rank. Call it under the lock."""
-        # Only a rank that was merely disconnected has progress worth keeping.
-        if self.recovery.reason is Health.RETURNING and self.latest_mean is not None:
-            previous = self.latest_mean.previous(entry.views)
-            entry.catch_up(mean, previous, 1.0 - momentum)  # z <- m + (1 - beta) (z - m')
-        else:
-            entry.replace(mean)  # z <- m
-        entry.await_mean(False)
-
     def _own_momenta(
         self,
         momenta: Momenta,
@@ -402,7 +386,11 @@ class Replica:
         applied now stay pending for the next call. Only the end of a recovery may allocate tensors.
         """
         store = self.store
-        if not self._acquire_for_merge():  # which takes the lock that `finally` releases
+        # Reading this without the lock is safe: a correction that is missed stays pending.
+        if not any(entry.is_pending for entry in store.states):
+            return
+        if not store.lock.acquire(blocking=False):
+            self.deferred_merges += 1
             return
         try:
             self.writes.collect()
@@ -412,7 +400,11 @@ class Replica:
             self.writes.drop_outdated_corrections()
             replaces_model = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
             pending = [entry for entry in store.states if entry.is_pending]
-            self._apply(pending)  # x <- x + r ;  r <- 0, or x <- r after a recovery
+            for entry in pending:
+                self.hooks.on_apply(entry.views.fragment)
+                self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
+                # x <- x + r ;  r <- 0, or x <- r at the end of a recovery
+                store.apply(entry, skips=self.hooks.tensors_in_use())
             if replaces_model:  # any external writes are gone with the old weights
                 self.writes.pending.clear()
             # Copies with their own memory are renewed now, because there may be no latest mean to
@@ -429,32 +421,15 @@ class Replica:
         if must_reset:
             self.hooks.on_recovery()
 
-    def _acquire_for_merge(self) -> bool:
-        """Takes the lock if there is something to merge, and returns whether it has."""
-        # Reading this without the lock is safe: a correction that is missed stays pending.
-        if not any(entry.is_pending for entry in self.store.states):
-            return False
-        if not self.store.lock.acquire(blocking=False):
-            self.deferred_merges += 1
-            return False
-        return True
-
     def _may_merge(self) -> bool:
         """Returns whether the pending corrections may be applied now. Call it under the lock."""
         if self.store.is_frozen:  # the final average will overwrite the model
             return False
         if self.is_recovering:  # a part of the mean would mix good weights with bad ones
             return False
-        if self.writes.spoils_return:
+        if self.writes.spoils_return:  # the next snapshot starts another recovery
             return False
-        return self.hooks.may_merge(self.pending)
-
-    def _apply(self, entries: Iterable[FragmentState]) -> None:
-        """Moves the residuals of these fragments into the model. Call it under the lock."""
-        for entry in entries:
-            self.hooks.on_apply(entry.views.fragment)
-            self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
-            self.store.apply(entry, skips=self.hooks.tensors_in_use())
+        return self.hooks.may_merge(self.store.pending)
 
     # 4. Hand over
 
@@ -468,11 +443,11 @@ class Replica:
             return
         try:
             step = self.counters.local_steps
-            count = self._copy_schedule.fragments_due(step)
+            count = self.copy_schedule.fragments_due(step)
             self.writes.collect()
-            if self._copy_schedule.wants_all or self.is_recovering or self.writes.pending:
+            if self.copy_schedule.wants_all or self.is_recovering or self.writes.pending:
                 count = ALL_FRAGMENTS
-            due = [store.states[index] for index in self._cycle.upcoming(count)]
+            due = [store.states[index] for index in self.cycle.upcoming(count)]
             # A copy with its own memory is current if `merge` has just renewed it.
             outdated = [entry for entry in due if entry.copies is None or entry.copied_step != step]
             self._copy(outdated)
@@ -494,10 +469,6 @@ class Replica:
                 entry.discard_copy()
             self._copy(self.store.states)
 
-    def request_all_copies(self) -> None:
-        """Makes step boundaries hand over the whole model, until the next ordinary round."""
-        self._copy_schedule.request_all()
-
     def _copy(self, entries: Iterable[FragmentState]) -> None:
         """Copies these fragments of x. Call it under the lock."""
         self.fences.before_training_access()
@@ -505,114 +476,6 @@ class Replica:
         for entry in entries:
             entry.copy_model(step)
         self.fences.after_training_access()
-
-    # 5. Final average. algorithms/common.py and runtime/run_ending.py call, in this order:
-    #
-    #     release               training thread, after its last step: r <- x + r
-    #     release_copies        communicator, in case the training thread has not released x in time
-    #     freeze                no more merges; either release implies it
-    #     snapshot, adopt       for each fragment: s = z, and after its round r <- m
-    #     apply_final_average   training thread: x <- r
-    #
-    # Algorithms that block skip the first two, because their training thread takes the snapshots.
-
-    def freeze(self) -> None:
-        """Stops applying corrections to the model, because the final average will overwrite it."""
-        with self.store.lock:
-            self.store.freeze()
-            self.writes.end()
-
-    @torch.no_grad()
-    def release(self) -> None:
-        """Stores all of z in the residual after the last local step. x is not read afterwards."""
-        with self.store.lock:
-            if self.is_released:
-                return
-            self.fences.before_direct_access()
-            self.writes.collect()
-            self.writes.drop_outdated_corrections()
-            for entry in self.store.states:
-                entry.absorb_model()
-            self.fences.after_training_access()
-            self.store.mark_released()
-
-    @torch.no_grad()
-    def release_copies(self) -> None:
-        """Like `release`, but on the communicator. Local steps since the copies are discarded."""
-        store = self.store
-        with self.fences.side_stream(), store.lock:
-            self.fences.before_communicator_access()
-            if not store.is_released:
-                for entry in store.states:
-                    if entry.is_readable:
-                        entry.read_copy()
-                        entry.replace(entry.views.sent)
-                    else:
-                        entry.replace(store.latest_mean_of(entry.views.fragment))
-            store.mark_released()
-            self.fences.after_communicator_access()
-
-    @torch.no_grad()
-    def adopt(self, fragment: ModelFragment, outcome: Outcome) -> None:
-        """Stores a round's mean for `apply_final_average`. A failure changes nothing.
-
-        Local steps since the snapshot are discarded, so this also suits blocking algorithms.
-        """
-        if isinstance(outcome, FailedResponse) or outcome.values is None:
-            return
-        entry = self.store.states[fragment.index]
-        with self.fences.side_stream(), self.store.lock:
-            self.fences.before_communicator_access()
-            entry.replace(outcome.values)
-            entry.views.round_ones(entry.views.residual)
-            entry.await_mean(False)
-            self.fences.after_communicator_access()
-
-    @torch.no_grad()
-    def adopted_mean(self, fragment: ModelFragment) -> AllReduceInput:
-        """Returns a copy of the mean stored by `adopt`, to resend it to members that missed it."""
-        views = self.store.states[fragment.index].views
-        with self.fences.side_stream():
-            with self.store.lock:
-                views.sent.copy_(views.residual)
-            return AllReduceInput(self.store.to_host(views.sent), weight=1.0, begin=fragment.begin)
-
-    @torch.no_grad()
-    def apply_final_average(self) -> None:
-        """Overwrites the model with the adopted means, which are bit-identical on all ranks."""
-        with self.store.lock:
-            self.fences.before_training_access()
-            for entry in self.store.states:
-                if entry.state is ResidualState.REPLACEMENT:
-                    entry.apply()
-            self.fences.after_training_access()
-            if self.is_frozen:
-                self.fences.wait_training_access()  # because the residual is about to be freed
-            was_unhealthy = self.recovery.reason not in (Health.HEALTHY, Health.WRITTEN)
-            self.recovery.finish()
-        if was_unhealthy:
-            self.hooks.on_recovery()
-
-    # Membership changes, between two rounds
-
-    def resume_from(self, position: tuple[int, int]) -> None:
-        """Continues from another member's `cycle_position`."""
-        self._cycle.resume_from(position)
-
-    def rejoin(self, position: tuple[int, int], health: Health) -> None:
-        """Continues from another member's `cycle_position`, and only receives means for a cycle.
-
-        A RETURNING rank keeps the progress that it made meanwhile. A JOINING one copies the mean.
-        """
-        self.resume_from(position)
-        self.recovery.start(health)
-
-    def extend(self, added: Iterable[str]) -> None:
-        """Sets the parameters that are averaged besides the initial ones (`FlatLayout.added`)."""
-        previous = set(self.layout.slot_names)
-        self._cycle.extend(added)
-        with self.store.lock:  # ranks may have loaded or trained them differently
-            self.writes.add(previous.symmetric_difference(self.layout.slot_names))
 
     # Direct access and checkpoints, on the training thread
 
@@ -644,8 +507,7 @@ class Replica:
         if state.get("is_recovering"):
             self.recovery.start(Health.DIVERGED)
 
-    # Only for baselines that average gradients. The replicas of DDP and of timing simulations have
-    # their own versions of these.
+    # Only for baselines that average gradients. The replica of DDP overrides these.
 
     def gradient(self) -> AllReduceInput:
         """Returns a flat copy of the gradients and the buffers, for synchronous SGD."""
@@ -669,29 +531,9 @@ class Replica:
         return self.store.fragments
 
     @property
-    def pending(self) -> list[ModelFragment]:
-        """The fragments that have a correction which is not applied yet."""
-        return [entry.views.fragment for entry in self.store.states if entry.is_pending]
-
-    @property
-    def cycle_position(self) -> tuple[int, int]:
-        """The fragment count and the index of the last one averaged. Equal on all ranks."""
-        return self._cycle.position
-
-    @property
     def latest_mean(self) -> LatestMean | None:
         """The latest mean of all replicas, if the replica was created with `keeps_mean`."""
         return self.store.latest_mean
-
-    @property
-    def is_frozen(self) -> bool:
-        """True once merges are disabled because the final average will overwrite the model."""
-        return self.store.is_frozen
-
-    @property
-    def is_released(self) -> bool:
-        """True once the residual holds all of z, so that the model is no longer needed."""
-        return self.store.is_released
 
     @property
     def is_recovering(self) -> bool:

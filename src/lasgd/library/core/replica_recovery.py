@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from torch import Tensor
+
 from lasgd.library.core.fragment_state import FragmentState
 from lasgd.library.core.fragment_store import FragmentStore
 from lasgd.library.core.replica_health import DivergenceDetector, Health
@@ -85,6 +87,17 @@ class Recovery:
                 self.latest_reason = reason
             for entry in self._store.states:
                 entry.await_mean(is_needed)
+
+    def store_mean(self, entry: FragmentState, mean: Tensor, momentum: float) -> None:
+        """Stores the other ranks' mean of a fragment. Call it under the lock."""
+        latest = self._store.latest_mean
+        # Only a rank that was merely disconnected has progress worth keeping.
+        if self.reason is Health.RETURNING and latest is not None:
+            previous = latest.previous(entry.views)
+            entry.catch_up(mean, previous, 1.0 - momentum)  # z <- m + (1 - beta) (z - m')
+        else:
+            entry.replace(mean)  # z <- m
+        entry.await_mean(False)
 
     def cancel_if_usable(self) -> None:
         """Lets a finite rank continue with its own weights, because no rank has better ones."""

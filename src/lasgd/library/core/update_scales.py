@@ -17,9 +17,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.library.core.flat_layout import TensorRowRange
+from lasgd.library.core.algorithm_requests import AllReduceInput, RoundPurpose
+from lasgd.library.core.flat_layout import FlatLayout, TensorRowRange
 from lasgd.library.core.fragment_views import FragmentViews
 from lasgd.library.core.latest_mean import LatestMean
+from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 
 MIN_EXPONENT = 4
 MAX_EXPONENT = 60
@@ -41,7 +43,7 @@ class AgreedScales:
         """Whether the next round agrees on new exponents."""
 
     def record(self, mean: Tensor, names: Sequence[str]) -> None:
-        """Adopts the `mean` of the ranks' `UpdateScales.encode(names)`."""
+        """Adopts the `mean` of the ranks' `UpdateScales.contribution`, for the tensors `names`."""
         mean = mean.nan_to_num(0.0, 0.0, 0.0)  # a faulty peer must not crash this rank
         exponents = dict(self.exponents)
         for name, (share, total) in zip(names, mean.view(-1, 2).tolist(), strict=True):
@@ -75,15 +77,18 @@ class UpdateScales:
     Only the communicator uses it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, counters: RankCounters):
+        self._counters = counters
         # the root mean square and the number of elements
         self._sizes: dict[str, tuple[float, int]] = {}
         self._snapshots: dict[int, int] = {}  # by the offset of the fragment
 
-    def measure_if_due(self, views: FragmentViews, latest: LatestMean) -> bool:
+    def measure_if_due(
+        self, views: FragmentViews, latest: LatestMean, agreed: Mapping[str, int]
+    ) -> None:
         """Measures how far the snapshot in `views` is from the `latest` mean, if that is due.
 
-        Returns whether it has measured.
+        It asks for new exponents if that of some parameter is far from the `agreed` one.
         """
         begin = views.fragment.begin
         count = self._snapshots.get(begin, 0) + 1
@@ -91,10 +96,10 @@ class UpdateScales:
         # The interval between measurements doubles until it reaches the maximum.
         is_power_of_two = count.bit_count() == 1
         if not is_power_of_two and count % MAX_CYCLES_BETWEEN_MEASUREMENTS:
-            return False
+            return
         ranges = [rows for group in views.parameter_groups for rows in group.rows]
         if not ranges:
-            return False
+            return
         parts = [_sample(rows.begin - begin, rows.end - begin) for rows in ranges]
         lengths = [len(range(part.start, part.stop, part.step)) for part in parts]
         mean = latest.of(views.fragment)
@@ -106,9 +111,10 @@ class UpdateScales:
             if 0 < distance < math.inf:
                 rms = distance / math.sqrt(length)
                 self._sizes[rows.slot.name] = rms, rows.slot.end - rows.slot.begin
-        return True
+        errors = [abs(own - agreed.get(name, 0)) for name, own in self._exponents().items()]
+        self._counters.request(RankRequestFlags.RESCALE, max(errors, default=0) > MIN_EXPONENT)
 
-    def exponents(self) -> dict[str, float]:
+    def _exponents(self) -> dict[str, float]:
         """Returns log2(typical update size / own update size) for each measured parameter."""
         if not self._sizes:
             return {}
@@ -120,17 +126,14 @@ class UpdateScales:
         )
         return {name: math.log2(typical / rms) for name, (rms, _) in self._sizes.items()}
 
-    def encode(self, names: Sequence[str], dtype: torch.dtype) -> Tensor:
-        """Returns for each named tensor whether it has been measured, and its exponent, flat."""
-        exponents = self.exponents()
-        pairs = [(name in exponents, exponents.get(name, 0.0)) for name in names]
-        return torch.tensor(pairs, dtype=dtype).view(-1)
-
-    def differs_from(self, agreed: Mapping[str, int]) -> bool:
-        """Returns whether the measured exponent of some parameter is far from the `agreed` one."""
-        return any(
-            abs(own - agreed.get(name, 0)) > MIN_EXPONENT for name, own in self.exponents().items()
-        )
+    def contribution(self, layout: FlatLayout) -> AllReduceInput:
+        """Returns whether each tensor has been measured, and its exponent, to agree on them."""
+        self._counters.request(RankRequestFlags.RESCALE, is_wanted=False)
+        self._counters.request(RankRequestFlags.NO_UPDATE, is_wanted=False)
+        exponents = self._exponents()
+        pairs = [(name in exponents, exponents.get(name, 0.0)) for name in layout.slot_names]
+        values = torch.tensor(pairs, dtype=layout.dtype).view(-1)
+        return AllReduceInput(values, weight=1.0, purpose=RoundPurpose.STATUS)
 
 
 def _sample(begin: int, end: int) -> slice:

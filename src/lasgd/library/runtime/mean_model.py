@@ -58,7 +58,7 @@ class MeanModelProvider:
 
     def apply_final_average(self) -> None:
         """Writes the completed final average into the model before the loop has ended."""
-        self._context.replica.apply_final_average()
+        self._context.replica.final.apply()
         self.keep_final_average()
 
     def keep_final_average(self) -> None:

@@ -228,7 +228,7 @@ class RankRuntime:
         Raises PeerError if no round completes for `timeout_s`.
         """
         if self.role.is_member:  # a follower gets the model from its leader afterwards
-            self.replica.rejoin(self.replica.cycle_position, Health.JOINING)
+            self.replica.cycle.rejoin(self.replica.cycle.position, Health.JOINING)
         self.start()
         self.workers.communicator.begin()
         self._wait_healthy(timeout_s)

@@ -83,10 +83,10 @@ class RunEnding:
         averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
         if reads_model and averages_in_background:
             self._workers.write_monitor.undo_initial_writes()  # if the rank has taken no step
-            if self._replica.is_released:
+            if self._replica.store.is_released:
                 self._warn_of_late_writes()
             self._workers.write_monitor.check()
-            self._replica.release()
+            self._replica.final.release()
         self._communicator.has_loop_ended.set()
 
     def _warn_of_late_writes(self) -> None:
@@ -144,12 +144,12 @@ class RunEnding:
     def _wait_final_weights(self) -> None:
         replica = self._replica
         if self._run_state.has_final_average:
-            replica.apply_final_average()
+            replica.final.apply()
             self._workers.write_monitor.warn_at_end()
             self._wait_equal_buffers()
-        elif self._plan.role.is_alone and replica.is_released and replica.is_healthy:
+        elif self._plan.role.is_alone and replica.store.is_released and replica.is_healthy:
             # Without a final average, these are the rank's own weights with their last corrections.
-            replica.apply_final_average()
+            replica.final.apply()
         self._workers.sync.wait_ended()
 
     def _wait_equal_buffers(self) -> None:

@@ -182,7 +182,7 @@ class Member:
                 answer = self.membership.wait_mean(coroutine.send(answer), self.run_round)
         except StopIteration:
             self.membership.wait_final_confirmed(self.run_round)
-        self.replica.apply_final_average()
+        self.replica.final.apply()
         return self.replica.parameters().tolist()
 
 
@@ -264,7 +264,7 @@ def test_nobody_takes_the_model_of_one_that_is_only_joining():
     hub = Hub((0, 1))
     members = [Member(hub, rank, fragments=1) for rank in hub.members]
     for member in members:
-        member.replica.rejoin((1, 0), Health.JOINING)
+        member.replica.cycle.rejoin((1, 0), Health.JOINING)
         member.group.has_failed = True
 
     def change(member: Member) -> None:
@@ -282,9 +282,9 @@ def test_after_a_membership_change_all_average_the_parameters_that_the_source_ha
     for member in members:
         member.run_state.end_plan.reason = None
         if member.rank in extended:
-            member.replica.extend({"late": True})
+            member.replica.cycle.extend({"late": True})
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda member: member.membership.wait_reconfigured(), members))
     assert {member.replica.layout.size for member in members} == {5 if 0 in extended else 2}
-    assert len({member.replica.cycle_position for member in members}) == 1
+    assert len({member.replica.cycle.position for member in members}) == 1
     assert members[2].replica.health is Health.JOINING

@@ -186,7 +186,7 @@ class Communicator(BackgroundComponent):
         replica = self._context.replica
         # The wait is short, because all ranks share it and this rank's script may be busy with
         # something else. If it times out, the final average uses the latest copies of the model.
-        replica.request_all_copies()
+        replica.copy_schedule.request_all()
         steps_s = LOOP_END_STEPS * replica.counters.step_s
         timeout_s = min(max(steps_s, MIN_LOOP_END_S), MAX_LOOP_END_S)
         self.has_loop_ended.wait(min(timeout_s, self._max_delay_s))

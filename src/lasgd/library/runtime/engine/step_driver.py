@@ -86,7 +86,7 @@ class StepDriver:
         """
         # A step after the end would make the ranks' models differ. It is harmless only if the
         # replica is frozen, because the stored final average then overwrites it.
-        if self.has_ended and not self._replica.is_frozen:
+        if self.has_ended and not self._replica.store.is_frozen:
             raise ConfigurationError(
                 f"{self._lifecycle.where}: a local step after the run has finished, which this "
                 "algorithm cannot undo. Leave the loop when averaging.finished"

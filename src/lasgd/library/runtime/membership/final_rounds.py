@@ -87,7 +87,7 @@ class FinalRounds:
             # Only one rank sends it, because averaging equal values can change the last bit.
             sender = next(index for index, offset in enumerate(self._offsets) if offset > begin)
             is_sender = self._group.members[sender] == self._group.rank
-            sent = self._replica.adopted_mean(self._fragment_at(begin))
+            sent = self._replica.final.adopted_mean(self._fragment_at(begin))
             self._run_round(sent, is_sender, run_round)
             has_resent = True
         return has_resent

@@ -74,7 +74,7 @@ class MemberReport(NamedTuple):
     """
 
     status: MemberSyncState  # what `plan_transition` decides on
-    position: tuple[FragmentCount, Count]  # its `Replica.cycle_position`
+    position: tuple[FragmentCount, Count]  # its `FragmentCycle.position`
     run_state_bytes: Annotated[int, Meta(ge=1, le=MAX_JSON_BYTES)]  # the size of its run state
     final_offset: Count  # the number of elements of the final average that it has
     bytes_per_s: Amount  # the rate of its fastest link
@@ -186,7 +186,7 @@ class MembershipManager:
             self._steps_at_round = replica.counters.local_steps
         elif replica.counters.local_steps - self._steps_at_round > MAX_STEPS_ALONE:
             # Its progress has become too stale to add to the mean, so it gives that up.
-            replica.rejoin(replica.cycle_position, Health.JOINING)
+            replica.cycle.rejoin(replica.cycle.position, Health.JOINING)
 
     def wait_between_rounds(self) -> None:
         """Applies a membership change if one is due, which may be this rank's own departure.
@@ -295,7 +295,7 @@ class MembershipManager:
         rates = [link.bytes_per_s for link in self._group.links().values()]
         return MemberReport(
             status=status,
-            position=replica.cycle_position,
+            position=replica.cycle.position,
             run_state_bytes=run_state_bytes,
             final_offset=final_offset,
             bytes_per_s=max(rates, default=0.0),
@@ -332,10 +332,10 @@ class MembershipManager:
 
         if rank in transition.health:
             # The weights themselves arrive in the following rounds.
-            self._replica.rejoin(source.position, transition.health[rank])
+            self._replica.cycle.rejoin(source.position, transition.health[rank])
         elif self._run_state.end is None:
             # Only some ranks may have begun a failed round, and so be one fragment ahead.
-            self._replica.resume_from(source.position)
+            self._replica.cycle.resume_from(source.position)
 
         self._generation = source.status.generation
         self._rendezvous.mark_synchronized()
@@ -384,7 +384,7 @@ class MembershipManager:
 
     def _extend(self, added: list[str]) -> None:
         if added != self._replica.layout.added:
-            self._replica.extend(added)
+            self._replica.cycle.extend(added)
             self._departure.restart()
             self._on_layout(self._replica.layout)
 

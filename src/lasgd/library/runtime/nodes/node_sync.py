@@ -226,10 +226,10 @@ class NodeSync(LoopSync):
         """Returns the tensors that have a pending correction, or that the next rounds send."""
         run_state = self._context.run_state
         fragments = self._replica.fragments
-        pending = self._replica.pending
+        pending = self._replica.store.pending
         is_ending = run_state.progress * (1 + LAST_ROUNDS / max(1, run_state.round)) >= 1
         count = len(fragments) if is_ending else max(1, len(pending))
-        first = self._replica.cycle_position[1] + 1
+        first = self._replica.cycle.position[1] + 1
         upcoming = [fragments[index % len(fragments)] for index in range(first, first + count)]
         names = (rows.slot.name for fragment in pending + upcoming for rows in fragment.rows)
         return list(dict.fromkeys(names))
