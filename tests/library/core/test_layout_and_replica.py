@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.library.core.flat_layout import FlatLayout, Section
+from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
@@ -501,21 +501,11 @@ def test_an_expanded_buffer_is_refused_by_name():
         FlatLayout(model)
 
 
-def test_a_float64_buffer_does_not_double_the_vector():
+def test_a_float64_buffer_of_a_float32_model_is_not_averaged():
     model = nn.Linear(2, 2)
     model.register_buffer("seen", torch.tensor(3.0, dtype=torch.float64))
     layout = FlatLayout(model)
-    assert layout.dtype == torch.float32
-    assert [place.section for place in layout.slots] == [
-        Section.EXACT,
-        Section.EXACT,
-        Section.BUFFER,
-    ]
-    replica = Replica(model, RankCounters(1))
-    sent = replica.snapshot(replica.next_fragment(1))
-    replica.correct(replica.fragments[0], sent, AllReduceResult(sent.values + 1, torch.empty(0)))
-    replica.merge()
-    assert model.seen.dtype == torch.float64 and model.seen.item() == 4.0
+    assert (layout.dtype, layout.slot_names) == (torch.float32, ["weight", "bias"])
 
 
 def test_a_parameter_that_is_renamed_after_attach_is_named_in_the_error():

@@ -123,6 +123,11 @@ class TensorSlot:
         return values
 
     @property
+    def is_statistic(self) -> bool:
+        """Whether the tensor is a running statistic of a normalization layer."""
+        return self.section is Section.BUFFER and hasattr(self.owner, "track_running_stats")
+
+    @property
     def is_local(self) -> bool:
         """Whether the tensor is no longer averaged, because it was resized.
 

@@ -78,6 +78,8 @@ class FragmentViews:
             group for group in self.groups if group.section is not Section.BUFFER
         ]
         self.buffer_groups = [group for group in self.groups if group.section is Section.BUFFER]
+        buffers = [rows.slot for group in self.buffer_groups for rows in group.rows]
+        self._may_have_masks = not all(slot.is_statistic for slot in buffers)
 
     def _create_group(self, ranges: list[TensorRowRange]) -> ForeachGroup:
         def views(flat: Tensor, offset: int = self.fragment.begin) -> list[Tensor]:
@@ -108,8 +110,9 @@ class FragmentViews:
 
         Pruning compares its masks with 1.
         """
-        buffers = mean[self.parameter_end :]
-        buffers.masked_fill_((buffers - 1).abs_() < MEAN_TOLERANCE, 1.0)
+        if self._may_have_masks:
+            buffers = mean[self.parameter_end :]
+            buffers.masked_fill_((buffers - 1).abs_() < MEAN_TOLERANCE, 1.0)
 
     def read_model(self, groups: Sequence[ForeachGroup]) -> None:
         """Copies the model's tensors in `groups` into the send buffer. Training thread only."""

@@ -305,8 +305,7 @@ class Replica:
             received = outcome.values
             if not self.sends_from_device:
                 received = self.store.from_host(received)
-            if views.buffer_groups:
-                views.round_ones(received)
+            views.round_ones(received)
             momenta = _momenta(fragment, momentum * amplifies, self.hooks.momentum_limit)
             if sent.weight:
                 self._report_mean(views, received, momenta, outcome.is_sparse)

@@ -448,7 +448,9 @@ class SharedRunState:
         is_amplified = not self.writes.are_recurring
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(rank)
-            return LocalScaling(self.world_size, lr_scale, is_by_shard=True, is_amplified=is_amplified)
+            return LocalScaling(
+                self.world_size, lr_scale, is_by_shard=True, is_amplified=is_amplified
+            )
         if self.backlog.steps_of(counters):
             return LocalScaling(1, is_averaged=False)
         is_sparse = self.round_format.controller.wire == "sparse"

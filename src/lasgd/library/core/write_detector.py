@@ -46,11 +46,8 @@ class WriteDetector:
     def __init__(self, layout: FlatLayout, ignored: Iterable[str] = ()):
         """Accepts the model's current values."""
         self.layout = layout
-        self.ignored = set(ignored)
+        self.ignored = {*ignored, *(slot.name for slot in layout.slots if slot.is_statistic)}
         """The names of the tensors that are not watched. Any thread may add to them."""
-        for slot in layout.slots:
-            if slot.section is Section.BUFFER and hasattr(slot.owner, "track_running_stats"):
-                self.ignored.add(slot.name)
         self._comparisons: deque[tuple[_Fingerprinter, devices.HostCopy]] = deque()
         self._num_ignored = -1
         self.accept()

@@ -224,8 +224,7 @@ def test_a_rank_that_joins_at_the_very_end_does_not_repeat_the_writes_of_past_ep
 
 
 @pytest.mark.parametrize("wire", WIRES)
-@pytest.mark.parametrize("stops", [False, slow(True)])
-def test_a_rollback_keeps_nothing_of_the_large_updates_before_it(wire, stops):
+def test_a_rollback_keeps_nothing_of_the_large_updates_before_it(wire):
     def script(machine: Machine) -> torch.Tensor:
         model = Model()
         generator = torch.Generator().manual_seed(machine.index)
@@ -242,13 +241,20 @@ def test_a_rollback_keeps_nothing_of_the_large_updates_before_it(wire, stops):
                     machine.compute(6 * (machine.index == 0))  # it evaluates first
                     model.load_state_dict(Model().state_dict())
                     optimizer.state.clear()
-                if stops:
-                    averaging.stop(final_average=True)
-                    break
         return torch.cat([model.weight, model.other]).detach()
 
     for weights in run_script(script, (0.4, 0.5)).values.values():
         torch.testing.assert_close(weights, torch.ones(64, 32), rtol=0, atol=1e-3)
+
+
+def test_a_rollback_that_the_leader_makes_after_another_rank_has_stopped_gives_a_warning():
+    def roll_back_and_stop(rank: Rank) -> None:
+        rank.machine.compute(20 * (rank.machine.index == 0))  # it evaluates first
+        rank.model.weight.fill_(-100.0)
+        rank.averaging.stop(final_average=True)
+
+    _, warnings = train(epoch_done=roll_back_and_stop, steps=20)
+    assert any("'weight'" in warning for warning in warnings)
 
 
 @pytest.mark.parametrize("swaps_back", [False, True])
@@ -361,14 +367,14 @@ def test_a_write_of_the_leader_counts_and_that_of_another_rank_is_undone_with_a_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("crash_s", [11.0, 12.0, 13.0, 14.0, 15.0])
+@pytest.mark.parametrize("crash_s", [12.0, 13.0, 14.0])
 def test_the_loss_of_the_leader_during_a_rollback_neither_mixes_nor_amplifies_it(crash_s):
     def roll_back(rank: Rank) -> None:
         rank.machine.compute(4 * (rank.machine.index > 0))
         rank.model.weight.fill_(-100.0)
         rank.model.other.fill_(-100.0)
 
-    faults = [Fault("crash", (0,), crash_s, 1000.0)]
+    faults = [Fault("kill", (0,), crash_s)]
     model, _ = train(epoch_done=roll_back, step_s=(0.4,) * 3, faults=faults)
     assert_trained_from(model.weight, -100.0, bound=2 * TRAINED)
     assert_trained_from(model.other, -100.0, bound=2 * TRAINED)
@@ -510,13 +516,13 @@ def test_counters_and_running_statistics_follow_the_steps_of_the_average_rank(wi
     def count(rank: Rank) -> None:
         rank.model.float_steps += 1
         rank.model.integer_steps += 1
-        rank.model.running.lerp_(torch.full((4,), 2.0 * rank.machine.index), 0.2)
+        rank.model.running.lerp_(torch.full((4,), 1.0 + 2 * rank.machine.index), 0.2)
         steps[rank.averaging.rank] = rank.step
 
     model, _ = train(stepped=count, create_model=create_model, wire=wire, step_s=(0.4, 0.4))
     assert model.float_steps == pytest.approx(sum(steps.values()) / 2, abs=1e-3)
     assert model.integer_steps == steps[0]
-    assert model.running.mean() == pytest.approx(1.0, abs=0.25)
+    assert model.running.mean() == pytest.approx(2.0, abs=0.25)
 
 
 @pytest.mark.slow

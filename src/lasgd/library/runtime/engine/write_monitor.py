@@ -31,7 +31,7 @@ class WriteMonitor:
         self._replica = context.replica
         self._writes = context.replica.writes
         self._checks_steps = checks_steps
-        self._has_stepped = False
+        self._steps = 0
         self._has_warned_of_recurrence = False
         # A CPU copy of the run's model, which exists from `continue_run` to the first step.
         self._run_weights: tuple[tuple[TensorSlot, ...], Tensor] | None = None
@@ -50,15 +50,15 @@ class WriteMonitor:
             self._detector.check()
 
     def before_step(self) -> None:
-        """Checks for writes at the start of a local step. Before the first one, it synchronizes."""
-        if self._has_stepped:
-            self.check()
-            return
-        self._has_stepped = True
+        """Checks for writes at the start of a local step. The first two calls synchronize."""
+        self._steps += 1
         self.undo_initial_writes()
-        self._find_initial_writes()
+        # A statistic changes before the first step, or else before the second.
+        if self._steps <= 2:
+            self._find_initial_writes()
         self.check()
-        self._replica.renew_copies()  # the script may have loaded weights since the start
+        if self._steps == 1:
+            self._replica.renew_copies()  # the script may have loaded weights since the start
         if not self._checks_steps:
             self._detector = None
 
@@ -122,7 +122,7 @@ class WriteMonitor:
         )
 
     def _find_initial_writes(self) -> list[str]:
-        """Returns the written tensors, and stops watching buffers that a forward pass changes."""
+        """Returns the written tensors, and stops watching changed buffers other than masks."""
         if self._detector is None:
             return []
         written = []
@@ -180,5 +180,6 @@ class WriteMonitor:
 
 def _is_mask(buffer: TensorSlot) -> bool:
     """Returns whether a buffer holds zeros, ones and nothing else. Synchronizes."""
-    values = buffer.values()
-    return bool(((values == 0) | (values == 1)).all() and values.any())
+    is_zero = buffer.values() == 0
+    is_one = buffer.values() == 1
+    return bool((is_zero | is_one).all() & is_zero.any() & is_one.any())
